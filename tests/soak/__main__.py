@@ -1,8 +1,8 @@
 """Everything mixed, for long: `make soak MINUTES=60`.
 
-Three brokers, an HTTP gateway and one program with all kinds of clients. Every few seconds their memory,
-descriptors and threads are noted. The run is clean if nothing failed and nothing grows beyond the bounds in
-`tests.soak.resources`; the result goes to tests/proofs.txt, and the exit status tells it too.
+Three brokers, a gateway for all protocols, and one program with all kinds of clients. Every few seconds their
+memory, descriptors and threads are noted. The run is clean if nothing failed and nothing grows beyond the
+bounds in `tests.soak.resources`; the result goes to tests/proofs.txt, and the exit status tells it too.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from tests.soak.resources import Usage, leaks, slopes, usage_of
 
 LOOK_SECONDS = 5.0
 TELL_SECONDS = 60.0
+PROTOCOLS = ("--mqtt", "127.0.0.1:0", "--kafka", "127.0.0.1:0")
 
 
 async def soak(mix: Mix, pids: dict[str, int], seconds: float) -> dict[str, list[tuple[float, Usage]]]:
@@ -48,8 +49,8 @@ def main() -> int:
     parser.add_argument("--pace", type=float, default=1.0, help="of the load")
     parser.add_argument("--unproven", action="store_true", help="leave tests/proofs.txt as it is")
     options = parser.parse_args()
-    with LocalCluster(brokers=3) as cluster, running(cluster.bootstrap) as gateway:
-        mix = Mix(cluster.bootstrap, gateway.address, options.pace)
+    with LocalCluster(brokers=3) as cluster, running(cluster.bootstrap, *PROTOCOLS) as gateway:
+        mix = Mix(cluster.bootstrap, gateway.ready, options.pace)
         brokers = {f"broker {each.number + 1}": each.pid for each in cluster._brokers}
         pids = {**brokers, "gateway": gateway.process.pid, "clients": os.getpid()}
         samples = asyncio.run(soak(mix, pids, 60 * options.minutes))

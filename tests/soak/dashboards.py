@@ -178,7 +178,7 @@ def main() -> int:
     with LocalCluster(brokers=3) as cluster, running(cluster.bootstrap) as gateway:
         targets = [cluster.http_address(number) for number in range(3)]
         with prometheus(options.prometheus, targets) as server:
-            mix = Mix(cluster.bootstrap, gateway.address, options.pace)
+            mix = Mix(cluster.bootstrap, gateway.ready, options.pace)
 
             async def look() -> tuple[list[str], set[str]]:
                 working = asyncio.create_task(load(mix, options.seconds + 15))

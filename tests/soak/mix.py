@@ -10,17 +10,22 @@ import json
 import random
 import urllib.request
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
 
 import millpond
 from millpond.client import Client
 from millpond.errors import MillpondError
+from millpond.producer import Producer
+from millpond.serde import JsonSchema
+from tests.soak import protocols
 
 EVENTS: Final = "soak-events"
 JOBS: Final = "soak-jobs"
 PRICES: Final = "soak-prices"
 STATE: Final = "soak-state"
+ORDERS: Final = "soak-orders"
+ORDER: Final = {"type": "object", "properties": {"cents": {"type": "integer"}}, "required": ["cents"]}
 GROUP: Final = "readers"
 WORKERS: Final = "workers"
 SMALL: Final = {"retention_bytes": 4 << 20, "segment_bytes": 1 << 20}
@@ -28,13 +33,16 @@ SMALL: Final = {"retention_bytes": 4 << 20, "segment_bytes": 1 << 20}
 RETRIES: Final = [0.5, 1.0]
 KEYS: Final = 500
 ANSWER_SECONDS: Final = 30.0
+ERRORS: Final = (MillpondError, OSError, TimeoutError, *protocols.ERRORS)
 
 
 class Mix:
     """See the module. `counts` says what was done, and `errors` what went wrong."""
 
-    def __init__(self, bootstrap: str, gateway: str, pace: float = 1.0) -> None:
-        """`pace`: 1.0 keeps a small machine half busy."""
+    def __init__(self, bootstrap: str, gateway: Mapping[str, str], pace: float = 1.0) -> None:
+        """`gateway` has an address for each protocol that is to be used, at least for `http`. A `pace` of 1.0
+        keeps a small machine half busy.
+        """
         self._bootstrap = bootstrap
         self._gateway = gateway
         self._pace = pace
@@ -54,6 +62,9 @@ class Mix:
             worker = await client.worker(JOBS, group=WORKERS, concurrency=10, retries=RETRIES)
             answering = await client.worker(PRICES, group=WORKERS, concurrency=2)
             producer = await client.producer(compression="zstd")
+            orders = JsonSchema(client, ORDER, register=True)
+            await orders.prepare(ORDERS)
+            billing = await client.producer(transactional_id="soak", value_serializer=orders)
             running = [
                 asyncio.create_task(worker.run(self._handle)),
                 asyncio.create_task(answering.run(lambda message: message.value)),
@@ -66,6 +77,7 @@ class Mix:
                 "schedules": (0.3, lambda: producer.schedule(JOBS, b"", delay=2.0)),
                 "requests": (0.5, lambda: producer.request(PRICES, b"7")),
                 "updates": (0.1, lambda: producer.send(STATE, b"v", key=self._key())),
+                "transactions": (0.5, lambda: self._bill(billing)),
                 "posts": (0.2, lambda: asyncio.to_thread(self._post)),
                 "clients": (5.0, self._come_and_go),
                 "questions": (3.0, lambda: self._ask(client)),
@@ -74,6 +86,7 @@ class Mix:
                 "reading for a while": lambda: self._read(client, 20.0),
                 "reading": lambda: self._read(client, 1e9),
                 "table": lambda: self._follow(client),
+                **self._other_protocols(),
             }
             async with asyncio.TaskGroup() as tasks:
                 for name, (seconds, do) in jobs.items():
@@ -84,10 +97,12 @@ class Mix:
             await answering.close()
             await asyncio.gather(*running, return_exceptions=True)
             await producer.close()
+            await billing.close()
 
     async def _create_topics(self, client: Client) -> None:
         for name in (EVENTS, JOBS, PRICES):
             await client.admin.create_topic(name, partitions=6, config=SMALL, exist_ok=True)
+        await client.admin.create_topic(ORDERS, config={**SMALL, "schema": "required"}, exist_ok=True)
         compact = {"cleanup_policy": "compact", "segment_bytes": 1 << 20}
         await client.admin.create_topic(STATE, partitions=2, config=compact, exist_ok=True)
 
@@ -96,7 +111,7 @@ class Mix:
         while not self._stopping.is_set():
             try:
                 await do()
-            except MillpondError as error:
+            except ERRORS as error:
                 self.errors[f"{name}: {type(error).__name__}"] += 1
                 await self._pause(1.0)
 
@@ -104,7 +119,7 @@ class Mix:
         while not await self._pause(self._random.uniform(0.5, 1.5) * seconds):
             try:
                 await do()
-            except (MillpondError, OSError, TimeoutError) as error:
+            except ERRORS as error:
                 self.errors[f"{name}: {type(error).__name__}"] += 1
             else:
                 self.counts[name] += 1
@@ -124,6 +139,20 @@ class Mix:
 
     def _columns(self) -> tuple[list[bytes]]:
         return ([self._random.randbytes(20).hex().encode() for _ in range(100)],)
+
+    async def _bill(self, producer: Producer[Any, Any]) -> None:
+        """A transaction whose records the leader checks against their schema."""
+        async with producer.transaction():
+            for cents in (250, -250):
+                await producer.enqueue(ORDERS, {"cents": cents})
+
+    def _other_protocols(self) -> dict[str, Callable[[], Awaitable[Any]]]:
+        addresses, pause = self._gateway, 0.2 / self._pace
+        clients: dict[str, Callable[[], Awaitable[Any]]] = {
+            "mqtt": lambda: protocols.mqtt_device(addresses["mqtt"], pause, self.counts),
+            "kafka": lambda: protocols.kafka_program(addresses["kafka"], EVENTS, pause, self.counts),
+        }
+        return {name: each for name, each in clients.items() if name in addresses}
 
     async def _handle(self, message: Any) -> None:
         self.counts["handled"] += 1
@@ -149,7 +178,7 @@ class Mix:
     def _post(self) -> None:
         body = json.dumps({"topic": EVENTS, "value": "over HTTP"}).encode()
         headers = {"Content-Type": "application/json"}
-        request = urllib.request.Request(f"http://{self._gateway}/produce", body, headers)
+        request = urllib.request.Request(f"http://{self._gateway['http']}/produce", body, headers)
         with urllib.request.urlopen(request, timeout=ANSWER_SECONDS) as answer:
             answer.read()
 
