@@ -72,7 +72,23 @@ def fill(client: Any) -> dict[str, Any]:
         client.admin.create_user("ann", "correct horse")
         client.admin.add_rule("ann", "read", "topic:orders")
         found["users"] = ["ann"]
+    if hasattr(client.admin, "register_schema"):
+        schema = client.admin.register_schema("orders-value", {"type": "string"})
+        found["schemas"] = {"orders-value": schema.id}
+        found["committed"] = transact(client)
     return found
+
+
+def transact(client: Any) -> list[str]:
+    """Commit two transactions and abort one between them. Return what counts."""
+    client.admin.create_topic("invoices", partitions=1, config={"retention_ms": -1})
+    with client.producer(transactional_id="billing") as producer:
+        for value in ("first", "aborted", "last"):
+            with producer.transaction() as transaction:
+                producer.send("invoices", value.encode())
+                if value == "aborted":
+                    transaction.abort()
+    return ["first", "last"]
 
 
 def work(client: Any) -> list[str]:

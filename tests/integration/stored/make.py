@@ -1,8 +1,8 @@
 """Makes the data directories beside this file, each with the code of the version that it belongs to: `python
 -m tests.integration.stored.make`.
 
-Run it for a version that is about to get a successor with another format, and never for earlier ones: that a
-directory was made long ago is what it is good for. Those that exist stay as they are.
+Run it for each new version of a format, and never again for earlier ones: that a directory was made long ago
+is what it is good for. Those that exist stay as they are.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from typing import Final
 
 HERE: Final = Path(__file__).parent
 ROOT: Final = HERE.parents[2]
-VERSIONS: Final = {2: "aca6f84", 3: "6069f6b", 4: "00574bf", 5: "c325af8"}
-"""The last commit with each feature level."""
+VERSIONS: Final = {2: "aca6f84", 3: "6069f6b", 4: "00574bf", 5: "c325af8", 6: "2aa1131"}
+"""A commit with each feature level: the last one, where there is a later level."""
 KINDS: Final = ("broker", "queue")
 """Those that there is one of for each version. There is one `up`, of the first."""
 EXPECTED: Final = "expected.json"

@@ -25,7 +25,7 @@ def extracted(kind: str, level: int, to: Path) -> dict[str, Any]:
 
 
 async def check(client: Client, expected: dict[str, Any]) -> None:
-    """The cluster has each record, the offsets of groups, jobs, schedules and users; and it takes more."""
+    """The cluster has everything that `fill.py` has stored, and takes more."""
     async with client.consumer("orders", stop="end") as consumer:
         found = [
             [each.partition, each.offset, each.key.decode(), each.value.decode(), each.headers["n"].decode()]
@@ -48,6 +48,11 @@ async def check(client: Client, expected: dict[str, Any]) -> None:
         expected.get("scheduled", [])
     )
     assert await client.admin.list_users() == expected.get("users", [])
+    for subject, schema_id in expected.get("schemas", {}).items():
+        assert (await client.admin.get_schema(subject)).id == schema_id
+    if "committed" in expected:
+        async with client.consumer("invoices", stop="end") as consumer:
+            assert [each.value.decode() async for each in consumer] == expected["committed"]
     async with client.producer() as producer:
         assert (await producer.send("orders", b"new")).offset > 0
 
