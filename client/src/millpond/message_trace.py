@@ -457,7 +457,10 @@ def log_state(
             "`millpond transaction list` names it"
         )
     if not has_record:
-        return "deleted", "compaction has removed it, or it never was a message"
+        return (
+            "deleted",
+            "no message has this offset: compaction or a restore left it out, or it ends a transaction",
+        )
     return "replicated", ""
 
 

@@ -91,7 +91,7 @@ def _facts(found: MessageTrace, now: datetime) -> list[tuple[str, str]]:
     if found.in_sync:
         brokers = [f"{each} (leader)" if each == found.leader else str(each) for each in found.in_sync]
         facts.append(("in sync", f"broker {', '.join(brokers)}"))
-    if found.offset is not None and not found.groups and not found.queues:
+    if found.offset is not None and found.state != "aborted" and not found.groups and not found.queues:
         facts.append(("readers", "no consumer group has read the topic, and it has no work queue"))
     return facts
 

@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from millpond.trace_search import Trace, TraceStats
 
 TRACE_ID: Final = re.compile(r"[0-9a-f]{32}")
+STEPS_SHOWN: Final = 8
+"""Of each trace in a list."""
 
 
 def _time(_context: click.Context, _parameter: click.Parameter, text: str | None) -> int | datetime | None:
@@ -91,11 +93,17 @@ def _list(common: CommonOptions, only: dict[str, Any], limit: int) -> None:
             f"{trace.duration_ms:.1f}",
             trace.status,
             _message(trace),
-            " ".join(span.name for span in trace.spans[:8]),
+            _steps(trace),
         )
         for trace in found
     ]
     print_table("ID START MS STATUS MESSAGE STEPS".split(), rows)
+
+
+def _steps(trace: Trace) -> str:
+    """The names of the first steps, and of the last one, which tells how it ended."""
+    names = [span.name for span in trace.spans]
+    return " ".join(names if len(names) <= STEPS_SHOWN else [*names[: STEPS_SHOWN - 2], "…", names[-1]])
 
 
 def _message(trace: Trace) -> str:
