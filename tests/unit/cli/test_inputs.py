@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import gzip
+import io
 import json
 
+import click
 import pytest
 
 from millpond.cli.columns import Format, columns_of
-from millpond.cli.inputs import Input
+from millpond.cli.inputs import Input, read_text
 
 
 class Reading(Input):
@@ -158,3 +160,14 @@ def test_blank_lines_between_records_are_skipped_and_lines_keep_their_numbers() 
     assert (columns.values, columns.keys, columns.numbers) == ([b"1", b"2"], [b"a", b"b"], [10, 13])
     assert refused is not None
     assert refused.number == 14
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-32"])
+def test_a_whole_file_is_the_same_text_in_each_encoding_and_with_any_line_ends(encoding):
+    data = "// price\r// in é\r\n{}\n".encode(encoding)
+    assert read_text(io.BytesIO(data)) == "// price\n// in é\n{}\n"
+
+
+def test_a_whole_file_in_an_encoding_of_windows_is_refused_by_its_line():
+    with pytest.raises(click.UsageError, match="line 2 of the input is not UTF-8"):
+        read_text(io.BytesIO("{}\né\n".encode("cp1252")))

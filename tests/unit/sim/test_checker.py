@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 from itertools import count
 
@@ -27,6 +28,7 @@ from millpond._core.history.operations import (
     from_lines,
     to_lines,
 )
+from millpond.errors import InvalidRequest
 
 _TIME = count()
 
@@ -143,6 +145,27 @@ def test_nothing_is_found_where_nothing_is_wrong(name: str) -> None:
 def test_a_history_survives_being_written_down() -> None:
     history = [operation for sound in SOUND.values() for operation in sound]
     assert from_lines(to_lines(history)) == history
+
+
+SENT = {"f": "send", "time": 1, "process": 3, "kind": "ok", "partition": "t-0", "values": ["a"], "offset": 0}
+
+
+@pytest.mark.parametrize(
+    ("line", "told"),
+    [
+        (SENT | {"kind": "OK"}, "'kind' must be one of invoke, ok, fail, info"),
+        (SENT | {"acks": -1}, "'acks' must be one of all, leader, none"),
+        (SENT | {"offset": "0"}, "'offset' must be an integer"),
+        (SENT | {"values": "ab"}, "'values' must be a list of strings"),
+        (SENT | {"ofset": 1}, "send has no field 'ofset'"),
+        ({"f": "crash", "time": 1}, "crash needs the field 'process'"),
+        ({"time": 1}, "'f' must be one of send, poll"),
+        ([], "an operation is a JSON object"),
+    ],
+)
+def test_a_line_that_the_checker_would_misread_is_refused_by_its_number(line, told):
+    with pytest.raises(InvalidRequest, match=f"line 3: {told}"):
+        from_lines([json.dumps(SENT), "", json.dumps(line)])
 
 
 def trimmed(offset: int) -> list[Operation]:

@@ -1,7 +1,7 @@
-"""Reads the input of `millpond produce`, which may have byte order marks, Windows line ends or JSON arrays.
+"""Reads the input of commands, which may have byte order marks, Windows line ends or JSON arrays.
 
-Splits pieces of bytes into the texts of records: lines, JSON values, or the whole input. An unexpected
-format, such as a compressed file, is refused before anything is sent.
+For `millpond produce`, it splits pieces of bytes into the texts of records: lines, JSON values, or the whole
+input. An unexpected format, such as a compressed file, is refused before anything is sent.
 """
 
 from __future__ import annotations
@@ -10,7 +10,9 @@ import codecs
 import json
 from collections.abc import Mapping
 from types import MappingProxyType
-from typing import Final, Protocol
+from typing import BinaryIO, Final, Protocol
+
+import click
 
 from millpond.cli.json_values import JsonValues, is_cut_off
 from millpond.cli.streams import Lines
@@ -41,6 +43,20 @@ _PACKED: Final[Mapping[bytes, str]] = MappingProxyType(
 """The first bytes of compressed files, and what to do with each format."""
 _BEGINNINGS: Final = (*_MARKS, *_PACKED)
 _SNIFFED_BYTES: Final = 64
+
+
+def read_text(file: BinaryIO) -> str:
+    """Return a whole file of text in any Unicode encoding, with each line end as a line feed."""
+    data = file.read()
+    mark = next((mark for mark in _MARKS if data.startswith(mark)), b"")
+    encoding = _MARKS[mark] if mark else _sniffed(data)
+    try:
+        text = data[len(mark) :].decode(encoding)
+    except UnicodeDecodeError as error:
+        line = error.object[: error.start].decode(encoding).count("\n") + 1
+        name = getattr(file, "name", "the input")
+        raise click.UsageError(f"line {line} of {name} is not {encoding.upper()}; save it as UTF-8") from None
+    return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
 class _Splitter(Protocol):

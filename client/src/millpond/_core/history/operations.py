@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import asdict, dataclass
+from dataclasses import MISSING, asdict, dataclass, fields
 from typing import Final
 
 from millpond.wire.errors import InvalidRequest
@@ -147,7 +147,7 @@ class Settings:
 
 Operation = Send | Poll | Assign | Refused | Gap | Trim | Delete | Transaction | Crash | Settings
 
-_KINDS: Final[dict[str, Callable[..., Operation]]] = {
+_KINDS: Final[dict[str, type[Operation]]] = {
     "send": Send,
     "poll": Poll,
     "assign": Assign,
@@ -159,6 +159,11 @@ _KINDS: Final[dict[str, Callable[..., Operation]]] = {
     "crash": Crash,
     "settings": Settings,
 }
+_CHOICES: Final = {
+    "kind": (INVOKE, OK, FAIL, INFO),
+    "acks": ("all", "leader", "none"),
+    "isolation": ("committed", "uncommitted"),
+}
 
 
 def to_lines(history: Iterable[Operation]) -> Iterator[str]:
@@ -167,18 +172,66 @@ def to_lines(history: Iterable[Operation]) -> Iterator[str]:
 
 
 def from_lines(lines: Iterable[str]) -> list[Operation]:
-    """What `to_lines` made. Raises InvalidRequest for what is none."""
+    """Read what `to_lines` made. Blank lines are skipped.
+
+    Raises InvalidRequest for a line that is not an operation. Fields are checked strictly, because the
+    checker would pass over an operation whose `kind` is misspelt, and find nothing wrong.
+    """
     found = []
     for number, line in enumerate(lines, 1):
         try:
-            found.append(_from(json.loads(line)))
-        except (ValueError, KeyError, TypeError, AttributeError) as error:
-            raise InvalidRequest(reason=f"line {number} is no operation: {error}") from error
+            if line.strip():
+                found.append(_from(json.loads(line)))
+        except json.JSONDecodeError as error:
+            raise InvalidRequest(reason=f"line {number} is not JSON: {error.msg}") from error
+        except (ValueError, RecursionError) as error:
+            raise InvalidRequest(reason=f"line {number}: {error}") from error
     return found
 
 
-def _from(facts: dict[str, object]) -> Operation:
-    return _KINDS[str(facts["f"])](**{name: _tuples(value) for name, value in facts.items()})
+def _from(facts: object) -> Operation:
+    if not isinstance(facts, dict):
+        raise ValueError("an operation is a JSON object")  # noqa: TRY004 - the text is wrong, not the caller
+    kind = _KINDS.get(str(facts.get("f")))
+    if kind is None:
+        raise ValueError(f"'f' must be one of {', '.join(_KINDS)}")
+    known = {field.name: field for field in fields(kind)}
+    for name, field in known.items():
+        if name not in facts and field.default is MISSING:
+            raise ValueError(f"{facts['f']} needs the field {name!r}")
+    for name, value in facts.items():
+        if name not in known:
+            raise ValueError(f"{facts['f']} has no field {name!r}")
+        if name in _CHOICES and value not in _CHOICES[name]:
+            raise ValueError(f"{name!r} must be one of {', '.join(_CHOICES[name])}, not {value!r}")
+        what, fits = _TYPES[str(known[name].type)]
+        if not fits(value):
+            raise ValueError(f"{name!r} must be {what}")
+    return kind(**{name: _tuples(value) for name, value in facts.items()})
+
+
+def _is_name(value: object) -> bool:
+    """Programs may number their processes, partitions and values instead of naming them."""
+    return type(value) in (str, int)
+
+
+def _is_record(value: object) -> bool:
+    return isinstance(value, list) and len(value) == 2 and type(value[0]) is int and _is_name(value[1])
+
+
+_TYPES: Final[dict[str, tuple[str, Callable[[object], bool]]]] = {
+    "str": ("a string", _is_name),
+    "bool": ("true or false", lambda value: type(value) is bool),
+    "int": ("an integer", lambda value: type(value) is int),
+    "int | None": ("an integer", lambda value: value is None or type(value) is int),
+    "float": ("a number", lambda value: type(value) in (int, float)),
+    "tuple[str, ...]": ("a list of strings", lambda value: type(value) is list and all(map(_is_name, value))),
+    "tuple[tuple[int, str], ...]": (
+        "a list of pairs of offset and value",
+        lambda value: type(value) is list and all(map(_is_record, value)),
+    ),
+}
+"""What JSON a field takes, by its annotation."""
 
 
 def _tuples(value: object) -> object:

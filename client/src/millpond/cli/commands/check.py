@@ -2,21 +2,22 @@
 
 from __future__ import annotations
 
-from typing import TextIO
+from typing import BinaryIO
 
 import click
 
 from millpond._core.history.checker import check
 from millpond._core.history.operations import from_lines
 from millpond.cli.app import Command
+from millpond.cli.inputs import read_text
 from millpond.cli.output import print_table
 
 FAILED = 1
 
 
 @click.command("check", cls=Command)
-@click.argument("history", type=click.File(encoding="utf-8"))
-def command(history: TextIO) -> int:
+@click.argument("history", type=click.File("rb"))
+def command(history: BinaryIO) -> int:
     """Find what must not be in a HISTORY: lost, repeated, torn or aborted records, and reads that go back.
 
     The file has one JSON object a line, for each thing that a client did or was told. docs/history.md shows
@@ -26,7 +27,9 @@ def command(history: TextIO) -> int:
       millpond check history.jsonl
       ssh tester cat history.jsonl | millpond check -
     """
-    operations = from_lines(line for line in history if line.strip())
+    operations = from_lines(read_text(history).split("\n"))
+    if not operations:
+        raise click.UsageError("the history is empty, so nothing was checked")
     found = check(operations)
     if not found:
         print(f"{len(operations)} operations, and nothing is wrong")
