@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
+
+import pytest
 
 from millpond.wire.errors import BrokerNotReady, CoordinatorLoading
+from millpond_broker.coordinators.markers import Marker, Markers
 from millpond_broker.coordinators.transactions import TransactionCoordinator
-from millpond_broker.core.transactions.requests import Take
+from millpond_broker.core.transactions.requests import End, Inquire, Inquiry, Outcome, Take
+from millpond_broker.core.transactions.state import Part
 from millpond_broker.system import SystemClock
 from tests.unit.replication.brokers import brokers
 
@@ -46,3 +51,50 @@ async def test_a_coordinator_that_begins_without_a_lease_serves_once_it_has_one(
         assert taken.producer_id == 7
         running.cancel()
         await asyncio.wait([running])
+
+
+class NotedMarkers:
+    """Stands in for `Markers`: no partition is led here, and each hears at once."""
+
+    of = staticmethod(Markers.of)
+
+    def __init__(self) -> None:
+        self.written: list[Marker] = []
+
+    def write_here(self, *_: object) -> bool:
+        return False
+
+    async def write(self, markers: Iterable[Marker], _metadata_version: int) -> list[Marker]:
+        self.written += markers
+        return []
+
+
+@pytest.mark.parametrize("is_committed", [False, True])
+async def test_a_question_that_crosses_the_end_of_a_transaction_writes_no_marker(is_committed: bool) -> None:
+    """Rule 20: that end may be an abort, and may not be stored yet. Only its own marker follows it."""
+    async with asyncio.timeout(30), brokers() as cluster:
+        await cluster.create()
+        await cluster.settled()
+        node, markers = cluster.leader(), NotedMarkers()
+        made = TransactionCoordinator(
+            node.partition(),
+            markers,
+            SystemClock(),
+            has_lease=lambda: True,
+            feature_level=lambda: node.image.feature_level,
+            has_ended=None,
+            tell_group=None,
+        )
+        running = asyncio.create_task(made.run())
+        await cluster.until(lambda: made._tasks is not None)
+        name = await made.take(Take("billing", "one", 60_000, 7))
+        _, outcomes, _ = await asyncio.gather(
+            made.take(Take("other", "two", 60_000, 23)),  # the answer waits until this is stored
+            made.inquire(Inquire([Inquiry(name, 1000, "aa", 0)], [8])),
+            made.end(End("billing", "one", name, is_committed, 9, (Part("aa", (0,)),))),
+        )
+        running.cancel()
+        await asyncio.wait([running])
+        await cluster.settled()
+    assert outcomes == (Outcome.OPEN,)
+    assert markers.written == [Marker(b"\xaa", 0, name, is_committed)]

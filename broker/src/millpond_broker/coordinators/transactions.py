@@ -119,7 +119,8 @@ class TransactionCoordinator:
                 tasks.create_task(self._forget(), name="retention")
                 while True:
                     await asyncio.sleep(STORE_SECONDS)
-                    self._asked = {each: None for each in self._asked if self._is_open(each)}
+                    untold = self._machine.state.untold
+                    self._asked = {one: None for one in self._asked if one in untold or self._is_open(one)}
                     with suppress(MillpondError):  # tried again later
                         while (told := self._take_told()).transactions:
                             await self._ask(told)
@@ -182,16 +183,18 @@ class TransactionCoordinator:
         """See `Inquire`. Partitions that ask about a committed transaction are told before this returns, or
         INQUIRE_SECONDS_MAX later.
         """
+        # As of the instant at which the request is decided. When its answer comes, the state may have later
+        # decisions, which are not stored yet, or are aborts.
+        decisions = [self._machine.state.untold.get(each.transaction) for each in request.inquiries]
+        for inquiry in request.inquiries:
+            if not inquiry.group and self._is_open(inquiry.transaction):
+                self._asked[inquiry.transaction] = None
         outcomes: Sequence[r.Outcome] = await self._ask(request)
         left: list[Marker] = []
         metadata_version = 0
-        for inquiry, outcome in zip(request.inquiries, outcomes, strict=True):
-            if outcome is not r.Outcome.OPEN or inquiry.group:
-                continue
-            decision = self._machine.state.untold.get(inquiry.transaction)
-            if decision is None:
-                self._asked[inquiry.transaction] = None
-            else:
+        for inquiry, outcome, decision in zip(request.inquiries, outcomes, decisions, strict=True):
+            if outcome is r.Outcome.OPEN and decision is not None and not inquiry.group:
+                assert decision.is_committed, "what has ended otherwise is not called open"
                 place = bytes.fromhex(inquiry.topic_id), inquiry.partition
                 left.append(Marker(*place, inquiry.transaction, is_committed=True))
                 metadata_version = max(metadata_version, decision.metadata_version)
