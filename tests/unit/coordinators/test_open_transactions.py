@@ -132,3 +132,25 @@ async def test_a_commit_waits_for_all_records_and_for_their_replicas() -> None:
         node.partition().mark(WRITTEN, Nobody(), is_committed=False)
         await open_transactions.acknowledged(node.partition(), WRITTEN, 3)  # it has ended
         await cluster.settled()
+
+
+async def test_a_leader_without_its_lease_aborts_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Rule 22: its successor may have got the commit, which the coordinator has forgotten since."""
+    async with asyncio.timeout(30), brokers(TRANSACTIONS_LEVEL) as cluster:
+        await cluster.create()
+        await write(cluster)
+        node = cluster.leader()
+
+        async def ask(inquiries: Sequence[Inquiry]) -> list[Outcome | None]:
+            return [Outcome.ABORTED] * len(inquiries)
+
+        open_transactions = OpenTransactions(node.partitions, SystemClock(), ask)
+        running = asyncio.create_task(open_transactions.run())
+        with monkeypatch.context() as patch:
+            patch.setattr(node.partitions, "has_lease", lambda: False)
+            await open_transactions.has_ended([WRITTEN.producer_id])
+            assert committed_end(node) == 0, "its readers would pass over the record"
+        await open_transactions.has_ended([WRITTEN.producer_id])
+        assert committed_end(node) >= 1
+        running.cancel()
+        await cluster.settled()

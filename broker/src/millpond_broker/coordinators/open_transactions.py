@@ -177,6 +177,9 @@ class OpenTransactions:
             for found in due
         ]
         outcomes = await self._ask(inquiries)
+        if not self._partitions.has_lease():
+            # Another leader may have got the marker of a commit, which the coordinator has forgotten since.
+            outcomes = [None] * len(due)
         for found, outcome in zip(due, outcomes, strict=True):
             age = self._clock.monotonic() - found.since
             found.ask_at = now + min(max(age, ASK_SECONDS_MIN), ASK_SECONDS_MAX)
