@@ -83,6 +83,8 @@ class Transactional:
         self._next: Identity | None = None
         """The name of the next transaction. None: the id has to be taken, maybe again."""
         self._has_taken = False
+        self._is_asking = False
+        """A task waits for the name of the next transaction. Another question would make that name void."""
         self._fenced: ProducerFenced | None = None
         self._ends = EndStream(connection)
 
@@ -114,16 +116,18 @@ class Transactional:
         self._follow(answer)
 
     async def begin(self, deadline: Deadline) -> TransactionWrites:
-        """Begin a transaction. Raises InvalidRequest if one is open, and as `take`."""
+        """Begin a transaction. Raises InvalidRequest if one is open, begins or ends, and as `take`."""
         self._pipeline.check()
-        if self.is_open:
+        if self.is_open or self._is_asking:
             raise InvalidRequest(reason=_ONE_AT_A_TIME)
         if self._fenced is not None:
             raise self._fenced
         if self._next is None:
-            await self.take(deadline)
-            if self.is_open:  # another task was faster
-                raise InvalidRequest(reason=_ONE_AT_A_TIME)
+            self._is_asking = True
+            try:
+                await self.take(deadline)
+            finally:
+                self._is_asking = False
         assert self._next is not None, "it was taken"
         sender = self._pipeline.sender
         with self._pipeline.lock:
@@ -308,14 +312,18 @@ class Transactional:
 
     async def _end(self, request: Any, deadline: Deadline, *, is_told: bool = False) -> None:
         """Tell the coordinator how a transaction ends, unless it may have heard it, and follow its answer."""
-        if not is_told:
-            with suppress(BrokerNotReady):
-                is_told = await self._ends.tell(coordinator_of(self._connection.view, self.id), request)
-        answer = None
-        if is_told:
-            answer = await self._ends.answer(min(ATTEMPT_S, self._connection.left_s(deadline)))
-        if answer is None:
-            answer = await self._call("End", request, deadline, may_have_arrived=is_told)
+        self._is_asking = True
+        try:
+            if not is_told:
+                with suppress(BrokerNotReady):
+                    is_told = await self._ends.tell(coordinator_of(self._connection.view, self.id), request)
+            answer = None
+            if is_told:
+                answer = await self._ends.answer(min(ATTEMPT_S, self._connection.left_s(deadline)))
+            if answer is None:
+                answer = await self._call("End", request, deadline, may_have_arrived=is_told)
+        finally:
+            self._is_asking = False
         self._follow(answer)
 
     def _request(self, identity: Identity, writes: TransactionWrites, *, commit: bool) -> Any:
