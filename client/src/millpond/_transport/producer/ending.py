@@ -34,8 +34,8 @@ class EndStream:
         self._has_answered = False
         self._not_before = 0.0
 
-    async def tell(self, broker: int, request: Any) -> bool:
-        """Send a request to this broker. Return whether that may have worked."""
+    async def tell(self, broker: int, request: Any, seconds: float) -> bool:
+        """Send a request to this broker, within so many seconds. Return whether that may have worked."""
         now = self._connection.loop.time()
         if self._call is None or self._broker != broker or self._call.done():
             self.close()
@@ -47,7 +47,10 @@ class EndStream:
                 return False
             self._broker, self._has_answered = broker, False
         try:
-            await self._call.write(request)
+            async with asyncio.timeout(seconds):  # the first one waits for the connection
+                await self._call.write(request)
+        except TimeoutError:
+            self._failed()
         except WRITE_ERRORS:
             self._failed()
             return False
@@ -58,6 +61,8 @@ class EndStream:
 
     async def answer(self, seconds: float) -> Any:
         """The answer to the last request. None: there is none, and `End` has to be asked."""
+        if self._call is None:
+            return None
         answer: Any = None
         try:
             async with asyncio.timeout(seconds):

@@ -178,7 +178,7 @@ class Transactional:
         writes.is_ending = True
         is_told = False
         try:
-            is_told = await self._tell_early(writes)
+            is_told = await self._tell_early(writes, deadline)
             await self._pipeline.flush(self._connection.left_s(deadline))
         except OperationTimeout as late:
             await self.abort(writes)
@@ -218,7 +218,7 @@ class Transactional:
             raise
         writes.is_in_doubt = False
 
-    async def _tell_early(self, writes: TransactionWrites) -> bool:
+    async def _tell_early(self, writes: TransactionWrites, deadline: Deadline) -> bool:
         """Ask the coordinator to commit as soon as everything is acknowledged, if its broker leads all of the
         partitions that matter. Return whether it may have heard it.
         """
@@ -240,7 +240,7 @@ class Transactional:
         for topic in request.written:
             topic.records.extend(awaited.get((topic.topic_id, number), 0) for number in topic.partitions)
         writes.is_in_doubt = True
-        return await self._ends.tell(broker, request)
+        return await self._ends.tell(broker, request, self._attempt_s(deadline))
 
     async def _join(self, writes: TransactionWrites, deadline: Deadline) -> None:
         """Take the messages from their workers: from now on they are out until the transaction has ended."""
@@ -316,10 +316,11 @@ class Transactional:
         try:
             if not is_told:
                 with suppress(BrokerNotReady):
-                    is_told = await self._ends.tell(coordinator_of(self._connection.view, self.id), request)
+                    broker = coordinator_of(self._connection.view, self.id)
+                    is_told = await self._ends.tell(broker, request, self._attempt_s(deadline))
             answer = None
             if is_told:
-                answer = await self._ends.answer(min(ATTEMPT_S, self._connection.left_s(deadline)))
+                answer = await self._ends.answer(self._attempt_s(deadline))
             if answer is None:
                 answer = await self._call("End", request, deadline, may_have_arrived=is_told)
         finally:
@@ -344,6 +345,9 @@ class Transactional:
             ],
         )
 
+    def _attempt_s(self, deadline: Deadline) -> float:
+        return min(ATTEMPT_S, self._connection.left_s(deadline))
+
     def _follow(self, answer: Any) -> None:
         if answer.HasField("next"):
             self._next = Identity(answer.next.producer_id, answer.next.producer_epoch)
@@ -363,7 +367,7 @@ class Transactional:
         while True:
             try:
                 broker = coordinator_of(self._connection.view, self.id)
-                seconds = min(ATTEMPT_S, self._connection.left_s(deadline))
+                seconds = self._attempt_s(deadline)
                 return await self._connection.link(broker).call(TRANSACTIONS, method, request, seconds)
             except ProducerFenced as error:
                 if may_have_arrived:
