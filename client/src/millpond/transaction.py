@@ -16,7 +16,7 @@ from millpond._transport.producer.transactional import Transactional
 from millpond.consumer import Consumer
 from millpond.group_consumer import GroupConsumer
 from millpond.receipts import Received
-from millpond.wire.errors import InvalidConfig, InvalidRequest, MillpondError, OperationTimeout
+from millpond.wire.errors import InvalidConfig, InvalidRequest, MillpondError, OperationTimeout, Outcome
 
 _CANCELLED: Final = OperationTimeout(what="a commit that was cancelled", timeout=0.0)
 
@@ -58,18 +58,24 @@ class Transaction:
         has handed out.
 
         From then on the consumer commits nothing by itself. If the transaction is aborted, it hands out these
-        records again. Raises CommitFenced if the group has given a partition to another member; then the
-        transaction cannot be committed.
+        records again. Raises CommitFenced if the group has given a partition to another member. After
+        any error, or if this call is cancelled, the transaction cannot be committed.
         """
         writes = self._begun()
         if not isinstance(consumer, GroupConsumer):
             raise InvalidConfig(key="group", reason="only a consumer with group= has offsets to commit")
         deadline = self._transactional.deadline(self._timeout)
-        staged = await consumer._stage(deadline)  # noqa: SLF001 - its other half
-        self._staged.append((consumer, staged))
-        if staged.offsets:
-            member, group = consumer._member, consumer._group  # noqa: SLF001 - as above
-            await self._transactional.commit_offsets(writes, group, member, staged.offsets, deadline)
+        try:
+            staged = await consumer._stage(deadline)  # noqa: SLF001 - its other half
+            self._staged.append((consumer, staged))
+            if staged.offsets:
+                member, group = consumer._member, consumer._group  # noqa: SLF001 - as above
+                await self._transactional.commit_offsets(writes, group, member, staged.offsets, deadline)
+        except BaseException as error:  # also if it is cancelled: records must not count without offsets
+            if not writes.is_ending:
+                cancelled = InvalidRequest(reason="commit_offsets was cancelled")
+                writes.failed(error if isinstance(error, MillpondError) else cancelled)
+            raise
 
     def ack(self, message: Message[Any, Any] | Received) -> None:
         """Make it part of the transaction that a message of a work queue is done: one of a worker, or of
@@ -104,6 +110,8 @@ class Transaction:
             await self._transactional.commit(writes, self._transactional.deadline(self._timeout))
         except BaseException as error:  # also if this call is cancelled
             if writes.is_in_doubt:
+                if isinstance(error, MillpondError):
+                    error.outcome = Outcome.UNKNOWN
                 cause = error if isinstance(error, MillpondError) else _CANCELLED
                 for consumer, _ in self._staged:
                     consumer._is_lost_with(cause)  # noqa: SLF001 - as above

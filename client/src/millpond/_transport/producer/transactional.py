@@ -35,6 +35,7 @@ from millpond.wire.errors import (
     Outcome,
     ProducerFenced,
     TransactionAborted,
+    Unauthenticated,
     UnknownMember,
     caused,
 )
@@ -192,8 +193,6 @@ class Transactional:
         if writes.error is not None:
             await self.abort(writes)
             if isinstance(writes.error, ProducerFenced):
-                if writes.is_in_doubt:
-                    writes.error.outcome = Outcome.UNKNOWN
                 raise self._fence(writes.error)
             reason = f"part of it has failed: {writes.error}"
             if writes.is_in_doubt:
@@ -214,7 +213,8 @@ class Transactional:
         try:
             await self._end(request, deadline, is_told=is_told)
         except MillpondError as error:
-            writes.is_in_doubt = error.outcome is Outcome.UNKNOWN
+            is_cut_off = isinstance(error, ClientClosed | Unauthenticated)  # says nothing of earlier attempts
+            writes.is_in_doubt = is_cut_off or error.outcome is Outcome.UNKNOWN
             raise
         writes.is_in_doubt = False
 

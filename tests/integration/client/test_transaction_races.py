@@ -1,0 +1,138 @@
+"""Transactions of a producer that several tasks use, that is cancelled, or whose client closes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+from millpond._transport.channel import Link
+from millpond._transport.producer.ending import EndStream
+from millpond.client import Client
+from millpond.errors import (
+    ClientClosed,
+    InvalidRequest,
+    MillpondError,
+    OperationTimeout,
+    Outcome,
+    TransactionAborted,
+)
+from millpond.testing import LocalCluster
+from tests.integration.client.test_transaction_faults import read
+
+
+@pytest.fixture
+async def client(millpond_cluster: LocalCluster, millpond_topic: str) -> AsyncIterator[Client]:
+    async with millpond_cluster.client() as made:
+        await made.admin.create_topic(millpond_topic, partitions=1)
+        yield made
+
+
+async def test_tasks_that_begin_while_another_commits_lose_nothing(
+    client: Client, millpond_topic: str
+) -> None:
+    """Each of them would ask for a name, and one would commit under another than it has written with."""
+    committed = []
+    async with asyncio.timeout(60), client.producer(transactional_id=millpond_topic) as producer:
+
+        async def write(value: bytes) -> None:
+            with suppress(InvalidRequest):  # one at a time
+                async with producer.transaction():
+                    await producer.send(millpond_topic, value)
+                committed.append(value)
+
+        first = await producer.transaction().__aenter__()
+        await producer.send(millpond_topic, b"a")
+        ending = asyncio.create_task(first.commit())
+        while producer._transactional.has_open(first._writes):
+            await asyncio.sleep(0)
+        await asyncio.gather(ending, write(b"b"), write(b"c"))
+        await write(b"d")
+    assert b"d" in committed
+    assert sorted(await read(client, millpond_topic)) == [b"a", *committed]
+
+
+async def test_tasks_that_begin_together_after_a_failure_lose_nothing(
+    client: Client, millpond_topic: str
+) -> None:
+    """The producer has to ask for a name then. Only one of them does."""
+    committed = []
+    async with asyncio.timeout(60), client.producer(transactional_id=millpond_topic) as producer:
+
+        async def write(value: bytes) -> None:
+            with suppress(InvalidRequest):  # one at a time
+                async with producer.transaction():
+                    await producer.send(millpond_topic, value)
+                committed.append(value)
+
+        await client.admin.abort_transaction(millpond_topic)
+        with pytest.raises(TransactionAborted):
+            await write(b"x")
+        await asyncio.gather(write(b"a"), write(b"b"))
+    assert await read(client, millpond_topic) == committed == [b"a"]
+
+
+async def test_a_transaction_is_not_committed_without_offsets_that_were_cancelled(
+    client: Client, millpond_topic: str
+) -> None:
+    async with client.producer() as plain:
+        await plain.send(millpond_topic, b"a")
+    async with (
+        asyncio.timeout(60),
+        client.producer(transactional_id=millpond_topic) as producer,
+        client.consumer(millpond_topic, group=millpond_topic) as consumer,
+        producer.transaction() as transaction,
+    ):
+        assert await consumer.poll()
+        await producer.enqueue(millpond_topic, b"made of a")
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0):
+                await transaction.commit_offsets(consumer)
+        with pytest.raises(TransactionAborted, match="cancelled"):
+            await transaction.commit()
+
+
+async def test_a_commit_keeps_its_deadline_while_it_connects(
+    client: Client, millpond_topic: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first write to a stream waits for the connection, which a stopped broker never completes."""
+
+    class Connecting:
+        async def write(self, _request: Any) -> None:
+            await asyncio.Event().wait()
+
+        def done(self) -> bool:
+            return False
+
+        def cancel(self) -> None:
+            """Nothing was sent."""
+
+    stream = Link.stream
+    monkeypatch.setattr(
+        Link, "stream", lambda *asked: Connecting() if asked[-1] == "EndEach" else stream(*asked)
+    )
+    async with asyncio.timeout(20), client.producer(transactional_id=millpond_topic) as producer:
+        with pytest.raises(OperationTimeout):
+            async with producer.transaction(timeout=0.1):
+                await producer.send(millpond_topic, b"a")
+
+
+async def test_a_commit_whose_client_closes_before_the_answer_has_an_unknown_outcome(
+    client: Client, millpond_topic: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answer = EndStream.answer
+
+    async def closed(self: EndStream, seconds: float) -> Any:
+        await answer(self, seconds)
+        raise ClientClosed(what="client")
+
+    monkeypatch.setattr(EndStream, "answer", closed)
+    async with asyncio.timeout(60), client.producer(transactional_id=millpond_topic) as producer:
+        with pytest.raises(MillpondError) as raised:
+            async with producer.transaction():
+                await producer.send(millpond_topic, b"a")
+    assert await read(client, millpond_topic) == [b"a"]
+    assert raised.value.outcome is Outcome.UNKNOWN
