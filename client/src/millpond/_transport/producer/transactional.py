@@ -192,9 +192,13 @@ class Transactional:
             raise
         if writes.error is not None:
             await self.abort(writes)
-            if isinstance(writes.error, ProducerFenced):
-                raise self._fence(writes.error)
             reason = f"part of it has failed: {writes.error}"
+            if isinstance(writes.error, ProducerFenced):
+                # Partitions say so of every transaction that has ended. Only the coordinator knows whether
+                # another producer has the id.
+                if self._fenced is not None:
+                    raise self._fence(writes.error)
+                reason = "the cluster had ended it already, for instance after its time-out"
             if writes.is_in_doubt:
                 what = "committing a transaction"
                 raise OperationTimeout(what=what, timeout=deadline.timeout, reason=reason) from writes.error
