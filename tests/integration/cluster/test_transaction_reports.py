@@ -16,7 +16,7 @@ from contextlib import suppress
 import pytest
 
 from millpond.client import Client
-from millpond.errors import MillpondError
+from millpond.errors import MillpondError, TransactionAborted
 from millpond.testing import LocalCluster
 from tests.integration.cluster.conftest import healed
 from tests.integration.cluster.test_transactions import name, read, write
@@ -90,3 +90,94 @@ async def test_a_producer_goes_on_after_an_abort_with_records_on_their_way(
         async with asyncio.timeout(30), producer.transaction():
             await write(producer, topic, [b"a", b"b", b"c"])
     assert await read(client, topic) == [b"a", b"b", b"c"]
+
+
+async def test_a_producer_that_writes_on_after_its_transaction_was_aborted_is_not_fenced(
+    client: Client, topic: str, name: str
+) -> None:
+    """confluentinc/librdkafka#3297, spring-projects/spring-kafka#1998: a transaction that the cluster had
+    aborted ended its producer, as if another one had taken the id.
+    """
+    async with asyncio.timeout(60), client.producer(transactional_id=name) as producer:
+        async with producer.transaction() as transaction:
+            await producer.send(topic, b"x", partition=0)
+            await client.admin.abort_transaction(name)  # as its time-out does
+            while any(each.partitions for each in await client.admin.list_transactions()):
+                await asyncio.sleep(0.05)
+            await producer.enqueue(topic, b"y", partition=0)
+            with pytest.raises(TransactionAborted):
+                await transaction.commit()
+        async with producer.transaction():
+            await write(producer, topic, [b"a"])
+    assert await read(client, topic) == [b"a"]
+
+
+async def write_in_turn(client: Client, topic: str, name: str) -> None:
+    """Three transactions of one producer in partition 0, of which the second is aborted."""
+    async with client.producer(transactional_id=name) as producer:
+        for values in ([b"a"], [b"x", b"y"], [b"b"]):
+            async with producer.transaction() as transaction:
+                for value in values:
+                    await producer.send(topic, value, partition=0)
+                if b"x" in values:
+                    await transaction.abort()
+
+
+async def test_an_abort_between_two_commits_of_its_producer_hides_its_own_records_only(
+    client: Client, topic: str, name: str
+) -> None:
+    """kafka4beam/brod#659: the marker of the commit before was taken for that of the abort.
+    redpanda-data/redpanda#6630: readers of uncommitted records did not get aborted ones either.
+    """
+    await write_in_turn(client, topic, name)
+    assert await read(client, topic) == [b"a", b"b"]
+    assert await read(client, topic, "uncommitted") == [b"a", b"b", b"x", b"y"]
+
+
+async def test_a_reader_that_is_waiting_gets_nothing_of_transactions_that_are_aborted(
+    client: Client, topic: str, name: str
+) -> None:
+    """streamnative/kop#1283: it got records that were stored some time before their abort."""
+    async with asyncio.timeout(60), client.consumer(topic, partitions=[0]) as consumer:
+        writing = asyncio.create_task(write_in_turn(client, topic, name))
+        seen: list[bytes | None] = []
+        while b"b" not in seen:
+            seen += [record.value for record in await consumer.poll()]
+        await writing
+    assert seen == [b"a", b"b"]
+
+
+async def test_a_transaction_of_nothing_but_offsets_commits_the_latest(
+    client: Client, topic: str, name: str
+) -> None:
+    """nisshi-io/nisshi#716: its offsets were dropped, and giving them twice was an error."""
+    async with client.producer() as plain:
+        await write(plain, topic, [b"a", b"b", b"c"])
+    async with (
+        asyncio.timeout(60),
+        client.producer(transactional_id=name) as producer,
+        client.consumer(topic, group=name) as consumer,
+        producer.transaction() as transaction,
+    ):
+        for _ in range(3):
+            assert await consumer.poll(max_records=1)
+            await transaction.commit_offsets(consumer)
+    assert [each.lag_records for each in (await client.admin.describe_group(name)).offsets] == [0, 0, 0]
+
+
+async def test_compaction_drops_aborted_records_and_keeps_what_they_would_have_replaced(
+    client: Client, name: str
+) -> None:
+    """redpanda-data/redpanda#4824: an aborted record counted as the latest of its key.
+    redpanda-data/redpanda#4826: aborted records stayed.
+    """
+    await client.admin.create_topic(name, partitions=1, config={"cleanup_policy": "compact"})
+    async with client.producer(transactional_id=name) as producer:
+        for key, value in ((b"k", b"old"), (b"k", b"a"), (b"k", b"x"), (b"l", b"b")):
+            async with producer.transaction() as transaction:
+                await producer.send(name, value, key=key)
+                if value == b"x":
+                    await transaction.abort()
+    await client.admin.compact_topic(name)
+    assert await read(client, name) == await read(client, name, "uncommitted") == [b"a", b"b"]
+    await client.admin.delete_topic(name)
