@@ -69,8 +69,9 @@ class RebalanceAdmin:
         of their own; `at_once` partitions move at the same time. Producers and consumers are not interrupted.
 
         If this is interrupted, the moves that have begun go on, and another call does the rest;
-        `cancel_moves` undoes them. With `dry_run`, nothing is changed. Raises InvalidRequest if no broker
-        would be left, and OperationTimeout.
+        `cancel_moves` undoes them. With `dry_run`, nothing is changed. Raises OperationTimeout, and
+        InvalidRequest if no broker would be left, if one that has replicas is neither running nor in
+        `without`, or if somebody cancels a move meanwhile.
         """
         if throttle is not None and throttle < at_once:
             raise InvalidConfig(key="throttle", reason=f"{throttle} bytes a second are not enough")
@@ -86,6 +87,7 @@ class RebalanceAdmin:
             raise InvalidRequest(
                 reason=f"{replicas or 1} replicas need as many brokers, and {len(racks)} would be left"
             )
+        _refuse_absent(topics, {*racks, *without})
         moves = _moves(topics, racks, replicas)
         if not dry_run:
             await self._throttle(topics, None)  # an earlier call may have been killed
@@ -164,12 +166,21 @@ class RebalanceAdmin:
                         self._connection.check()
             finished = [key for key in moving if not self._is_moving(key)]
             for key in finished:
-                del moving[key]
+                self._check_arrived(moving.pop(key))
             done += len(finished)
 
     def _is_moving(self, key: TopicPartition) -> bool:
         topic = self._connection.view.topics.get(key.topic)
         return topic is not None and topic.partitions[key.partition].is_moving
+
+    def _check_arrived(self, move: Move) -> None:
+        """A move that was cancelled has ended, too, and its broker must not be taken for empty."""
+        topic = self._connection.view.topics.get(move.topic)
+        if topic is not None and {*topic.partitions[move.partition].replicas} != {*move.after}:
+            raise InvalidRequest(
+                reason=f"the move of {move.topic}-{move.partition} was cancelled or changed meanwhile,"
+                " so the rebalance is not complete"
+            )
 
     async def _copied(self, moving: Mapping[TopicPartition, Move]) -> float:
         """The share of records that the new replicas have."""
@@ -222,6 +233,16 @@ class RebalanceAdmin:
                 await calls.reassign(self._connection, topic.name, before, deadline)
                 cancelled += [TopicPartition(topic.name, partition) for partition in before]
         return cancelled
+
+
+def _refuse_absent(topics: Mapping[str, TopicView], expected: set[int]) -> None:
+    """A broker that is only being restarted would lose its replicas, and perhaps no other could take them."""
+    holders = {broker for topic in topics.values() for each in topic.partitions for broker in each.target}
+    if absent := sorted(holders - expected):
+        raise InvalidRequest(
+            reason=f"broker {absent[0]} has replicas and is not running: start it, or rebalance without it"
+            f" (--without {absent[0]}) if it is gone for good"
+        )
 
 
 def _moves(topics: Mapping[str, TopicView], racks: Mapping[int, str], replicas: int | None) -> list[Move]:

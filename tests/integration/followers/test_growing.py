@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections import Counter
 from pathlib import Path
 
@@ -128,6 +129,8 @@ async def test_three_become_five_then_one_is_lost_and_another_leaves(tmp_path: P
 
             cluster.kill(1)
             await becomes(client, 2, "fenced")
+            with pytest.raises(InvalidRequest, match="broker 2 has replicas and is not running"):
+                await client.admin.rebalance()
             await run("remove-voter", "2")
             await run("rebalance", "--without", "2")
             assert (await holders(client)).keys() == {1, 3, 4, 5}
@@ -140,6 +143,24 @@ async def test_three_become_five_then_one_is_lost_and_another_leaves(tmp_path: P
             await run("status")
         assert not load.failures
         await load.audit(cluster.bootstrap)
+
+
+async def test_a_rebalance_whose_move_is_cancelled_does_not_say_that_the_broker_is_empty():
+    async with LocalCluster(brokers=2, voters=1) as cluster, cluster.client(timeout=30) as client:
+        made = await client.admin.create_topic("t", partitions=1, replicas=1, config={"catch_up_rate": 1024})
+        async with client.producer() as producer:
+            for _ in range(8):
+                await producer.send("t", os.urandom(1 << 19))
+        begun = asyncio.Event()
+        emptying = asyncio.create_task(
+            client.admin.rebalance(
+                without=made.partitions[0].replicas, on_progress=lambda _: begun.set(), timeout=60
+            )
+        )
+        await asyncio.wait_for(begun.wait(), 30)
+        await client.admin.cancel_moves()
+        with pytest.raises(InvalidRequest, match="t-0 was cancelled"):
+            await emptying
 
 
 async def holders(client: Client) -> Counter[int]:
