@@ -136,3 +136,34 @@ async def test_a_commit_whose_client_closes_before_the_answer_has_an_unknown_out
                 await producer.send(millpond_topic, b"a")
     assert await read(client, millpond_topic) == [b"a"]
     assert raised.value.outcome is Outcome.UNKNOWN
+
+
+@pytest.mark.parametrize("failing", [b"0", b"1", b"3"])
+async def test_records_come_again_after_a_caught_exception_if_offsets_come_first(
+    client: Client, millpond_topic: str, failing: bytes
+) -> None:
+    """The copy of docs/transactions.md. The first two of these records are in its very first transaction."""
+    source, target = millpond_topic, f"{millpond_topic}-copy"
+    values, seen = [b"%d" % number for number in range(6)], []
+    await client.admin.create_topic(target, partitions=1)
+    async with client.producer() as producer:
+        for value in values:
+            await producer.enqueue(source, value)
+    async with (
+        asyncio.timeout(60),
+        client.consumer(source, group=source) as consumer,
+        client.producer(transactional_id=source) as producer,
+    ):
+        while values[-1] not in seen:
+            records = await consumer.poll(max_records=2, timeout=10)
+            with suppress(ZeroDivisionError):
+                async with producer.transaction() as transaction:
+                    await transaction.commit_offsets(consumer)
+                    for record in records:
+                        seen.append(record.value)
+                        await producer.send(target, record.value)
+                        if record.value == failing and seen.count(failing) == 1:
+                            raise ZeroDivisionError
+    assert seen.count(failing) == 2
+    assert await read(client, target) == values
+    assert [each.lag_records for each in (await client.admin.describe_group(source)).offsets] == [0]
