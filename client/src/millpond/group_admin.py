@@ -12,6 +12,7 @@ from millpond._core.cluster_view import TopicView
 from millpond._core.retry import Deadline
 from millpond._core.timestamps import milliseconds
 from millpond._transport.admin import groups as calls
+from millpond._transport.admin import transactions
 from millpond._transport.admin.offsets import (
     OffsetAnswer,
     OffsetQuestion,
@@ -64,12 +65,26 @@ class GroupMember:
 
 
 @dataclass(frozen=True, kw_only=True)
+class HeldUp:
+    """The open transaction that readers of a partition cannot pass. It begins at `offset`, and has been open
+    for at least `seconds`.
+
+    `transactional_id` is None if it is another principal's and the caller may not read the cluster. It and
+    `seconds` are also None if the broker that knows them does not tell.
+    """
+
+    offset: int
+    transactional_id: str | None = None
+    seconds: float | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
 class GroupOffset:
     """How far a group is in one partition. `committed` is the next offset that it reads, or None.
 
     `lag_records` counts the records that it has not committed, and `lag_seconds` is the age of the first of
     them, by its timestamp; 0 if there are none. It is None if a broker of an earlier version leads the
-    partition.
+    partition. `held_up` is there while an open transaction keeps the group from reading to the end.
     """
 
     topic: str
@@ -78,10 +93,14 @@ class GroupOffset:
     log_end: int
     lag_records: int
     lag_seconds: float | None
+    held_up: HeldUp | None = None
 
     def as_dict(self) -> dict[str, Any]:
-        """Return the object that the command line prints as JSON."""
-        return asdict(self)
+        """Return the object that the command line prints as JSON. It has `held_up` only if there is one."""
+        found = asdict(self)
+        if self.held_up is None:
+            del found["held_up"]
+        return found
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -234,10 +253,16 @@ class GroupAdmin:
         deadline: Deadline,
     ) -> tuple[GroupOffset, ...]:
         questions = [
-            OffsetQuestion(topic, key.partition, next_offset=committed[key] or 0)
+            OffsetQuestion(topic, key.partition, next_offset=committed[key] or 0, uncommitted=True)
             for key, topic in topics.items()
         ]
         ends = await list_offsets(self._connection, questions, deadline)
+        stops = {
+            key: end.last_stable
+            for key, end in ends.items()
+            if end.last_stable is not None and (committed[key] or 0) <= end.last_stable < end.high_watermark
+        }
+        held_up = await self._held_up(topics, stops, deadline) if stops else {}
         return tuple(
             GroupOffset(
                 topic=key.topic,
@@ -246,9 +271,40 @@ class GroupAdmin:
                 log_end=end.log_end,
                 lag_records=_lag(end, committed[key] or 0),
                 lag_seconds=None if end.waiting_ms is None else end.waiting_ms / 1000,
+                held_up=held_up.get(key),
             )
             for key, end in sorted(ends.items())
         )
+
+    async def _held_up(
+        self,
+        topics: Mapping[TopicPartition, TopicView],
+        stops: Mapping[TopicPartition, int],
+        deadline: Deadline,
+    ) -> dict[TopicPartition, HeldUp]:
+        """The transactions that begin at these offsets. Brokers are asked once and may refuse: the lag is
+        worth having without the names.
+        """
+        answers, _ = await transactions.list_once(self._connection, deadline)
+        ids = {
+            each.transaction.producer_id: each.transactional_id
+            for answer in answers.values()
+            for each in answer.ids
+        }
+        begun = {
+            (each.topic_id, each.partition, each.offset): each
+            for answer in answers.values()
+            for each in answer.open
+        }
+        found: dict[TopicPartition, HeldUp] = {}
+        for key, offset in stops.items():
+            leader = self._connection.view.leader(*key)
+            if (first := begun.get((topics[key].topic_id, key.partition, offset))) is not None:
+                name = ids.get(first.transaction.producer_id)
+                found[key] = HeldUp(offset=offset, transactional_id=name, seconds=first.open_ms / 1000)
+            elif leader is None or leader.id not in answers:  # else it has ended meanwhile
+                found[key] = HeldUp(offset=offset)
+        return found
 
 
 def _lag(end: OffsetAnswer, next_offset: int) -> int:

@@ -37,3 +37,18 @@ def test_a_history_with_an_aborted_read_fails_the_check(cli: Cli) -> None:
     lines = [json.dumps(each | {"time": at, "process": "p"}) for at, each in enumerate(history)]
     assert b"G1a" in cli.run("check", "-", stdin="\n".join(lines).encode(), status=1).stdout
     assert b"nothing is wrong" in cli.run("check", "-", stdin="\n".join(lines[:-1]).encode()).stdout
+
+
+def test_the_lag_of_a_group_names_the_transaction_that_holds_it_up(cli: Cli, cluster: LocalCluster) -> None:
+    topic = cli.topic()
+    cli.run("produce", topic, stdin=b"a\n")
+    cli.run("consume", topic, "--group", topic)
+    with cluster.sync_client() as client, client.producer(transactional_id=topic) as producer:
+        with producer.transaction():
+            producer.send(topic, b"b", partition=0)
+            line = f"{topic}-0 is held up at offset 1 by transaction {topic!r}, open for "
+            assert line in cli.text("group", "describe", topic)
+            held_up = cli.json("group", "describe", topic)[0]["offsets"][0]["held_up"]
+            assert held_up.pop("seconds") > 0
+            assert held_up == {"offset": 1, "transactional_id": topic}
+        assert client.admin.describe_group(topic).offsets[0].held_up is None

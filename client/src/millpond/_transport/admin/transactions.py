@@ -19,18 +19,31 @@ async def list_transactions(connection: Connection, deadline: Deadline) -> list[
     """What each broker knows. Fail-overs are waited for; raises the error of one that does not answer."""
     failures = 0
     while True:
-        running = [broker.id for broker in connection.view.brokers.values() if broker.state == "running"]
-        request = pb.ListTransactionsRequest()
-        answers: list[Any] = await asyncio.gather(
-            *(_ask(connection, broker, "List", request, deadline) for broker in running),
-            return_exceptions=True,
-        )
-        errors = [answer for answer in answers if isinstance(answer, BaseException)]
+        answers, errors = await list_once(connection, deadline)
         if not errors:
-            return answers
-        if not isinstance(errors[0], MillpondError):
-            raise errors[0]
+            return list(answers.values())
         failures = await pause(connection, errors[0], failures, deadline, "listing transactions")
+
+
+async def list_once(
+    connection: Connection, deadline: Deadline
+) -> tuple[dict[int, pb.ListTransactionsResponse], list[MillpondError]]:
+    """Ask each running broker once. Returns the answers by broker id, and the errors of the others."""
+    running = [broker.id for broker in connection.view.brokers.values() if broker.state == "running"]
+    request = pb.ListTransactionsRequest()
+    results = await asyncio.gather(
+        *(_ask(connection, broker, "List", request, deadline) for broker in running), return_exceptions=True
+    )
+    answers: dict[int, pb.ListTransactionsResponse] = {}
+    errors: list[MillpondError] = []
+    for broker, result in zip(running, results, strict=True):
+        if isinstance(result, MillpondError):
+            errors.append(result)
+        elif isinstance(result, BaseException):
+            raise result
+        else:
+            answers[broker] = result
+    return answers, errors
 
 
 async def abort_transaction(

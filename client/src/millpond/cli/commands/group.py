@@ -14,7 +14,7 @@ from millpond.cli.values import TIMES, as_time, position
 
 if TYPE_CHECKING:
     from millpond.client import Client
-    from millpond.group_admin import GroupDescription, GroupListing
+    from millpond.group_admin import GroupDescription, GroupListing, HeldUp
     from millpond.wire.record import TopicPartition
 
 
@@ -64,7 +64,8 @@ def describe(common: CommonOptions, group: str) -> None:
 
     COMMITTED is the offset of the next record that the group reads. The lag is what it has not read: the
     number of records, and how many seconds ago the first of them was written. A member is stuck if it has
-    committed nothing for a minute, although it is alive and its lag grows.
+    committed nothing for a minute, although it is alive and its lag grows. Below the table are the
+    partitions in which an open transaction holds the group up.
 
     Examples:
       millpond group describe billing
@@ -85,8 +86,19 @@ def describe(common: CommonOptions, group: str) -> None:
         reader = readers.get((each.topic, each.partition))  # type: ignore[call-overload]  # it is equal to a tuple
         who = None if reader is None else f"{reader.client_id} at {reader.address} ({reader.id[:8]})"
         who = f"{who}, stuck" if reader is not None and reader.stuck else who
-        rows.append((*each.as_dict().values(), who))
+        lag = each.lag_records, each.lag_seconds
+        rows.append((each.topic, each.partition, each.committed, each.log_end, *lag, who))
     print_table("TOPIC PARTITION COMMITTED LOG-END LAG LAG-SECONDS MEMBER".split(), rows)
+    for each in found.offsets:
+        if each.held_up is not None:
+            print(f"{each.topic}-{each.partition} is held up {_where_and_why(each.held_up)}")
+
+
+def _where_and_why(held_up: HeldUp) -> str:
+    name = held_up.transactional_id
+    which = "a transaction" if name is None else f"transaction {name!r}"
+    age = "" if held_up.seconds is None else f", open for {held_up.seconds:.1f} s"
+    return f"at offset {held_up.offset} by {which}{age}"
 
 
 @command.command("reset-offsets", epilog=TIMES)
