@@ -113,9 +113,11 @@ class Producers:
         return None
 
     def observe(self, header: BatchHeader) -> None:
-        """Record a batch that is in the log. Batches without a producer id are ignored."""
+        """Record a batch that is in the log. Of those without a producer id only empty ones matter."""
         self._latest = max(self._latest, header.max_timestamp)
         if header.producer_id == NO_PRODUCER_ID:
+            if not header.record_count:
+                self.transactions.observe_empty(header)
             return
         if header.attributes & Attributes.TRANSACTIONAL:
             self.transactions.observe(header)

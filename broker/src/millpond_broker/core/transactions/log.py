@@ -102,7 +102,19 @@ class LogTransactions:
         if offsets is not None and header.base_sequence != _COMMITTED:
             for part in offsets:
                 self.aborted.add(*part)
-        self._markers.append(header.base_offset)
+        self._note_marker(header.base_offset)
+
+    def observe_empty(self, header: BatchHeader) -> None:
+        """Record a batch without records or a producer. That is what a restored log has in place of aborted
+        batches (see `concealed`) and of markers, and their offsets are no records for readers either.
+        """
+        if header.attributes & Attributes.CONTROL:
+            self.aborted.add(header.base_offset, header.next_offset)
+        elif not header.last_offset_delta:
+            self._note_marker(header.base_offset)
+
+    def _note_marker(self, offset: int) -> None:
+        self._markers.append(offset)
         self._counts.append((self._counts[-1] if self._counts else 0) + 1)
         if len(self._markers) > MARKERS_MAX:
             half = len(self._markers) // 2

@@ -1,0 +1,35 @@
+"""A topic that was written in transactions, after a restore."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+from millpond.backup import back_up, opened, restore
+from millpond.testing import LocalCluster
+
+
+async def test_the_lag_in_a_restored_topic_counts_neither_markers_nor_what_was_aborted(
+    millpond_cluster: LocalCluster, millpond_topic: str, tmp_path: Path
+) -> None:
+    topic = millpond_topic
+    async with millpond_cluster.client() as client:
+        await client.admin.create_topic(topic, partitions=1)
+        async with client.producer(transactional_id=topic) as producer:
+            for value in (b"a", b"aborted", b"b"):
+                with suppress(ZeroDivisionError):
+                    async with producer.transaction():
+                        await producer.enqueue(topic, value)
+                        await producer.send(topic, value)
+                        if value == b"aborted":
+                            raise ZeroDivisionError
+        async with client.consumer(topic, group=topic, stop="end") as consumer:
+            assert len([record async for record in consumer]) == 4
+        async with opened(str(tmp_path / "backup"), is_new=True) as store:
+            await back_up(client, store, topics=[topic])
+            await client.admin.delete_topic(topic)
+            await restore(client, store, topics=[topic])
+        for offset, records in ((8, 0), (2, 2), (0, 4)):
+            await client.admin.reset_offsets(topic, topic, to=offset)
+            (found,) = (await client.admin.describe_group(topic)).offsets
+            assert (found.committed, found.log_end, found.lag_records) == (offset, 9, records)
