@@ -1,13 +1,15 @@
 """Transactions on three real brokers: what readers get, who is fenced, what a death leaves, and exactly-once
-copies while brokers die.
+copies while brokers and the copier die.
 """
 
 from __future__ import annotations
 
 import asyncio
+import sys
 import uuid
 from collections.abc import Sequence
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
@@ -17,9 +19,15 @@ from millpond.errors import InvalidRequest, MillpondError, ProducerFenced, Trans
 from millpond.producer import Producer
 from millpond.testing import LocalCluster
 from millpond.worker import Message
+from tests.awake import awake
+from tests.integration.cluster import copier
 from tests.integration.cluster.conftest import controller_of, healed, led_by
 
 PARTITIONS = range(3)
+PORTION = 300
+"""Records that are copied between two kills, at least."""
+STANDSTILL_S = 60.0
+"""For so long a copy may make no progress at all."""
 
 
 async def read(client: Client, topic: str, isolation: Isolation = "committed") -> list[bytes | None]:
@@ -111,62 +119,84 @@ async def test_administrators_see_who_holds_up_readers_and_end_it(
         await client.admin.abort_transaction("nobody")
 
 
+class Copy:
+    """A copier in a process of its own, and the numbers that it is given to copy."""
+
+    def __init__(self, cluster: LocalCluster, client: Client, target: str, name: str) -> None:
+        self.source = f"{target}-source"
+        self.written = 0
+        self.kills = 0
+        self._client = client
+        self._target = target
+        self._command = [sys.executable, "-m", copier.__name__, cluster.bootstrap, self.source, target, name]
+        self._process: asyncio.subprocess.Process | None = None
+
+    async def start(self) -> None:
+        self._process = await asyncio.create_subprocess_exec(*self._command, cwd=Path(__file__).parents[3])
+
+    async def kill(self) -> None:
+        """With SIGKILL."""
+        if self._process is not None and self._process.returncode is None:
+            self._process.kill()
+            await self._process.wait()
+            self.kills += 1
+
+    async def goes_on(self) -> None:
+        """Wait until it has copied another portion. There is more for it to copy when this returns."""
+        wanted = len(await read(self._client, self._target)) + PORTION
+        await self._give(wanted + PORTION)
+        await self._give(await self.reaches(wanted) + PORTION)
+
+    async def _give(self, count: int) -> None:
+        async with self._client.producer() as producer:
+            await write(producer, self.source, [b"%d" % number for number in range(self.written, count)])
+        self.written = max(self.written, count)
+
+    async def reaches(self, count: int) -> int:
+        """How many records are copied, once they are so many. It may take any time while they become more."""
+        before, moved_at = 0, awake()
+        while (copied := len(await read(self._client, self._target))) < count:
+            if copied > before:
+                before, moved_at = copied, awake()
+            assert self._process is not None
+            assert self._process.returncode is None, "the copier has ended by itself"
+            assert awake() - moved_at < STANDSTILL_S, f"the copy stands still at {copied} of {count}"
+            await asyncio.sleep(0.05)
+        return copied
+
+
+@pytest.mark.timeout(600)  # it notices by itself when nothing moves
 async def test_a_copy_counts_everything_once_while_brokers_die(
     three: LocalCluster, client: Client, topic: str, name: str
 ) -> None:
     """Rule 23: offsets and records of a transaction count together. Each broker is killed once, so every
-    coordinator, leader and controller is, and each time while records are being copied.
+    coordinator, leader and controller is, and the copier as often: each time while records are being copied.
+    `pytest -s` shows the counts.
     """
-    portion, count = 1000, 3000
-    source = f"{topic}-source"
-    await client.admin.create_topic(source, partitions=3)
-    copying = asyncio.create_task(copy(three, source, topic, name, count))
+    copy, victims = Copy(three, client, topic, name), range(3)
+    await client.admin.create_topic(copy.source, partitions=3)
     try:
-        for victim in range(3):
-            before, written = victim * portion, (victim + 1) * portion
-            async with client.producer() as producer:
-                await write(producer, source, [b"%d" % number for number in range(before, written)])
-            copied = await copied_beyond(client, topic, before)
-            assert copied < written, "it dies in the middle"
+        await copy.start()
+        for victim in victims:
+            await copy.goes_on()
             three.kill(victim)
-            await copied_beyond(client, topic, copied)  # the others go on without it
+            await copy.goes_on()  # the others go on without it
+            await copy.kill()
+            await copy.start()
             await three.aio.restart(victim)
             await healed(client, elect=False)
-        async with asyncio.timeout(60):
-            await copying
+        await copy.reaches(copy.written)
+        async with asyncio.timeout(STANDSTILL_S):  # the group may hear of the last commit after the readers
+            while any(each.lag_records for each in (await client.admin.describe_group(name)).offsets):
+                await asyncio.sleep(0.05)
+        kills = copy.kills
     finally:
-        copying.cancel()
+        await copy.kill()
     copied = await read(client, topic)
-    assert len(copied) == len(set(copied)) == count
-    described = await client.admin.describe_group(name)
-    assert sum(each.lag_records for each in described.offsets) == 0
-    await client.admin.delete_topic(source)
-
-
-async def copied_beyond(client: Client, topic: str, count: int) -> int:
-    """How many records are there, once they are more than so many."""
-    async with asyncio.timeout(60):
-        while (copied := len(await read(client, topic))) <= count:
-            await asyncio.sleep(0.02)
-    return copied
-
-
-async def copy(three: LocalCluster, source: str, target: str, name: str, count: int) -> None:
-    """Copy everything in small transactions, and begin again after whatever fails."""
-    done = 0
-    async with three.client() as client:
-        while done < count:
-            with suppress(MillpondError):
-                async with (
-                    client.producer(transactional_id=name) as producer,
-                    client.consumer(source, group=name, session_timeout=2.0) as consumer,
-                ):
-                    while (done := len(await read(client, target))) < count:
-                        async with producer.transaction() as transaction:
-                            for record in await consumer.poll(max_records=20, timeout=1.0):
-                                assert record.value is not None
-                                await producer.enqueue(target, record.value, partition=record.partition)
-                            await transaction.commit_offsets(consumer)
+    print(f"{len(copied)} of {copy.written} records, {len(victims)} kills of brokers, {kills} of the copier")
+    assert copied == sorted([b"%d" % number for number in range(copy.written)], key=str)
+    assert kills == len(victims)
+    await client.admin.delete_topic(copy.source)
 
 
 async def test_a_transaction_outlives_its_coordinator_and_its_leaders(
