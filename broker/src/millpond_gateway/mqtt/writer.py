@@ -17,7 +17,7 @@ PACKET_BYTES_MAX: Final = 268_435_460
 class Writer:
     """Encodes what one connection sends."""
 
-    __slots__ = ("_alias_max", "_aliases", "_bytes_max", "_wants_reasons", "is_plain", "version")
+    __slots__ = ("_alias_max", "_aliases", "_bytes_max", "_is_kept", "_wants_reasons", "is_plain", "version")
 
     def __init__(self, connect: Connect) -> None:
         properties = connect.properties
@@ -25,6 +25,7 @@ class Writer:
         self._bytes_max = properties.packet_bytes_max or PACKET_BYTES_MAX
         self._alias_max = min(properties.topic_alias_max or 0, ALIASES_MAX)
         self._aliases: dict[str, int] = {}
+        self._is_kept = bool(properties.session_expiry_s)
         self.is_plain: Final = properties.packet_bytes_max is None and not self._alias_max
         """Whether messages need nothing of their own for this client."""
         self._wants_reasons = properties.request_problem_information != 0
@@ -56,7 +57,9 @@ class Writer:
         """A PUBLISH that no other client gets."""
         topic, used = due.message.topic, len(self._aliases)
         alias = self._aliases.get(topic)
-        if alias is not None or used < self._alias_max:  # [MQTT-3.1.2-26] and -27
+        # With QoS 2 it waits until a kept session is stored. Others pass it, and must not rely on its alias.
+        may_name = used < self._alias_max and not (due.qos == 2 and self._is_kept)
+        if alias is not None or may_name:  # [MQTT-3.1.2-26] and -27
             data = self._publish(due, left_s, topic if alias is None else "", alias or used + 1)
             if len(data) <= self._bytes_max:
                 self._aliases.setdefault(topic, used + 1)

@@ -145,6 +145,13 @@ def test_aliases_replace_topics_as_far_as_the_client_allows_mqtt_3_1_2_26():
     assert (other.topic, other.properties.topic_alias) == ("u", None)
 
 
+def test_a_message_that_waits_until_its_session_is_stored_introduces_no_alias():
+    """Messages with a lower QoS overtake it, and would use an alias that the client does not know yet."""
+    session = kept(topic_alias_max=1)
+    sent = [offer(session, message(offset, qos=qos))[0] for offset, qos in enumerate((2, 1, 2))]
+    assert [(each.topic, each.properties.topic_alias) for each in sent] == [("t", None), ("t", 1), ("", 1)]
+
+
 def test_a_message_that_is_too_large_counts_as_sent_mqtt_3_1_2_25():
     session = kept(packet_bytes_max=30)
     assert offer(session, message(payload=bytes(40))) == []
