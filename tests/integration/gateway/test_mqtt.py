@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import time
 import uuid
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -254,6 +256,59 @@ def test_refusals_are_told(gateways: tuple[str, str], name: str):
         terms = client.connack.properties
         assert terms.server_keep_alive_s == 60
         assert (terms.assigned_client_id or "").startswith("mqtt-")
+
+
+@pytest.mark.parametrize("prefix", ["$queue/", "$share/group/"])
+def test_a_packet_id_of_qos_2_is_released_before_it_is_used_again(address: str, name: str, prefix: str):
+    """Otherwise the client takes the next message with that id for the one that it has, and drops it."""
+    kept = {"version": V3, "clean": False}
+    worker = MqttClient(address, name, **kept)
+    worker.subscribe(prefix + name)
+    worker.publish(prefix.removeprefix("$share/group/") + name, b"job", qos=2)
+    first = worker.expect(Publish)
+    worker.cut()
+    with MqttClient(address, name, **kept) as worker:
+        assert worker.read() == Pubrel(first.packet_id)
+
+
+def test_retained_and_other_messages_stay_in_order_in_a_queue_that_binds_them(address: str, name: str):
+    with MqttClient(address) as client:
+        wanted = json.dumps({"name": name, "partitions": 1, "binds": [name]})
+        client.publish("$admin/queue/create", wanted.encode())
+        sent = [Publish(name, b"%d" % number, 1, number == 1, packet_id=number) for number in (1, 2)]
+        client.send_bytes(b"".join(encode(each, V5) for each in sent))
+        assert [client.expect(Puback).packet_id for _ in sent] == [1, 2]
+    with MqttClient(address, version=V3) as worker:
+        worker.subscribe(f"$queue/{name}", qos=1)
+        assert worker.payloads(2) == [b"1", b"2"]
+
+
+def test_a_message_that_is_too_large_as_a_record_is_refused_by_itself(address: str, name: str):
+    """Names of user properties that could be taken for ours get longer."""
+    properties = Properties(user_properties=(("mqtt-", ""),) * 1000)
+    with MqttClient(address) as client:
+        payload = bytes((client.connack.properties.packet_bytes_max or 0) - 10_100)
+        assert client.publish(name, payload, properties=properties) is ReasonCode.QUOTA_EXCEEDED
+        assert client.publish(name, b"small") is ReasonCode.SUCCESS
+
+
+def test_a_refused_filter_cannot_be_shared_either(address: str):
+    with MqttClient(address) as client:
+        assert client.subscribe("$share/group/test/nosubscribe")[0].is_failure
+
+
+def test_a_session_is_whole_after_a_storm_of_connections(gateways: tuple[str, str], name: str):
+    kept = {"clean": False, "session_expiry_s": 60}
+    with MqttClient(gateways[0], name, **kept) as client:
+        client.subscribe(name, qos=1)
+    with MqttClient(gateways[0]) as publisher:
+        publisher.publish(name, b"waits")
+    with ThreadPoolExecutor(8) as threads:
+        for each in threads.map(lambda _: MqttClient(gateways[0], name, **kept), range(40)):
+            each.cut()
+    with MqttClient(gateways[1], name, **kept) as client:
+        assert client.connack.session_present
+        assert client.payloads(1) == [b"waits"]
 
 
 # --- what others have reported of their brokers, replayed --------------------------------------------------

@@ -184,3 +184,25 @@ def test_removing_a_retained_message_leaves_that_of_the_level_above(address: str
         assert client.payloads(1) == [name.encode()]
         assert is_quiet(client)
         assert client.subscribe(f"$share/1/{name}/shared/#", qos=1) == (1,)
+
+
+def test_a_message_with_qos_2_can_be_repeated_more_than_once(address: str, name: str):
+    """Elsewhere, the first repetition was refused, or the second one ended the connection."""
+    with MqttClient(address) as reader, MqttClient(address) as publisher:
+        reader.subscribe(name, qos=1)
+        for number in range(3):
+            publisher.send(Publish(name, b"once", 2, is_duplicate=number > 0, packet_id=1000))
+            assert publisher.expect(Pubrec) == Pubrec(1000)
+        publisher.publish(name, b"next")
+        assert reader.payloads(2) == [b"once", b"next"]
+
+
+def test_a_subscription_that_is_repeated_after_a_take_over_delivers_once(address: str, name: str):
+    """Elsewhere, each message came twice."""
+    with MqttClient(address, name, **KEPT) as first:
+        first.subscribe(name)
+        with MqttClient(address, name, **KEPT) as second:
+            second.subscribe(name)
+            for payload in (b"1", b"2"):
+                second.publish(name, payload, qos=0)
+            assert second.payloads(2) == [b"1", b"2"]

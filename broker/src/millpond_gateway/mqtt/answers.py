@@ -25,11 +25,11 @@ def is_refusal(error: MillpondError, *, is_v5: bool) -> bool:
     send it again, as it may have the only copy.
 
     Version 3.1.1 has no reason codes. Its clients take every acknowledgement for a success, so that they get
-    none for a message for which there is no room.
+    none for a message for which there is no room, or once their credentials have ended.
     """
-    if isinstance(error, QuotaExceeded):
+    if isinstance(error, QuotaExceeded | Unauthenticated):
         return is_v5
-    return isinstance(error, Forbidden | InvalidRecord | RecordTooLarge | Unauthenticated)
+    return isinstance(error, Forbidden | InvalidRecord | RecordTooLarge)
 
 
 def refused_by_cluster(error: MillpondError) -> Answer:

@@ -16,8 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 from millpond.errors import MillpondError, Unauthenticated
 from millpond_gateway.cluster import Cluster
 from millpond_gateway.mqtt.answers import is_refusal, refused_by_cluster
-from millpond_gateway.mqtt.filters import is_topic
-from millpond_gateway.mqtt.incoming import RECEIVE_MAX, TOPIC_ALIAS_MAX
+from millpond_gateway.mqtt.incoming import RECEIVE_MAX, TOPIC_ALIAS_MAX, check_connect
 from millpond_gateway.mqtt.link import Link
 from millpond_gateway.mqtt.messages import Message
 from millpond_gateway.mqtt.outgoing import Due
@@ -71,8 +70,6 @@ TOGETHER: Final = 100
 """After so many packets of one client others get their turn: each may be a message for many."""
 RETAINED_TOGETHER: Final = 50
 """After so many retained messages it is seen whether the client takes them."""
-WILL_BYTES_MAX: Final = 512 << 10
-"""It is stored with its session, in one record."""
 WRITTEN_BYTES_MAX: Final = 1 << 20
 """With more than this unsent, a client gets no messages with QoS 0."""
 
@@ -356,19 +353,9 @@ class Connection:
 
     async def _open(self, connect: Connect) -> None:
         self._connect = connect
-        client_id = connect.client_id
-        if not client_id and connect.version is Version.V3_1_1 and not connect.clean_start:
-            # [MQTT-3.1.3-8] of version 3.1.1
-            raise Malformed("a client without an id has no session", ReasonCode.CLIENT_IDENTIFIER_NOT_VALID)
-        if connect.properties.authentication_method is not None:  # [MQTT-4.12.0-1]
-            raise Malformed("no authentication method is known", ReasonCode.BAD_AUTHENTICATION_METHOD)
+        check_connect(connect)
+        client_id = connect.client_id or f"mqtt-{secrets.token_hex(10)}"  # [MQTT-3.1.3-6]
         will = connect.will
-        if will is not None and not is_topic(will.topic):
-            raise Malformed("the topic of the will is no topic name", ReasonCode.TOPIC_NAME_INVALID)
-        if will is not None and len(will.payload) > WILL_BYTES_MAX:
-            raise Malformed(f"a will has at most {WILL_BYTES_MAX} bytes", ReasonCode.QUOTA_EXCEEDED)
-        if not client_id:
-            client_id = f"mqtt-{secrets.token_hex(10)}"  # [MQTT-3.1.3-6]
         try:
             async with asyncio.timeout(CONNECT_S):
                 hub = await self._hubs.of(connect)
@@ -477,7 +464,9 @@ class Connection:
         acknowledgement, the client sends it again.
         """
         try:
-            return self.hub.answer_of(await stored)
+            answer, is_final = self.hub.answer_of(await stored), True
+            if answer.reason == 0 or (self.is_v5 and publish.qos):
+                return answer  # otherwise only the log can tell that it was refused
         except Unavailable as error:
             answer, is_final = Answer(ReasonCode.SERVER_BUSY, str(error)), False
         except MillpondError as error:
@@ -531,10 +520,7 @@ class Connection:
         session = self.session
         if session.outgoing.waiting and session.outgoing.has_credit:
             for due, data in session.take(now_ms()):
-                if due.qos == 2 and session.is_kept:
-                    self._after_saving(data)
-                else:
-                    self._write(data)
+                self._write_due(due, data)
         if session.behind and session.outgoing.is_drained:
             self.hub.catching_up.add(self)
 
@@ -554,7 +540,14 @@ class Connection:
         if data is None:
             session.outgoing.dropped(due)
             raise TooLarge
-        self._write(data)
+        self._write_due(due, data)
+
+    def _write_due(self, due: Due, data: bytes) -> None:
+        """The client remembers packet ids with QoS 2, so another gateway has to know them first."""
+        if due.qos == 2 and self.session.is_kept:
+            self._after_saving(data)
+        else:
+            self._write(data)
 
     async def _wait_for_room(self) -> None:
         self._flush()

@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from millpond import Ack
-from millpond.errors import BrokerNotReady, BufferFull, MillpondError, PartialDelivery
+from millpond.errors import BrokerNotReady, MillpondError, PartialDelivery
 from millpond_gateway.cluster import Cluster
 from millpond_gateway.mqtt.catching_up import CatchingUp
 from millpond_gateway.mqtt.connection import Connection
@@ -42,7 +42,7 @@ from millpond_gateway.mqtt.routes import Routes, Wanted
 from millpond_gateway.mqtt.sessions import CLIENT, HUB, SESSIONS, TAKE, Sessions, now_ms
 from millpond_gateway.mqtt.shares import Share, Shares, needle_of
 from millpond_gateway.mqtt.stored import Held
-from millpond_gateway.tasks import Background
+from millpond_gateway.tasks import Background, result_of
 
 CHECK_S: Final = 0.5
 CLOSE_S: Final = 3.0
@@ -288,12 +288,15 @@ class Hub:
         if self._has_others:
             self._live.send(message, served)
 
-    async def _store_with_qos_0(self, client: Connection, publish: Publish, message: Message) -> None:
-        """What is stored of a message although nobody hears of it."""
-        if publish.retain:
-            await self._retained.put(message)
+    async def _store_copies(self, client: Connection, publish: Publish, retained: Message | None) -> None:
+        """Retain it, and store it in the queues that bind it. Neither waits for the other, or later messages
+        would overtake it.
+        """
+        retaining = None if retained is None else self._later(self._retained.put(retained))
         if self.queues.is_binding:
             await self.queues.store_bound(client, publish)
+        if retaining is not None:
+            await result_of(retaining)
 
     def publish(self, client: Connection, publish: Publish) -> Awaitable[object] | None:
         """Store a message, or hand on one with QoS 0. Returns what to wait for before it is acknowledged, and
@@ -308,11 +311,11 @@ class Hub:
             self._publish_live(message)
             if not (is_bound or publish.retain):
                 return None
-            return self._later(self._store_with_qos_0(client, publish, message))
+            return self._later(self._store_copies(client, publish, message if publish.retain else None))
         if publish.qos == 2 and client.session.is_kept:
             return self._later(self._store_once(client, publish))
         if not self._waiting_for_room:
-            with suppress(BufferFull):
+            with suppress(MillpondError):  # the task below waits for room, or meets the error again
                 delivery = self._messages.send_nowait(
                     publish.payload, key=publish.topic.encode(), headers=headers_of(publish, client.id)
                 )
@@ -348,10 +351,8 @@ class Hub:
 
     async def _store_more(self, client: Connection, publish: Publish, delivery: Awaitable[Ack]) -> Ack:
         """Wait until a message is stored, and whatever else has to be stored for it."""
-        if publish.retain:
-            await self._retained.put(Message.of(publish, client.id, now_ms()))
-        if self.queues.is_binding:
-            await self.queues.store_bound(client, publish)
+        retained = Message.of(publish, client.id, now_ms()) if publish.retain else None
+        await self._store_copies(client, publish, retained)
         return await delivery
 
     async def _store_once(self, client: Connection, publish: Publish) -> object:
@@ -375,13 +376,13 @@ class Hub:
                 )
             except PartialDelivery as error:
                 raise error.failed[0] from error
+        retained = None
         if publish.retain:
             message = Message.of(publish, client.id, int(name.partition("-")[0]))
             latest = self._retained.of(publish.topic)
             if latest is None or latest.at_ms <= message.at_ms:  # otherwise somebody has replaced it since
-                await self._retained.put(message)
-        if self.queues.is_binding:
-            await self.queues.store_bound(client, publish)
+                retained = message
+        await self._store_copies(client, publish, retained)
         return Ack(MESSAGES, result.partitions[0], result.offsets[0], result.timestamps[0])
 
     async def publish_will(self, will: Message) -> None:
@@ -487,16 +488,18 @@ class Hub:
     def _check(self, subscription: Subscription) -> Answer | None:
         """Why nobody may subscribe to this, or None."""
         topic_filter = subscription.filter
-        if topic_filter in self._refused:
-            return Answer(ReasonCode.UNSPECIFIED_ERROR, "this gateway refuses subscriptions to this filter")
         try:
             shared = shared_of(topic_filter)
         except ValueError as error:
             return Answer(ReasonCode.TOPIC_FILTER_INVALID, str(error))
+        if topic_filter in self._refused or (shared is not None and shared[1] in self._refused):
+            return Answer(ReasonCode.UNSPECIFIED_ERROR, "this gateway refuses subscriptions to this filter")
         if shared is not None and subscription.no_local:  # [MQTT-3.8.3-4]
             raise Malformed("a shared subscription may not be No Local", ReasonCode.PROTOCOL_ERROR)
         if not is_filter(topic_filter if shared is None else shared[1]):
-            return Answer(ReasonCode.TOPIC_FILTER_INVALID, f"{topic_filter[:100]!r} is no topic filter")
+            return Answer(
+                ReasonCode.TOPIC_FILTER_INVALID, f"{topic_filter[:100]!r} is not a valid topic filter"
+            )
         return None
 
     async def _subscribe_elsewhere(self, client: Connection, held: Held) -> Answer:

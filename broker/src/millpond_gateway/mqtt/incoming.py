@@ -1,4 +1,4 @@
-"""Messages that one client publishes (sections 3.3 and 4.3). It does no I/O and knows no clock."""
+"""A client's CONNECT and the messages that it publishes (sections 3.1, 3.3 and 4.3). It does no I/O."""
 
 from __future__ import annotations
 
@@ -6,12 +6,28 @@ from dataclasses import replace
 from typing import Final
 
 from millpond_gateway.mqtt.filters import is_topic
-from millpond_gateway.mqtt.packets import Publish, ReasonCode
+from millpond_gateway.mqtt.packets import Connect, Publish, ReasonCode, Version
 from millpond_gateway.mqtt.packets.fields import Malformed
 
 RECEIVE_MAX: Final = 256
 """How many messages with QoS 1 and 2 a client of version 5 may have under way."""
 TOPIC_ALIAS_MAX: Final = 100
+WILL_BYTES_MAX: Final = 512 << 10
+"""It is stored with its session, in one record."""
+
+
+def check_connect(connect: Connect) -> None:
+    """Raise Malformed if the client asks for something that cannot be granted."""
+    if not connect.client_id and connect.version is Version.V3_1_1 and not connect.clean_start:
+        # [MQTT-3.1.3-8] of version 3.1.1
+        raise Malformed("a client without an id has no session", ReasonCode.CLIENT_IDENTIFIER_NOT_VALID)
+    if connect.properties.authentication_method is not None:  # [MQTT-4.12.0-1]
+        raise Malformed("enhanced authentication is not supported", ReasonCode.BAD_AUTHENTICATION_METHOD)
+    will = connect.will
+    if will is not None and not is_topic(will.topic):
+        raise Malformed("the topic of the will is not a valid topic name", ReasonCode.TOPIC_NAME_INVALID)
+    if will is not None and len(will.payload) > WILL_BYTES_MAX:
+        raise Malformed(f"a will has at most {WILL_BYTES_MAX} bytes", ReasonCode.QUOTA_EXCEEDED)
 
 
 class Incoming:
@@ -41,13 +57,14 @@ class Incoming:
         elif not publish.topic:
             raise Malformed("there is neither a topic nor an alias", ReasonCode.PROTOCOL_ERROR)
         if not is_topic(publish.topic):
-            raise Malformed(f"{publish.topic[:100]!r} is no topic name", ReasonCode.TOPIC_NAME_INVALID)
+            raise Malformed(
+                f"{publish.topic[:100]!r} is not a valid topic name", ReasonCode.TOPIC_NAME_INVALID
+            )
         if properties.subscription_ids:  # [MQTT-3.3.4-6]
             raise Malformed("a client sent a subscription identifier", ReasonCode.PROTOCOL_ERROR)
         if properties.response_topic is not None and not is_topic(properties.response_topic):
-            raise Malformed(
-                "the response topic is no topic name", ReasonCode.PROTOCOL_ERROR
-            )  # [MQTT-3.3.2-14]
+            # [MQTT-3.3.2-14]
+            raise Malformed("the response topic is not a valid topic name", ReasonCode.PROTOCOL_ERROR)
         if not publish.qos:
             return publish
         if publish.qos == 2 and publish.packet_id in self.held:
@@ -68,7 +85,7 @@ class Incoming:
             self._aliases[alias] = publish.topic  # [MQTT-3.3.2-12]
             return publish
         if alias not in self._aliases:
-            raise Malformed(f"the topic alias {alias} stands for nothing", ReasonCode.TOPIC_ALIAS_INVALID)
+            raise Malformed(f"the topic alias {alias} has not been set", ReasonCode.TOPIC_ALIAS_INVALID)
         return replace(publish, topic=self._aliases[alias])
 
     def acknowledged(self, publish: Publish, reason: ReasonCode) -> None:

@@ -240,7 +240,7 @@ class Session:
 
     def stored(self, hub: str, ends: Sequence[int], will: Message | None) -> StoredSession:
         """What another gateway needs to go on with the session."""
-        sent = [_sent(due) for due in self.outgoing.sent.values() if due.delivery is None]
+        sent = [_sent(due) for due in self.outgoing.sent.values() if due.delivery is None or due.qos == 2]
         waiting = [_sent(due) for due in self.outgoing.waiting if due.message.offset < 0]
         return StoredSession(
             hub=hub,
@@ -258,6 +258,10 @@ class Session:
 
 
 def _sent(due: Due) -> Sent:
+    if due.delivery is not None:
+        # Its queue or group hands the message out again. But the client has to forget the packet id, or it
+        # would take the next message with that id for a repetition, and acknowledge it unseen.
+        return Sent(due.packet_id, due.qos, -1, -1, "", is_released=True)
     message = due.message
     topic = "" if message.offset >= 0 else message.topic
     return Sent(due.packet_id, due.qos, message.partition, message.offset, topic, due.is_released)

@@ -1,4 +1,4 @@
-"""What a client hears of a message that the cluster does not store."""
+"""What a client hears of a message that the cluster does not store, and how silent connections end."""
 
 from __future__ import annotations
 
@@ -14,10 +14,22 @@ from millpond.errors import (
     InternalError,
     MillpondError,
     QuotaExceeded,
+    Unauthenticated,
 )
-from millpond_gateway.mqtt.connection import Connection
-from millpond_gateway.mqtt.packets import Connect, Disconnect, Packet, Puback, Publish, Pubrec, Version
+from millpond_gateway.mqtt import connection
+from millpond_gateway.mqtt.connection import STALLED_S, Connection
+from millpond_gateway.mqtt.packets import (
+    Connect,
+    Disconnect,
+    Packet,
+    Puback,
+    Publish,
+    Pubrec,
+    ReasonCode,
+    Version,
+)
 from millpond_gateway.mqtt.packets.codec import Reader, encode
+from millpond_gateway.mqtt.port import Answer
 from millpond_gateway.mqtt.session import Session
 from millpond_gateway.tasks import Background
 
@@ -42,12 +54,19 @@ class Link:
     def close(self) -> None:
         self.is_closed.set()
 
+    abort = close
 
-async def heard(version: Version, qos: int, error: MillpondError) -> list[Packet]:
+    def read(self, *, is_wanted: bool) -> None:
+        self.is_read = is_wanted
+
+
+async def heard(version: Version, qos: int, outcome: MillpondError | Answer) -> list[Packet]:
     """What the client of this version gets for a message, before it says goodbye."""
 
-    async def stored() -> None:
-        raise error
+    async def stored() -> Answer:
+        if isinstance(outcome, Answer):
+            return outcome
+        raise outcome
 
     async with Background() as background:
         link = Link()
@@ -83,4 +102,31 @@ async def test_what_is_refused_does_not_come_again():
             (packet,) = await heard(V5, qos, error)
             assert isinstance(packet, kind)
             assert packet.reason.is_failure
-    assert await heard(V3, 1, FULL) == []
+    for error in (FULL, Unauthenticated(reason="the token has expired")):
+        assert await heard(V3, 1, error) == []
+
+
+async def test_the_log_tells_of_a_refusal_that_the_client_cannot_be_told_of(caplog):
+    assert await heard(V3, 1, Answer(ReasonCode.TOPIC_NAME_INVALID, "no such name")) == [Puback(1)]
+    assert "no such name" in caplog.text
+
+
+async def test_a_client_that_says_nothing_is_disconnected(monkeypatch):
+    monkeypatch.setattr(connection, "CONNECT_S", 0.0)
+    link = Link()
+    client = Connection(link, SimpleNamespace(options=SimpleNamespace(packet_bytes_max=1000)))
+    await link.is_closed.wait()
+    assert client.is_ended
+
+
+async def test_a_client_that_never_reads_is_not_read_either_and_then_disconnected():
+    link, loop = Link(), asyncio.get_running_loop()
+    client = Connection(link, SimpleNamespace(options=SimpleNamespace(packet_bytes_max=1000)))
+    client.session = Session("c", Connect(client_id="c", version=V5))
+    client._hub = SimpleNamespace(left=lambda *_, **__: None)
+    before = loop.time()
+    client.stalled(is_stalled=True)
+    client.check(before)
+    assert (link.is_read, client.is_ended) == (False, False)
+    client.check(loop.time() + STALLED_S + 1)
+    assert link.is_closed.is_set()
