@@ -10,10 +10,11 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from millpond.errors import InternalError
 from millpond.testing import LocalCluster
 from millpond_gateway.cluster import Cluster
 from millpond_gateway.mqtt.packets import Properties, Publish, ReasonCode, Subscription
-from millpond_gateway.mqtt.port import Answer, Delivery, Gone
+from millpond_gateway.mqtt.port import Answer, Delivery, Gone, Unavailable
 from millpond_gateway.mqtt.queues import WorkQueues, reports, subscribers
 
 WAIT_S = 30.0
@@ -189,7 +190,7 @@ async def test_a_client_that_is_lost_has_a_moment_to_come_back(queues, queue, mo
     assert (delivery.publish.payload, told(delivery)["attempt"]) == (b"in work", "2")
     late = await again.send(f"$queue/{queue}/$ack", message_id=taken[b"in work"])
     assert late.reason is ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR
-    assert "not this client's any more" in late.text
+    assert "no longer held by this client" in late.text
     await other.leave()
 
 
@@ -281,6 +282,84 @@ async def test_a_queue_that_cannot_be_made_binds_nothing(queues, queue):
     assert answer.reason.is_failure
     await queues.store_bound(admin, Publish(f"{queue}/kitchen", b"21.5", qos=1))
     assert await queues._catalog.binding(f"{queue}/kitchen") == ()
+
+
+async def test_a_job_that_may_be_lost_is_not_acknowledged(queues, queue, connection, monkeypatch):
+    sensor = Device(queues, "sensor", is_v5=False)
+    await sensor.ok("$admin/queue/create", json.dumps({"name": queue, "partitions": 1, "binds": [queue]}))
+
+    def fail(*_: object, **__: object) -> None:
+        raise InternalError(reason="nobody knows whether it was written")
+
+    for method in ("send_nowait", "enqueue"):
+        monkeypatch.setattr(type(await connection.producer()), method, fail)
+    with pytest.raises(Unavailable):
+        await sensor.send(f"$queue/{queue}")
+    with pytest.raises(Unavailable):
+        await queues.store_bound(sensor, Publish(queue, b"", qos=1))
+
+
+async def test_without_reason_codes_a_job_for_a_missing_queue_is_not_acknowledged(connection, queue):
+    async with WorkQueues(connection, creates=False) as queues:
+        assert (await Device(queues, "new").send(f"$queue/{queue}")).reason is ReasonCode.TOPIC_NAME_INVALID
+        with pytest.raises(Unavailable):
+            await Device(queues, "old", is_v5=False).send(f"$queue/{queue}")
+
+
+async def test_jobs_stay_in_order_while_their_queue_is_made(queues, queue, monkeypatch):
+    sensor, maker = Device(queues, "sensor"), queues._maker
+    make, is_made, may_go_on = maker.make, asyncio.Event(), asyncio.Event()
+
+    async def make_slowly(topic: str) -> None:
+        await make(topic)
+        is_made.set()
+        await may_go_on.wait()
+
+    monkeypatch.setattr(maker, "make", make_slowly)
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(sensor.ok(f"$queue/{queue}", "first", partition_key="k"))
+        await is_made.wait()
+        tasks.create_task(sensor.ok(f"$queue/{queue}", "second", partition_key="k"))
+        await asyncio.sleep(0)  # the second one begins
+        may_go_on.set()
+    await sensor.subscribe(f"$queue/{queue}")
+    assert await sensor.jobs(2) == [b"first", b"second"]
+    await sensor.leave()
+
+
+async def test_a_payload_has_no_more_than_message_bytes(queues, queue):
+    admin = Device(queues, "admin")
+    await admin.ok("$admin/queue/create", json.dumps({"name": queue, "partitions": 1, "message_bytes": 10}))
+    await admin.ok(f"$queue/{queue}", bytes(10))
+    assert (await admin.send(f"$queue/{queue}", bytes(11))).reason is ReasonCode.QUOTA_EXCEEDED
+
+
+async def test_a_change_leaves_the_other_settings_of_the_topic_alone(queues, queue, connection):
+    admin, topic = (await connection.client()).admin, queue.replace("/", "--")
+    config = {"retention_ms": -1, "record_bytes_max": 2 << 20}
+    await admin.create_topic(topic, partitions=1, config=config)
+    device = Device(queues, "admin")
+    await device.ok(f"$admin/queue/{queue}/config", '{"partitions": 2}')
+    found = await admin.describe_topic(topic)
+    assert len(found.partitions) == 2
+    assert {name: int(found.config[name]) for name in config} == config
+
+
+async def test_others_get_a_job_that_had_not_reached_a_worker_when_it_unsubscribed(queues, queue):
+    busy, other, is_waiting = Device(queues, "w-1"), Device(queues, "w-2"), asyncio.Event()
+
+    async def wait_for_room(_: Delivery) -> None:
+        is_waiting.set()
+        await asyncio.Event().wait()
+
+    busy.deliver = wait_for_room
+    await busy.subscribe(f"$queue/{queue}")
+    await busy.ok(f"$queue/{queue}", "job")
+    await is_waiting.wait()
+    await other.subscribe(f"$queue/{queue}")
+    await queues.unsubscribe(busy, f"$queue/{queue}")
+    assert told(await other.next())["attempt"] == "1"
+    await other.leave()
 
 
 REFUSED = [

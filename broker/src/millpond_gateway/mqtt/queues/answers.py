@@ -7,6 +7,8 @@ from typing import Final
 from millpond.errors import (
     ClientClosed,
     Forbidden,
+    InvalidRecord,
+    InvalidRequest,
     InvalidTopicName,
     MillpondError,
     QueueFull,
@@ -15,6 +17,7 @@ from millpond.errors import (
     Unauthenticated,
     UnknownTopic,
 )
+from millpond_gateway.mqtt.answers import is_refusal
 from millpond_gateway.mqtt.packets import ReasonCode
 from millpond_gateway.mqtt.port import Answer, Unavailable
 
@@ -23,23 +26,33 @@ _REASONS: Final = (
     ((QueueFull, QuotaExceeded, RecordTooLarge), ReasonCode.QUOTA_EXCEEDED),
     ((InvalidTopicName, UnknownTopic), ReasonCode.TOPIC_NAME_INVALID),
 )
+_REFUSALS: Final = (InvalidRecord, InvalidRequest, *(each for classes, _ in _REASONS for each in classes))
 
 
-def answer_of(error: MillpondError, *, is_v5: bool = True) -> Answer:
-    """What a client is told. Raises Unavailable for what may work when it is sent again.
-
-    Version 3.1.1 has no reason codes. Its clients take every acknowledgement for a success, so that a message
-    for which there is no room has to remain unacknowledged.
-    """
-    has_no_room = isinstance(error, QueueFull | QuotaExceeded)
-    if has_no_room and not is_v5:
-        raise Unavailable(str(error)) from error
+def answer_of(error: MillpondError) -> Answer:
+    """What a client is told. Raises Unavailable for what may work when it is sent again."""
     for classes, reason in _REASONS:
         if isinstance(error, classes):
             return Answer(reason, str(error))
     if error.retriable or isinstance(error, TimeoutError | ClientClosed):
         raise Unavailable(str(error)) from error
     return Answer(ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR, str(error))
+
+
+def is_final(error: MillpondError) -> bool:
+    """Whether a queue has refused a message. After any other error, the client has to send it again."""
+    return isinstance(error, _REFUSALS)
+
+
+def answer_to_job(error: MillpondError, *, is_v5: bool) -> Answer:
+    """What a client is told of a job that was not stored. Raises Unavailable if it has to send the job again.
+
+    Version 3.1.1 has no reason codes. Its clients take every acknowledgement for a success, so they get one
+    only for a job that would keep them from sending anything else.
+    """
+    if not (is_final(error) if is_v5 else is_refusal(error, is_v5=False)):
+        raise Unavailable(str(error)) from error
+    return answer_of(error)
 
 
 def refused(text: str) -> Answer:

@@ -12,7 +12,7 @@ from millpond.errors import Forbidden, UnknownTopic
 from millpond_gateway.cluster import Cluster
 from millpond_gateway.mqtt.queues.catalog import Catalog
 from millpond_gateway.mqtt.queues.names import topic_of
-from millpond_gateway.mqtt.queues.settings import DEFAULTS, Settings, changed, changes_of
+from millpond_gateway.mqtt.queues.settings import DEFAULTS, SET_BY, Settings, changed, changes_of
 
 Order = Literal["none", "key", "strict"]
 
@@ -102,7 +102,9 @@ class Maker:
                 return
         if changes.keys() & {"partitions", "message_bytes", "ttl"}:
             wanted = settings.partitions if "partitions" in changes else None
-            await admin.alter_topic(topic, partitions=wanted, config=settings.of_topic())
+            # Only what was asked for: the topic may have settings that were not chosen here.
+            config = {key: value for key, value in settings.of_topic().items() if SET_BY[key] in changes}
+            await admin.alter_topic(topic, partitions=wanted, config=config)
         chosen = {key: value for key, value in settings.of_group().items() if key in changes}
         if "total_timeout" in changes:
             chosen["retries"] = settings.delays()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from types import MappingProxyType
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
@@ -15,6 +16,8 @@ RETRIES: Final = (5.0, 10.0, 20.0, 40.0, 80.0, 160.0, 300.0, 300.0, 300.0)
 TTL_S: Final = 168 * 3600.0
 HEADERS_BYTES: Final = 64 << 10
 """Room for keys and headers beside the largest payload."""
+SET_BY: Final = MappingProxyType({"record_bytes_max": "message_bytes", "retention_ms": "ttl"})
+"""The settings of a topic, and which setting of its queue each comes from."""
 
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=366 * 86_400)]
 Count = Annotated[int, msgspec.Meta(ge=1)]

@@ -5,14 +5,16 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Final
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, Final, TypeVar
 
-from millpond.errors import MillpondError, QueueFull, UnknownTopic
+from millpond.errors import BufferFull, InvalidTopicName, MillpondError, RecordTooLarge, UnknownTopic
 from millpond_gateway.cluster import Cluster
 from millpond_gateway.mqtt.packets import Publish
 from millpond_gateway.mqtt.port import Unavailable
+from millpond_gateway.mqtt.queues.answers import is_final
 from millpond_gateway.mqtt.queues.catalog import Catalog
 from millpond_gateway.mqtt.queues.making import Maker
 from millpond_gateway.mqtt.queues.messages import (
@@ -23,6 +25,7 @@ from millpond_gateway.mqtt.queues.messages import (
     headers_of,
     wanted_of,
 )
+from millpond_gateway.mqtt.queues.subscribers import Start
 
 UNANSWERED_BYTES_MAX: Final = 64 << 20
 """Of messages with QoS 0 under way. Their senders are told nothing, and could go on for ever."""
@@ -31,17 +34,26 @@ TASK_BYTES: Final = 4096
 TELL_S: Final = 60.0
 """Between two lines in the log about messages that were not stored."""
 
+T = TypeVar("T")
+Enqueue = Callable[[], Awaitable[Awaitable[object]]]
+"""Hands a message to the producer, and returns its delivery."""
+
 _log: Final = logging.getLogger("millpond")
 
 
 class Storing:
-    """creates: whether a queue is made when it is first used."""
+    """`start` runs a task of the gateway. `creates`: whether a queue is made when it is first used."""
 
-    def __init__(self, cluster: Cluster, catalog: Catalog, maker: Maker, *, creates: bool) -> None:
+    def __init__(
+        self, cluster: Cluster, catalog: Catalog, maker: Maker, start: Start, *, creates: bool
+    ) -> None:
         self._cluster = cluster
         self._catalog = catalog
         self._maker = maker
         self._creates = creates
+        self._start = start
+        self._waiting: dict[str, deque[tuple[Enqueue, asyncio.Future[Awaitable[object]]]]] = {}
+        """By topic. Connections limit how many messages each client has under way."""
         self._unanswered_bytes = 0
         """Of messages with QoS 0."""
         self._dropped = 0
@@ -72,36 +84,83 @@ class Storing:
             self._dropped, self._told_at = 0, now
 
     async def store(self, topic: str, publish: Publish) -> None:
-        """Store a job as its user properties say. Raises BadProperty and the errors of the cluster."""
+        """Store a job as its user properties say. Raises BadProperty, Unavailable and MillpondError."""
         wanted, headers = wanted_of(publish.properties), headers_of(publish.properties)
+        options: dict[str, Any] = {"key": wanted.key, "headers": headers or None, "priority": wanted.priority}
+        if not wanted.delay:
+            await self._send(topic, publish.payload, ttl=wanted.ttl, **options)
+            return
+        options["delay"] = wanted.delay
+        if wanted.ttl is not None:
+            options["headers"] = expiring(headers, wanted.delay + wanted.ttl)
+        await self._check_size(topic, publish.payload)
         producer = await self._cluster.producer()
-        for has_made in (False, True):
-            try:
-                if wanted.delay:
-                    ttl = None if wanted.ttl is None else wanted.delay + wanted.ttl
-                    await producer.schedule(
-                        topic,
-                        publish.payload,
-                        key=wanted.key,
-                        headers=headers if ttl is None else expiring(headers, ttl),
-                        delay=wanted.delay,
-                        priority=wanted.priority,
-                    )
+        await self._in_queue(topic, lambda: producer.schedule(topic, publish.payload, **options))
+
+    async def _send(self, topic: str, payload: bytes, **options: Any) -> None:
+        """Store a message behind those that came before it, also if they wait for the queue to be made."""
+        await self._check_size(topic, payload)
+        producer = await self._cluster.producer()
+        delivery: Awaitable[object] | None = None
+        if topic not in self._waiting:
+            with suppress(UnknownTopic, BufferFull):
+                delivery = producer.send_nowait(topic, payload, **options)
+        if delivery is None:
+            delivery = await self._wait(topic, lambda: producer.enqueue(topic, payload, **options))
+        try:
+            await delivery
+        except UnknownTopic:  # it was deleted a moment ago
+            await self._in_queue(topic, lambda: producer.send(topic, payload, **options))
+
+    def _wait(self, topic: str, enqueue: Enqueue) -> asyncio.Future[Awaitable[object]]:
+        """Put a message behind those that wait for the queue, or for room in the producer."""
+        if topic not in self._waiting:
+            self._waiting[topic] = deque()
+            self._start(self._enqueue_waiting(topic), "mqtt-queue-waiting")
+        enqueued: asyncio.Future[Awaitable[object]] = asyncio.get_running_loop().create_future()
+        self._waiting[topic].append((enqueue, enqueued))
+        return enqueued
+
+    async def _enqueue_waiting(self, topic: str) -> None:
+        """Hand them to the producer in order. If one fails for no fault of its own, those behind it fail with
+        it: they would overtake it, and each would wait as long again.
+        """
+        waiting = self._waiting[topic]
+        failure: Exception = Unavailable("the message could not be handed to the cluster")
+        try:
+            while waiting:
+                enqueue, enqueued = waiting[0]
+                try:
+                    delivery = await self._in_queue(topic, enqueue)
+                except (RecordTooLarge, InvalidTopicName, ValueError) as error:
+                    if not enqueued.done():
+                        enqueued.set_exception(error)
                 else:
-                    await producer.send(
-                        topic,
-                        publish.payload,
-                        key=wanted.key,
-                        headers=headers or None,
-                        priority=wanted.priority,
-                        ttl=wanted.ttl,
-                    )
-            except UnknownTopic:
-                if has_made or not self._creates:
-                    raise
-                await self._maker.make(topic)
-            else:
-                return
+                    if not enqueued.done():
+                        enqueued.set_result(delivery)
+                waiting.popleft()
+        except MillpondError as error:
+            failure = error
+        finally:
+            for _, enqueued in self._waiting.pop(topic):
+                if not enqueued.done():
+                    enqueued.set_exception(failure)
+
+    async def _in_queue(self, topic: str, write: Callable[[], Awaitable[T]]) -> T:
+        """Write, and do so again after making the queue if it is missing."""
+        try:
+            return await write()
+        except UnknownTopic:
+            if not self._creates:
+                raise
+        await self._maker.make(topic)
+        return await write()
+
+    async def _check_size(self, topic: str, payload: bytes) -> None:
+        """The topic's own limit is higher, since it counts keys and headers as well."""
+        settings = await self._catalog.settings_of(topic)
+        if settings is not None and len(payload) > settings.message_bytes:
+            raise RecordTooLarge(size_bytes=len(payload), limit_bytes=settings.message_bytes)
 
     async def store_bound(self, publish: Publish) -> None:
         """Store a message of an ordinary topic in all queues that bind it. Raises Unavailable.
@@ -123,21 +182,12 @@ class Storing:
         properties = publish.properties
         headers = [*headers_of(properties, (PARTITION_KEY,)), (SOURCE, publish.topic.encode())]
         key = properties.user_property(PARTITION_KEY) or publish.topic  # what one topic tells stays in order
-        producer = await self._cluster.producer()
-        for has_made in (False, True):
-            try:
-                if has_made:
-                    await self._maker.make(topic)
-                await producer.send(
-                    topic, publish.payload, key=key.encode(), headers=headers, ttl=expiry_of(properties)
-                )
-            except UnknownTopic:  # it was deleted, and the binding was not
-                if has_made or not self._creates:
-                    return False
-            except MillpondError as error:
-                if isinstance(error, QueueFull) or not (error.retriable or isinstance(error, TimeoutError)):
-                    return False
-                raise
-            else:
-                break
+        try:
+            await self._send(
+                topic, publish.payload, key=key.encode(), headers=headers, ttl=expiry_of(properties)
+            )
+        except MillpondError as error:
+            if is_final(error):
+                return False
+            raise
         return True

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from itertools import takewhile
 from typing import Any, Final, NamedTuple
 
@@ -101,8 +101,21 @@ class Subscriber:
             messages = deque(await self.source.take(min(room, together)))
             for message in messages:  # whatever happens now, they are given back
                 self._held[message.id] = message, self._loop.time()
-            while messages:
-                await self._deliver(messages.popleft())
+            try:
+                while messages:
+                    await self._deliver(messages[0])
+                    messages.popleft()
+            finally:
+                self._release(messages)
+
+    def _release(self, unsent: Iterable[Message[Any, Any]]) -> None:
+        """Others get what has not reached the client, which could never settle it."""
+        for message in unsent:
+            held = self._held.get(message.id)
+            if held is not None and held[0] is message:
+                del self._held[message.id]
+                message.release()
+                self._look()
 
     async def _deliver(self, message: Message[Any, Any]) -> None:
         if message.outcome is not None:

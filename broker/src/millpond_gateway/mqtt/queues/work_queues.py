@@ -12,7 +12,7 @@ from millpond.errors import LeaseLost, MillpondError, UnknownTopic
 from millpond_gateway.cluster import Cluster
 from millpond_gateway.mqtt.packets import Properties, Publish, ReasonCode, Subscription
 from millpond_gateway.mqtt.port import Answer, Client, Unavailable
-from millpond_gateway.mqtt.queues.answers import answer_of, refused
+from millpond_gateway.mqtt.queues.answers import answer_of, answer_to_job, refused
 from millpond_gateway.mqtt.queues.catalog import Catalog
 from millpond_gateway.mqtt.queues.making import Maker
 from millpond_gateway.mqtt.queues.messages import DELAY, GROUP_ID, MESSAGE_ID, BadProperty, seconds_of
@@ -39,7 +39,7 @@ class WorkQueues:
         self._catalog = Catalog(cluster)
         self._maker = Maker(cluster, self._catalog)
         self._subscribers = Subscribers(cluster, self._catalog, self._maker, self._start, creates=creates)
-        self._storing = Storing(cluster, self._catalog, self._maker, creates=creates)
+        self._storing = Storing(cluster, self._catalog, self._maker, self._start, creates=creates)
         self._running: list[asyncio.Task[None]] = []
 
     async def __aenter__(self) -> Self:
@@ -77,7 +77,7 @@ class WorkQueues:
             if address.group is not None:
                 raise BadName("nothing is published to a shared subscription")
             if address.verb is Verb.MESSAGES:
-                return await self._send(address, publish)
+                return await self._send(client, address, publish)
             if address.verb in (Verb.CREATE, Verb.CONFIG):
                 return await self._administer(address, publish)
             if address.verb is Verb.STATS:
@@ -86,7 +86,7 @@ class WorkQueues:
         except BadName as error:
             return Answer(ReasonCode.TOPIC_NAME_INVALID, str(error))
         except MillpondError as error:
-            return answer_of(error, is_v5=client.is_v5)
+            return answer_of(error)
         except ValueError as error:
             return refused(str(error))
 
@@ -116,18 +116,21 @@ class WorkQueues:
 
     # --- what clients publish -------------------------------------------------------------------------
 
-    async def _send(self, address: Address, publish: Publish) -> Answer:
+    async def _send(self, client: Client, address: Address, publish: Publish) -> Answer:
         if address.is_dead:
             raise BadName("dead letters come from workers")
         with self._storing.room_for(publish) as has_room:
             if has_room:
-                await self._storing.store(topic_of(address.queue), publish)
+                try:
+                    await self._storing.store(topic_of(address.queue), publish)
+                except MillpondError as error:
+                    return answer_to_job(error, is_v5=client.is_v5)
         return Answer()
 
     async def _settle(self, client: Client, address: Address, publish: Publish) -> Answer:
         message_id = publish.properties.user_property(MESSAGE_ID)
         if message_id is None:
-            return refused(f"the user property {MESSAGE_ID} is missing; that of the delivery is meant")
+            return refused(f"the user property {MESSAGE_ID} is missing; copy it from the delivery")
         delay = publish.properties.user_property(DELAY)
         reason = publish.properties.user_property("reason") or ""
         try:
@@ -146,7 +149,7 @@ class WorkQueues:
             raise Unavailable("the outcome is not durable yet") from None
         if is_done:
             return Answer()
-        return refused(f"{message_id} is not this client's any more: it was settled, or others get it")
+        return refused(f"{message_id} is no longer held by this client: it was settled or given to another")
 
     async def _administer(self, address: Address, publish: Publish) -> Answer:
         try:
