@@ -96,6 +96,18 @@ def integers(**others: Any) -> dict[str, Any]:
             proto("message A { message B {} B x = 1; }"),
             "",
         ),
+        (  # elsewhere, old readers were said not to understand a new field
+            "PROTOBUF",
+            proto("message A { string x = 1; optional string y = 2; }"),
+            proto("message A { string x = 1; }"),
+            "",
+        ),
+        (
+            "PROTOBUF",
+            'syntax = "proto2"; message A { optional string x = 1; }',
+            'syntax = "proto2"; message A { required string x = 1; }',
+            "A.x is required",
+        ),
         ("PROTOBUF", proto("message A {}"), proto("message B {}"), "A is gone"),
         ("PROTOBUF", proto("message A {}"), proto("message A {}", "b"), "package"),
     ],
@@ -185,6 +197,23 @@ def test_values_are_judged_by_the_schemas_that_they_name() -> None:
     assert found.reason.startswith("a: ")
     assert judge(values, strange=(9,)).wrong == (2, 3, 4, 5)  # JSON that names no schema has none to match
     assert judge(values, strange=(9,), only_ids=True).wrong == (3, 4, 5)
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        b'{"b":NaN}',
+        "{}".encode("utf-16"),
+        b'{"a":%s}' % (b"[" * 500 + b"]" * 500),
+        b'{"a":"%s"}' % (b"x" * 9000),
+    ],
+    ids=["NaN", "UTF-16", "deep", "long"],
+)
+def test_a_strange_json_value_fails_by_itself_with_a_short_reason(value: bytes) -> None:
+    ask(Learn("s", 1, 12, whole("JSON", integers())))
+    found = judge([framed(12, b"{}"), framed(12, value)])
+    assert found.wrong == (1,)
+    assert len(found.reason) < 1000
 
 
 def test_a_pattern_that_takes_for_ever_is_given_up() -> None:

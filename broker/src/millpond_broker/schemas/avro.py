@@ -66,8 +66,8 @@ def checker(schema: Whole) -> Checker:
         try:
             fastavro.schemaless_reader(data, parsed, None)
         except Exception as error:  # whatever the library makes of bytes that do not fit
-            return f"it is not what its schema says: {error!r}"
-        return "" if data.tell() == len(value) else "there is more than its schema says"
+            return f"it does not match its schema: {error!r}"
+        return "" if data.tell() == len(value) else "it has more bytes than its schema describes"
 
     return check
 

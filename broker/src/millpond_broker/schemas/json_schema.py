@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator, Sequence
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 from urllib.parse import urljoin
 
 import jsonschema_rs
@@ -24,6 +24,14 @@ PATTERNS: Final = jsonschema_rs.FancyRegexOptions(backtrack_limit=100_000, size_
 REASONS_MAX: Final = 5
 LOOKS_MAX: Final = 200
 """Parts of a schema that are compared, to name those that matter."""
+
+
+def _refuse_constant(name: str) -> NoReturn:
+    raise ValueError(f"{name} is not a number")
+
+
+_VALUES: Final = json.JSONDecoder(parse_constant=_refuse_constant)
+"""Python reads NaN and Infinity, and consumers in other languages do not."""
 
 
 def read(schema: Whole, *, normalize: bool) -> Stored:
@@ -51,12 +59,15 @@ def checker(schema: Whole) -> Checker:
 
     def check(value: bytes, start: int) -> str:
         try:
-            found = json.loads(value[start:])
+            found = _VALUES.decode(value[start:].decode())
         except (ValueError, RecursionError) as error:
             return f"it is not JSON: {error}"
-        if its.is_valid(found):
-            return ""
-        first = next(iter(its.iter_errors(found)))
+        try:
+            if its.is_valid(found):
+                return ""
+            first = next(iter(its.iter_errors(found)))
+        except (ValueError, RecursionError) as error:  # such as too many levels; the others may be good
+            return f"it cannot be checked: {error}"
         where = "/".join(map(str, first.instance_path)) or "the value"
         return f"{where}: {first.message}"
 

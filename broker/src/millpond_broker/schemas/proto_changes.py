@@ -134,6 +134,8 @@ class _Changes:
         ]
         if kinds[0] != kinds[1]:
             yield f"field {path} is {kinds[1]}, and was {kinds[0]}"
+        elif new.label == Field.LABEL_REQUIRED and old.label != new.label:
+            yield f"field {path} is required, and was {_LABELS[old.label]}"
         elif scalars[0] is None:
             yield from self._of_types(old.type_name, new.type_name, path)
         elif scalars[0] != "text or bytes" and old.label != new.label:

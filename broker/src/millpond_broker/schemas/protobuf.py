@@ -83,7 +83,7 @@ def checker(schema: Whole) -> Checker:
                 message = classes[position] = GetMessageClass(found)
             is_whole = message.FromString(value[start:]).IsInitialized()
         except (DecodeError, ValueError, IndexError) as error:
-            return f"it is not what its schema says: {error}"
+            return f"it does not match its schema: {error}"
         return "" if is_whole else "it lacks a required field"
 
     return check

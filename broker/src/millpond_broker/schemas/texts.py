@@ -17,7 +17,7 @@ def json_of(text: str) -> Any:
 
 
 def _refuse(name: str) -> None:
-    raise ValueError(f"{name} is no value")
+    raise ValueError(f"{name} is not a JSON value")
 
 
 def compact(value: Any, *, normalize: bool) -> str:

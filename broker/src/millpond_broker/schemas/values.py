@@ -14,6 +14,8 @@ Checker = Callable[[bytes, int], str]
 """Says why a value, whose own bytes begin there, does not match; empty: it does."""
 
 LEARNT_MAX: Final = 2000
+REASON_CHARACTERS_MAX: Final = 400
+"""A reason may quote the whole value, and an error has little room."""
 
 
 class _Learnt(NamedTuple):
@@ -59,9 +61,15 @@ class Judging:
             if value is None:
                 continue  # it deletes a key
             if reason := _why_not(question, value, head, known):
-                first = first or reason
+                first = first or _short(reason)
                 wrong.append(position)
         return Verdict((), tuple(wrong), first, len(column))
+
+
+def _short(reason: str) -> str:
+    """Its beginning names the field, and its end says what is wrong."""
+    half = REASON_CHARACTERS_MAX // 2
+    return reason if len(reason) <= REASON_CHARACTERS_MAX else f"{reason[:half]} … {reason[-half:]}"
 
 
 def _why_not(question: Judge, value: bytes, head: Framed | None, known: Mapping[int, _Learnt | None]) -> str:
@@ -69,7 +77,7 @@ def _why_not(question: Judge, value: bytes, head: Framed | None, known: Mapping[
     schema_id, start = (question.latest, 0) if head is None else head
     learnt = known.get(schema_id)
     if learnt is None:
-        return f"schema {schema_id} does not count here" if head else "it names no schema"
+        return f"schema {schema_id} is not registered for this topic" if head else "it names no schema"
     if head is None and (question.only_ids or learnt.kind != "JSON"):
         return "it names no schema"
     return "" if question.only_ids else learnt.check(value, start)

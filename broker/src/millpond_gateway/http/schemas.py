@@ -255,7 +255,7 @@ class _Asked:
         numbers = {name: self._body.get(name) or 0 for name in ("id", "version")}
         for name, number in numbers.items():
             if not (isinstance(number, int) and -1 <= number <= ID_MAX):
-                raise Refused(42201 if name == "id" else 42202, f"{number!r} is no {name}")
+                raise Refused(42201 if name == "id" else 42202, f"{number!r} is not a valid {name}")
         found = await self._admin.register_schema(
             subject,
             self._schema(),
@@ -279,7 +279,7 @@ class _Asked:
         text: Any = self._body.get("schema")
         kind: Any = self._body.get("schemaType") or "AVRO"
         if not isinstance(text, str):
-            raise Refused(42201, "`schema` has to be there, as a text")
+            raise Refused(42201, "`schema` is required, and must be a string")
         if kind not in KINDS:
             raise Refused(42201, f"`schemaType` is one of {', '.join(KINDS)}, not {kind!r}")
         if wrong := [name for name in ("metadata", "ruleSet") if self._body.get(name)]:
@@ -359,7 +359,7 @@ def _object(body: bytes) -> dict[str, Any]:
     try:
         return msgspec.json.decode(body, type=dict[str, Any])
     except msgspec.DecodeError as error:
-        raise Refused(422, f"the body is no JSON object: {error}") from None
+        raise Refused(422, f"the body is not a JSON object: {error}") from None
 
 
 def _number(version: str) -> int:
@@ -368,7 +368,7 @@ def _number(version: str) -> int:
         return 0
     if version.isascii() and version.isdecimal() and 0 < int(version) <= ID_MAX:
         return int(version)
-    raise Refused(42202, f"{version!r} is no version: it is a number from 1 on, or `latest`")
+    raise Refused(42202, f"{version!r} is neither a positive number nor `latest`")
 
 
 def _failure(error: MillpondError | Refusal | Refused) -> Response:

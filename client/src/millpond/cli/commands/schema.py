@@ -68,7 +68,7 @@ def _read(file: BinaryIO, kind: str | None, references: tuple[str, ...]) -> Sche
     try:
         text = file.read().decode()
     except UnicodeDecodeError:
-        raise click.UsageError(f"{name} is no text in UTF-8") from None
+        raise click.UsageError(f"{name} is not UTF-8 text") from None
     found = next((each for each in KINDS if kind is not None and each == kind.upper()), None)
     return Schema(
         text=text,
