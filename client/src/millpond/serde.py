@@ -12,12 +12,14 @@ import json
 from base64 import b64encode
 from collections.abc import Coroutine, Mapping
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVar
+from urllib.parse import urljoin
 
 from millpond._core.serdes import SerdeContext
 from millpond._transport.admin.schemas import ask_now
 from millpond._transport.connection import Connection
 from millpond.client import Client
 from millpond.schema_admin import Schema, SchemaAdmin, SchemaReference, SchemaVersion
+from millpond.wire.companions import PRIORITIES, companion_id
 from millpond.wire.errors import InvalidRecord
 from millpond.wire.schemas import Framed, Kind, framed, position_in, unframed
 
@@ -73,6 +75,7 @@ class _WithSchema(Generic[T]):
         register: bool,
     ) -> None:
         inner = client if isinstance(client, Client) else client._inner  # noqa: SLF001 - serializers ask outside of its thread
+        self._connection = inner.connection
         self._at_once = _AtOnce(inner.connection)
         self._admin: SchemaAdmin = inner.admin if client is inner else self._at_once
         self._own = schema
@@ -84,19 +87,31 @@ class _WithSchema(Generic[T]):
     async def prepare(self, topic: str, field: Literal["key", "value"] = "value") -> None:
         """Ask for the schema with which values of a topic are written, so that no call has to wait for it."""
         subject = self._subject_of(SerdeContext(topic, field))
-        self._versions[subject] = version = await self._version(subject, self._admin)
-        await self._load(version, self._admin)
+        await self._learn(subject, self._admin)
+
+    async def _learn(self, subject: str, admin: SchemaAdmin) -> SchemaVersion:
+        version = await self._version(subject, admin)
+        await self._load(version, admin)
+        self._versions[subject] = version  # only now: after a failure, the next call asks again
+        return version
 
     def _subject_of(self, ctx: SerdeContext) -> str:
-        return self._subject or f"{ctx.topic}-{ctx.field}"
+        return self._subject or f"{self._owner_of(ctx.topic)}-{ctx.field}"
+
+    def _owner_of(self, topic: str) -> str:
+        """Priorities, such as `orders.high`, have the subject of their topic."""
+        name, _, ending = topic.rpartition(".")
+        if ending == "normal" or ending not in PRIORITIES:
+            return topic
+        topics = self._connection.view.topics
+        own, owner = topics.get(topic), topics.get(name)
+        if owner is None or (own is not None and companion_id(own.topic_id, owner.topic_id) != own.topic_id):
+            return topic  # it only has such a name
+        return name
 
     def _written_with(self, ctx: SerdeContext) -> SchemaVersion:
         subject = self._subject_of(ctx)
-        found = self._versions.get(subject)
-        if found is None:
-            found = self._versions[subject] = _result(self._version(subject, self._at_once))
-            _result(self._load(found, self._at_once))
-        return found
+        return self._versions.get(subject) or _result(self._learn(subject, self._at_once))
 
     async def _version(self, subject: str, admin: SchemaAdmin) -> SchemaVersion:
         if self._own is None:
@@ -135,11 +150,14 @@ class JsonSchema(_WithSchema[Any]):
         """Return the bytes of a value. Raises InvalidRecord."""
         version = self._written_with(ctx)
         validator = self._validators[version.id]
-        if not validator.is_valid(value):
+        try:
+            if validator.is_valid(value):
+                return framed(version.id, json.dumps(value, separators=(",", ":"), allow_nan=False).encode())
             error = next(iter(validator.iter_errors(value)))
-            where = "/".join(map(str, error.instance_path)) or "the value"
-            raise InvalidRecord(reason=f"{version.subject}: {where}: {error.message}")
-        return framed(version.id, json.dumps(value, separators=(",", ":")).encode())
+        except (TypeError, ValueError) as failure:
+            raise InvalidRecord(reason=f"{version.subject}: the value is not JSON: {failure}") from None
+        where = "/".join(map(str, error.instance_path)) or "the value"
+        raise InvalidRecord(reason=f"{version.subject}: {where}: {error.message}")
 
     def decode(self, data: bytes, _ctx: SerdeContext) -> Any:
         """Return the value of the bytes, which may also be JSON that names no schema."""
@@ -149,10 +167,11 @@ class JsonSchema(_WithSchema[Any]):
     async def _load(self, version: SchemaVersion, admin: SchemaAdmin) -> None:
         assert version.schema is not None, "this is no list"
         value = json.loads(version.schema.text)
-        used = [(_uri(name), json.loads(each.text)) for name, each in await _used(version.schema, admin)]
+        own = value.get("$id") if isinstance(value, dict) else None
+        used = [(_uri(name, own), json.loads(each.text)) for name, each in await _used(version.schema, admin)]
         has_draft = isinstance(value, dict) and "$schema" in value
         make = self._library.validator_for if has_draft else self._library.Draft7Validator
-        registry = self._library.Registry(used) if used else None
+        registry = self._library.Registry(used, draft=self._library.Draft7) if used else None
         self._validators[version.id] = make(value, registry=registry, offline=True)
 
 
@@ -183,11 +202,13 @@ class Avro(_WithSchema[Any]):
         version = self._written_with(ctx)
         schema, output = self._parsed[version.id], io.BytesIO()
         try:
+            # The writer alone would turn 1.5 into 1 and "no" into true, and does not name the field.
+            self._library.validate(value, schema, raise_errors=True)
             self._library.schemaless_writer(output, schema, value)
+        except self._library.validation.ValidationError as error:
+            raise InvalidRecord(reason=f"{version.subject}: {error.errors[0]}") from None
         except Exception as error:  # whatever the library makes of a value that does not fit
-            raise InvalidRecord(
-                reason=f"{version.subject}: {self._why(value, schema) or repr(error)}"
-            ) from None
+            raise InvalidRecord(reason=f"{version.subject}: {error!r}") from None
         return framed(version.id, output.getvalue())
 
     def decode(self, data: bytes, _ctx: SerdeContext) -> Any:
@@ -199,16 +220,6 @@ class Avro(_WithSchema[Any]):
             self._reader = _result(self._parse(self._own, self._at_once))
         schema = self._parsed[schema_id]
         return self._library.schemaless_reader(io.BytesIO(data[start:]), schema, self._reader)
-
-    def _why(self, value: Any, schema: Any) -> str:
-        """The first field that does not fit, which the writer does not name."""
-        try:
-            self._library.validate(value, schema, raise_errors=True)
-        except self._library.validation.ValidationError as error:
-            return str(error.errors[0])
-        except Exception:  # whatever the library makes of a value that does not fit
-            return ""
-        return ""
 
     async def _load(self, version: SchemaVersion, admin: SchemaAdmin) -> None:
         assert version.schema is not None, "this is no list"
@@ -261,7 +272,7 @@ class Protobuf(_WithSchema[M]):
     def encode(self, value: M, ctx: SerdeContext) -> bytes:
         """Return the bytes of a message. Raises InvalidRecord."""
         if not isinstance(value, self._message):
-            raise InvalidRecord(reason=f"a {type(value).__name__} is no {self._message.__name__}")
+            raise InvalidRecord(reason=f"expected {self._message.__name__}, not {type(value).__name__}")
         return framed(self._written_with(ctx).id, value.SerializeToString(), self._position)
 
     def decode(self, data: bytes, _ctx: SerdeContext) -> M:
@@ -319,5 +330,10 @@ async def _used(schema: Schema, admin: SchemaAdmin) -> list[tuple[str, Schema]]:
     return list(found.items())
 
 
-def _uri(name: str) -> str:
-    return name if "://" in name or name.startswith("urn:") else f"json-schema:///{name}"
+def _uri(name: str, own_id: object) -> str:
+    """Where a JSON Schema with this `$id` finds another one that it names, as brokers have it."""
+    if "://" in name or name.startswith("urn:"):
+        return name
+    if isinstance(own_id, str) and "://" in own_id:
+        return urljoin(own_id, name)
+    return f"json-schema:///{name.lstrip('/')}"

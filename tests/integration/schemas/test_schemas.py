@@ -8,14 +8,22 @@ from __future__ import annotations
 import asyncio
 import json
 import socket
+from unittest.mock import AsyncMock
 from uuid import uuid4
 
 import pytest
 
 import millpond
-from millpond.errors import IncompatibleSchema, InvalidRecord, InvalidSchema, PartialDelivery, UnknownSchema
+from millpond.errors import (
+    BrokerNotReady,
+    IncompatibleSchema,
+    InvalidRecord,
+    InvalidSchema,
+    PartialDelivery,
+    UnknownSchema,
+)
 from millpond.schema_admin import Schema, SchemaReference
-from millpond.serde import Avro, Protobuf
+from millpond.serde import Avro, JsonSchema, Protobuf
 from millpond.testing import LocalCluster
 from millpond.v1 import errors_pb2
 from millpond.wire.schemas import framed
@@ -145,7 +153,7 @@ async def test_other_schemas_do_not_count(client):
             await producer.send(name, GOOD)
         await client.admin.register_schema(f"{name}-value", ORDER)
         await producer.send(name, GOOD)  # the new schema counts at once
-        with pytest.raises(InvalidRecord, match=f"schema {foreign.id} does not count"):
+        with pytest.raises(InvalidRecord, match=f"schema {foreign.id} is not registered"):
             await producer.send(name, framed(foreign.id, GOOD))
         with pytest.raises(InvalidRecord, match="id: "):
             await producer.schedule(name, BAD, delay=3600)
@@ -177,6 +185,44 @@ async def test_avro_and_protobuf(client):
                 await producer.send(name, framed(version.id, b"\0\xff\xff"))
     assert isinstance(version.schema, Schema)
     assert json.loads(json.dumps(version.as_dict()))["kind"] == "PROTOBUF"
+
+
+async def test_serializers_refuse_values_that_would_be_read_as_others(client, subject):
+    fields = [{"name": "count", "type": "int"}, {"name": "paid", "type": "boolean"}]
+    schema = {"type": "record", "name": "Order", "fields": fields}
+    avro, context = Avro(client, schema, register=True), millpond.SerdeContext(subject, "value")
+    for name, value in (("count", 1.5), ("count", 1 << 40), ("paid", "no")):
+        with pytest.raises(InvalidRecord, match=name):
+            avro.encode({"count": 1, "paid": True, name: value}, context)
+    anything = JsonSchema(client, {}, register=True, subject=subject)
+    for value in (float("nan"), object()):
+        with pytest.raises(InvalidRecord):
+            anything.encode({"price": value}, context)
+
+
+async def test_a_serializer_finds_what_a_schema_names_relative_to_its_id(client, subject, monkeypatch):
+    """Also if the registry did not answer at the first attempt."""
+    await client.admin.register_schema(f"{subject}-money", {"type": "number"})
+    order = {"$id": "https://shop.example/order.json", "properties": {"price": {"$ref": "money.json"}}}
+    money = SchemaReference(name="money.json", subject=f"{subject}-money", version=1)
+    await client.admin.register_schema(
+        subject, Schema(text=json.dumps(order), kind="JSON", references=(money,))
+    )
+    orders, context = JsonSchema(client, subject=subject), millpond.SerdeContext("orders", "value")
+    with monkeypatch.context() as patch:
+        patch.setattr("millpond.serde._used", AsyncMock(side_effect=BrokerNotReady(reason="no leader")))
+        with pytest.raises(BrokerNotReady):
+            orders.encode({"price": 9.5}, context)
+    assert orders.encode({"price": 9.5}, context).endswith(b'{"price":9.5}')
+    with pytest.raises(InvalidRecord, match="price"):
+        orders.encode({"price": "high"}, context)
+
+
+async def test_a_serializer_writes_priorities_with_the_subject_of_their_topic(client):
+    name = await topic(client, schema="required")
+    async with client.producer(value_serializer=JsonSchema(client, ORDER, register=True)) as producer:
+        await producer.send(name, {"id": 7}, priority="high")
+    assert await client.admin.list_schemas(f"{name}.high-value") == []
 
 
 async def test_what_was_answered_survives_the_loss_of_the_registry(cluster, admin, subject):
