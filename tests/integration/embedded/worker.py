@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import signal
 import sys
+import time
 from collections.abc import Callable, Iterator
 from itertools import count, islice
 from pathlib import Path
@@ -82,11 +83,16 @@ def dump(directory: Path) -> None:
 
 
 def produce_outside(directory: Path, start: str) -> None:
-    """Produce to a queue that another process has open, until killed; the number of each record."""
+    """Produce to a queue that another process has open, until killed; the number of each record.
+
+    It takes its time, and stops at a bound: otherwise, the slower the machine, the more is left for workers.
+    """
     with embedded.producer(directory) as producer:
-        for key, value in pairs(int(start)):
+        for key, value in islice(pairs(int(start)), 1500):
             producer.produce(key, value)
             say(number(value))
+            time.sleep(0.005)
+        sys.stdin.read()
 
 
 def work(directory: Path, deadly: str) -> None:
