@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import MISSING, asdict, dataclass, fields
-from typing import Final
+from typing import Any, Final
 
 from millpond.wire.errors import InvalidRequest
 
@@ -207,7 +207,8 @@ def _from(facts: object) -> Operation:
         what, fits = _TYPES[str(known[name].type)]
         if not fits(value):
             raise ValueError(f"{name!r} must be {what}")
-    return kind(**{name: _tuples(value) for name, value in facts.items()})
+    checked: dict[str, Any] = {name: _tuples(value) for name, value in facts.items()}
+    return kind(**checked)
 
 
 def _is_name(value: object) -> bool:
