@@ -32,3 +32,13 @@ def test_schemas_are_registered_checked_shown_and_deleted(cli: Cli, tmp_path: Pa
     assert cli.text("schema", "delete", subject) == f"deleted {subject}, versions 1, 2\n"
     assert "no subject" in cli.refusal("schema", "show", subject)
     assert [each["deleted"] for each in cli.json("schema", "ls", subject, "--deleted")] == [True, True]
+
+
+def test_files_as_windows_saves_them_are_read_and_a_mistyped_subject_is_pointed_out(cli, tmp_path):
+    subject, file = f"{cli.topic()}-value", tmp_path / "ORDER.AVSC"
+    file.write_text(json.dumps(ORDER, indent=2), encoding="utf-16", newline="\r\n")
+    assert b"has no versions yet" in cli.run("schema", "check", subject, str(file)).stderr
+    cli.text("schema", "register", subject, str(file))
+    assert json.loads(cli.text("schema", "show", subject)) == ORDER
+    renamed = file.rename(tmp_path / "order.json")
+    assert b"add --kind avro" in cli.run("schema", "check", subject, str(renamed), status=2).stderr

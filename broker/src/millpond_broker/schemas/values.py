@@ -76,8 +76,10 @@ def _why_not(question: Judge, value: bytes, head: Framed | None, known: Mapping[
     """Why a value does not match; empty: it does."""
     schema_id, start = (question.latest, 0) if head is None else head
     learnt = known.get(schema_id)
+    if learnt is None and head is not None:
+        return f"schema {schema_id} is not registered for this topic"
     if learnt is None:
-        return f"schema {schema_id} is not registered for this topic" if head else "it names no schema"
+        return "it names no schema" + ("" if question.only_ids else ", and its subject has none for JSON")
     if head is None and (question.only_ids or learnt.kind != "JSON"):
         return "it names no schema"
     return "" if question.only_ids else learnt.check(value, start)

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 import click
 
 from millpond.cli.app import CommandGroup
-from millpond.cli.output import print_table
+from millpond.cli.inputs import read_text
+from millpond.cli.output import print_table, say
 from millpond.cli.session import CommonOptions, common, with_client
 from millpond.schema_admin import Schema, SchemaReference, SchemaSettings, SchemaVersion
+from millpond.wire.errors import UnknownSchema
 from millpond.wire.schemas import KINDS, LEVELS, MODES, Kind
 
 if TYPE_CHECKING:
@@ -63,18 +66,21 @@ def _schema(file: Callable[..., None]) -> Callable[..., None]:
 
 
 def _read(file: BinaryIO, kind: str | None, references: tuple[str, ...]) -> Schema:
-    name = getattr(file, "name", "")
-    ending = next((each for each in KIND_BY_ENDING if str(name).endswith(each)), "")
-    try:
-        text = file.read().decode()
-    except UnicodeDecodeError:
-        raise click.UsageError(f"{name} is not UTF-8 text") from None
+    name, text = str(getattr(file, "name", "the input")), read_text(file)
     found = next((each for each in KINDS if kind is not None and each == kind.upper()), None)
-    return Schema(
-        text=text,
-        kind=found or KIND_BY_ENDING.get(ending, "JSON"),
-        references=tuple(map(_reference, references)),
-    )
+    found = found or KIND_BY_ENDING.get(Path(name).suffix.lower())
+    if found is None and _is_avro(text):
+        raise click.UsageError(f"{name} looks like an Avro schema; add --kind avro")
+    return Schema(text=text, kind=found or "JSON", references=tuple(map(_reference, references)))
+
+
+def _is_avro(text: str) -> bool:
+    """Whether it has a type that JSON Schema does not know, as Avro's files that end with .json do."""
+    try:
+        parsed = json.loads(text)
+    except (ValueError, RecursionError):
+        return False
+    return isinstance(parsed, dict) and parsed.get("type") in ("record", "enum", "fixed")
 
 
 def _reference(text: str) -> SchemaReference:
@@ -125,7 +131,12 @@ def check(
     schema = _read(file, kind, references)
 
     async def work(client: Client) -> tuple[str, ...]:
-        return await client.admin.check_schema(subject, schema)
+        reasons = await client.admin.check_schema(subject, schema)
+        try:
+            await client.admin.get_schema(subject)
+        except UnknownSchema:  # no error, because a first version is checked, too
+            say(f"millpond: {subject} has no versions yet, so nothing was compared; is that its name?")
+        return reasons
 
     reasons = with_client(common, work)
     if common.as_objects:
