@@ -47,7 +47,8 @@ ASSIGNORS: Final[Mapping[str | None, str]] = {None: "balanced", "uniform": "bala
 """What Kafka's are called here."""
 
 
-_ID: Final = re.compile(r"[\w-]{22}|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.ASCII)
+_ID: Final = re.compile(r"[\w+/-]{22}(==)?|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.ASCII)
+"""Sixteen bytes. librdkafka writes them in plain base64, Java in that for URLs, and franz-go pads that."""
 
 
 def is_served(member_id: str) -> bool:
@@ -245,6 +246,7 @@ class ServedGroup:
         if known is None or known.delegate is None or known.is_returning:
             return await self._return(said)
         if not known.delegate.is_in_touch:
+            known.expires_at = self._loop.time() + SESSION_S  # it is there, whatever the cluster does
             return Told(Code.COORDINATOR_NOT_AVAILABLE, said.member_id)
         self._hear(known, said)
         return self._answer(known, is_full=said.is_full)
@@ -372,7 +374,9 @@ class ServedGroup:
             return Told(Code.UNKNOWN_MEMBER_ID, member.id)
         member.is_returning = False
         held = member.delegate.held
-        partitions = held if is_full or held != member.told else None
+        # With a new epoch the same names may mean other topics, which were made anew. Clients go by ids.
+        is_news = held != member.told or member.delegate.epoch > member.epoch
+        partitions = held if is_full or is_news else None
         member.told = held
         member.reads |= held
         member.epoch = max(member.epoch, member.delegate.epoch)

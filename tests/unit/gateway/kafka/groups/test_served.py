@@ -303,6 +303,25 @@ async def test_what_is_refused(setting):
     assert (await setting.beat(epoch)).code is Code.COORDINATOR_NOT_AVAILABLE
 
 
+async def test_a_member_that_is_heard_stays_while_the_cluster_is_out_of_reach(setting, clock):
+    joined = await setting.join()
+    setting.delegates[0].is_in_touch = False
+    setting.group.lost(setting.group.members["me"])  # clients connect anew after what they are told then
+    for _ in range(3):
+        assert (await setting.beat(joined.epoch)).code is Code.COORDINATOR_NOT_AVAILABLE
+        clock(s.LOST_S - 1)
+    setting.delegates[0].is_in_touch = True
+    assert (await setting.beat(joined.epoch)).code is Code.NONE
+
+
+async def test_partitions_of_a_topic_that_was_made_anew_are_told_again(setting):
+    joined = await setting.join()
+    setting.delegates[0].assign(ONE, TWO)
+    told = await setting.beat(joined.epoch)
+    assert told.partitions == {ONE, TWO}
+    assert (await setting.beat(told.epoch)).partitions is None
+
+
 async def test_a_pattern_finds_topics_that_come_later(setting):
     setting.topics = frozenset({"orders", "bills"})
     joined = await setting.join(topics=None, pattern="order")
@@ -328,6 +347,8 @@ async def test_a_topic_that_comes_while_a_member_joins_is_not_missed(setting):
 
 def test_ids_tell_which_protocol_a_member_speaks():
     assert s.is_served("Zk3QfL-wSzK2aB_cD4eF5g")
+    assert s.is_served("Zk3QfL+wSzK2aB/cD4eF5g"), "librdkafka"
+    assert s.is_served("Zk3QfL-wSzK2aB_cD4eF5g=="), "franz-go"
     assert s.is_served("0d1b7b0a-94a5-4a3b-9f5e-2b1d1c2a3f4e")
     assert not s.is_served("rdkafka-0d1b7b0a94a54a3b9f5e2b1d1c2a3f4e")
     assert not s.is_served("")
