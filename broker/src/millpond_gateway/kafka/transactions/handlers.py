@@ -266,12 +266,17 @@ async def _commit_offsets(call: Call) -> Any:
         codes = commits.all_with(
             ErrorCode.illegal_generation if refused.code in _LOST else _code(call, 28, refused)
         )
-    except TransactionAborted:
-        codes = commits.all_with(ErrorCode.illegal_generation)
     except MillpondError as error:
-        codes = commits.all_with(code_of(error))
+        codes = commits.all_with(code_for_offsets(error))
     topics = committed_answer(call.types, "TxnOffsetCommitResponse", request.topics, codes)
     return call.types.TxnOffsetCommitResponse(throttle_time=NO_TIME, topics=topics)
+
+
+def code_for_offsets(error: MillpondError) -> ErrorCode:
+    """Why offsets are not part of a transaction, by a code after which all clients try again or abort."""
+    if isinstance(error, TransactionAborted):
+        return ErrorCode.illegal_generation
+    return ErrorCode.coordinator_not_available if error.retriable else code_of(error)
 
 
 async def _stage(call: Call, commits: Commits) -> Codes:
