@@ -196,6 +196,19 @@ def test_offsets_belong_to_times(client: RawClient, topic: str):
     assert ask(newest) == (3, NOW_MS + 90_000)
 
 
+@pytest.mark.parametrize(
+    ("times", "code"),
+    [((NOW_MS, NOW_MS + 2), ErrorCode.invalid_request), ((-4,), ErrorCode.unsupported_version)],
+)
+def test_a_question_for_offsets_that_has_no_clear_answer_is_refused(
+    client: RawClient, topic: str, times: tuple[int, ...], code: ErrorCode
+):
+    wanted = tuple(part(LIST, 7, "ListOffsetsPartition", partition_index=0, timestamp=at) for at in times)
+    topics = (part(LIST, 7, "ListOffsetsTopic", name=topic, partitions=wanted),)
+    answer = client.ask(LIST, 7, "ListOffsets", replica_id=-1, isolation_level=0, topics=topics)
+    assert {each.error_code for each in answer.topics[0].partitions} == {code}
+
+
 def test_the_records_of_a_leader_end_where_the_next_one_began(client: RawClient, topic: str):
     write(client, topic, batch(b"a", b"b", b"c"))
     told = client.ask(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
@@ -36,8 +37,8 @@ ASK_S: Final = 3.0
 READ_S: Final = 2.0
 """How long reading one record may take, to know its exact time."""
 READ_BYTES: Final = 1 << 20
-NEWEST_S: Final = 5.0
-"""How long looking for the greatest timestamps may take."""
+NEWEST_S: Final = 20.0
+"""How long looking for the greatest timestamps may take: dozens of questions. Clients wait 30 s."""
 TIME_MAX: Final = (1 << 63) - 1
 UNCOMMITTED: Final = 0
 
@@ -128,6 +129,9 @@ async def _offsets(call: Call) -> Any:
     unknown: dict[str, ErrorCode] = {}
     questions: list[Question] = []
     newest: list[Question] = []
+    asked = Counter(
+        (topic.name, part.partition_index) for topic in request.topics for part in topic.partitions
+    )
     for wanted in request.topics:
         try:
             topic = await find_topic(client, wanted.name, FIND_S)
@@ -151,6 +155,10 @@ async def _offsets(call: Call) -> Any:
 
     def answer(topic: str, part: Any) -> Any:
         key = TopicPartition(topic, part.partition_index)
+        if asked[key] > 1:  # as with Kafka: nobody could tell the answers apart
+            return _answer(call, part, ErrorCode.invalid_request, None)
+        if part.timestamp < NEWEST:  # later versions have more such names
+            return _answer(call, part, ErrorCode.unsupported_version, None)
         if part.timestamp == NEWEST and key in latest:
             return _newest_answer(call, part, latest[key])
         found = answers.get(key, unknown.get(topic, ErrorCode.unknown_topic_or_partition))
