@@ -101,3 +101,16 @@ def test_the_settings_of_a_broker_are_its_own(admin: AdminClient):
     entry = ConfigEntry("num.io.threads", "8", incremental_operation=AlterConfigOpType.SET)
     resource = ConfigResource(ConfigResource.Type.BROKER, node, incremental_configs=[entry])
     assert code(admin.incremental_alter_configs([resource])[resource]) == "INVALID_REQUEST"
+
+
+def test_a_broker_tells_what_a_topic_gets_by_itself(admin: AdminClient, name: str):
+    """Connectors size their records and their topics by it."""
+    admin.create_topics([NewTopic(name)])[name].result(30)
+    cluster, made = admin.list_topics(name, timeout=30), settings(admin, name)
+    resource = ConfigResource(ConfigResource.Type.BROKER, str(next(iter(cluster.brokers))))
+    found = admin.describe_configs([resource])[resource].result(30)
+    assert found["num.partitions"].value == str(len(cluster.topics[name].partitions))
+    assert found["default.replication.factor"].value == "1"
+    assert found["min.insync.replicas"].value == made["min.insync.replicas"]
+    assert found["message.max.bytes"].value == made["max.message.bytes"]
+    assert found["log.retention.ms"].value == made["retention.ms"]

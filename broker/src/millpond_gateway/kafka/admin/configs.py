@@ -9,11 +9,12 @@ from typing import Any, Final
 from kio.schema.errors import ErrorCode
 
 from millpond.errors import InvalidConfig, MillpondError
-from millpond.gateways import TopicView, find_topic
+from millpond.gateways import TopicView, find_topic, view_of
 from millpond_gateway.kafka.admin.settings import (
     MIN_INSYNC,
     Shown,
     Type,
+    defaults,
     from_kafka,
     majority_of,
     our_name,
@@ -66,7 +67,8 @@ async def _settings(call: Call, resource: Any) -> tuple[list[Shown], int]:
         known = {str(peer.id) for peer in call.gateway.peers.all}
         if resource.resource_name and resource.resource_name not in known:
             raise Refused(ErrorCode.invalid_request, f"there is no broker {resource.resource_name}")
-        return list(_of_gateway(call)), BROKER_SET
+        brokers = view_of(await call.caller.cluster.client()).brokers
+        return [*_of_gateway(call), *defaults(len(brokers))], BROKER_SET
     raise Refused(ErrorCode.invalid_request, "only topics and brokers have settings here")
 
 

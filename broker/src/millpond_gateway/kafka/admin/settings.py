@@ -16,7 +16,11 @@ from millpond.errors import InvalidConfig
 UNLIMITED: Final = (1 << 63) - 1
 """What Kafka has for "never", where we have -1."""
 OURS_MAX: Final = 1 << 62
+FLUSH_MS_MIN: Final = 10
 FLUSH_MS_MAX: Final = 3_600_000
+PARTITIONS: Final = 3
+REPLICAS: Final = 3
+"""What a topic gets unless it asks for other numbers, or there are fewer brokers."""
 MIN_INSYNC: Final = "min.insync.replicas"
 OWN: Final = "millpond."
 """Settings that only we have are these words and our name for them."""
@@ -81,6 +85,11 @@ def _unlimited(value: str) -> str:
     return "-1" if _whole(value) >= OURS_MAX else value
 
 
+def _retention_ms(value: str) -> str:
+    """With 0, people empty a topic. A millisecond does that, too."""
+    return "1" if _whole(value) == 0 else _unlimited(value)
+
+
 def _words(ours: Mapping[str, str]) -> tuple[Callable[[str], str], Callable[[str], str]]:
     kafkas = {our: theirs for theirs, our in ours.items()}
 
@@ -105,12 +114,12 @@ def _kafka_policy(value: str) -> str:
 
 def _percent(value: str) -> str:
     try:
-        percent = round(float(value) * 100)
-    except (ValueError, OverflowError):
+        ratio = float(value)
+    except ValueError:
         raise ValueError(f"{value!r} is not a number") from None
-    if not 1 <= percent <= 99:
-        raise ValueError(f"{value} is not within 0.01 to 0.99")
-    return str(percent)
+    if not 0 <= ratio <= 1:
+        raise ValueError(f"{value} is not within 0 to 1")
+    return str(min(max(round(ratio * 100), 1), 99))
 
 
 def _ratio(value: str) -> str:
@@ -118,8 +127,10 @@ def _ratio(value: str) -> str:
 
 
 def _flush_ms(value: str) -> str:
-    """Records are synced sooner than a later time asks for."""
-    return str(min(_whole(value), FLUSH_MS_MAX))
+    """The nearest time that we have. By default, records are synced before they are acknowledged anyway."""
+    if _whole(value) < 0:
+        raise ValueError("must be at least 0")
+    return str(min(max(_whole(value), FLUSH_MS_MIN), FLUSH_MS_MAX))
 
 
 def _flush(value: str) -> str:
@@ -159,7 +170,7 @@ SETTINGS: Final = (
     Setting("min.cleanable.dirty.ratio", "compaction_dirty_percent", Type.DOUBLE, "50", _percent, _ratio),
     Setting("min.compaction.lag.ms", "compaction_lag_ms_min", Type.LONG, "0", _same, _same),
     Setting("retention.bytes", "retention_bytes", Type.LONG, "-1", _unlimited, _same),
-    Setting("retention.ms", "retention_ms", Type.LONG, _WEEK, _unlimited, _same),
+    Setting("retention.ms", "retention_ms", Type.LONG, _WEEK, _retention_ms, _same),
     Setting("segment.bytes", "segment_bytes", Type.INT, str(64 << 20), _same, _same),
     Setting("segment.ms", "segment_ms", Type.LONG, _WEEK, _unlimited, _same),
     Setting("unclean.leader.election.enable", "unclean_election", Type.BOOLEAN, "false", *_words(_TRUTH)),
@@ -203,7 +214,8 @@ def from_kafka(settings: Iterable[tuple[str, str]]) -> Wanted:
     """What settings mean here. Raises InvalidConfig, which has Kafka's name."""
     config: dict[str, str] = {}
     min_insync = None
-    for name, value in settings:
+    for name, given in settings:
+        value = _as_read(given)
         try:
             if name == MIN_INSYNC:
                 min_insync = _whole(value)
@@ -218,6 +230,12 @@ def from_kafka(settings: Iterable[tuple[str, str]]) -> Wanted:
         except ValueError as error:
             raise InvalidConfig(key=name, reason=str(error)) from None
     return Wanted(config, min_insync)
+
+
+def _as_read(value: str) -> str:
+    """Kafka ignores spaces around a value, and the case of `true` and `false`."""
+    value = value.strip()
+    return _TRUTH.get(value.lower(), value)
 
 
 def _check_only(name: str, value: str) -> None:
@@ -264,6 +282,36 @@ def to_kafka(config: Mapping[str, str], min_insync: int, replicas: int) -> Itera
     for name, value in config.items():
         if name not in _BY_OURS:
             yield Shown(OWN + name, value, Type.STRING, value == _OWN_DEFAULTS.get(name))
+
+
+_OF_BROKERS: Final = MappingProxyType(
+    {
+        "cleanup.policy": "log.cleanup.policy",
+        "compression.type": "compression.type",
+        "delete.retention.ms": "log.cleaner.delete.retention.ms",
+        "max.message.bytes": "message.max.bytes",
+        "message.timestamp.type": "log.message.timestamp.type",
+        "min.cleanable.dirty.ratio": "log.cleaner.min.cleanable.ratio",
+        "min.compaction.lag.ms": "log.cleaner.min.compaction.lag.ms",
+        "retention.bytes": "log.retention.bytes",
+        "retention.ms": "log.retention.ms",
+        "segment.bytes": "log.segment.bytes",
+        "segment.ms": "log.roll.ms",
+        "unclean.leader.election.enable": "unclean.leader.election.enable",
+    }
+)
+"""What Kafka calls the default of a topic's setting among those of a broker."""
+
+
+def defaults(brokers: int) -> Iterator[Shown]:
+    """What a topic gets by itself in a cluster of so many brokers, as settings of a broker of Kafka's."""
+    replicas = min(max(brokers, 1), REPLICAS)
+    numbers = {"num.partitions": PARTITIONS, "default.replication.factor": replicas}
+    for name, number in (numbers | {MIN_INSYNC: majority_of(replicas)}).items():
+        yield Shown(name, str(number), Type.INT, is_default=True, is_read_only=True)
+    for of_topic, name in _OF_BROKERS.items():
+        setting = _BY_NAME[of_topic]
+        yield Shown(name, setting.to_kafka(setting.default), setting.type, is_default=True, is_read_only=True)
 
 
 _OWN_DEFAULTS: Final = MappingProxyType({"schema": "none", "catch_up_rate": "-1", "restoring": "0"})
