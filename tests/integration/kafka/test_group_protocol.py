@@ -243,9 +243,20 @@ def test_a_commit_of_no_offset_hides_the_one_that_was(kafka_cluster, client, top
         assert alone.commit(topic, 1) is OK
         assert alone.commit(topic, -1) is OK
         assert alone.committed(topic) == (-1, "")
+        listed = client.ask(FETCH, 7, "OffsetFetch", group_id=topic, topics=None, require_stable=False)
+        assert (listed.error_code, listed.topics) == (OK, ()), "nor is it among all that the group has"
         assert made.admin.describe_group(topic).offsets[0].committed == 1, "our own clients go on there"
     assert alone.commit(topic, 0, note="again") is OK
     assert alone.committed(topic) == (0, "again")
+
+
+def test_offsets_of_what_does_not_exist_are_not_said_to_be_deleted(client, topic):
+    assert Member(client, topic).commit(topic, 0) is OK
+    key = 47
+    rows = (part(key, 0, "OffsetDeleteRequestPartition", partition_index=0),)
+    topics = (part(key, 0, "OffsetDeleteRequestTopic", name=f"{topic}-misspelt", partitions=rows),)
+    answer = client.ask(key, 0, "OffsetDelete", group_id=topic, topics=topics)
+    assert answer.topics[0].partitions[0].error_code is ErrorCode.unknown_topic_or_partition
 
 
 def test_a_consumer_without_a_group_commits_where_nobody_is_a_member(client, topic):

@@ -11,7 +11,7 @@ from kio.schema.errors import ErrorCode
 
 from millpond import TopicPartition
 from millpond.errors import MillpondError, UnknownGroup
-from millpond.gateways import committed_offsets, set_offsets
+from millpond.gateways import committed_offsets, set_offsets, view_of
 from millpond_gateway.kafka.calls import Call, Later
 from millpond_gateway.kafka.errors import NONE, code_of
 from millpond_gateway.kafka.groups.all_groups import groups_of
@@ -196,6 +196,14 @@ async def _delete_offsets(call: Call) -> Any:
         for each in topic.partitions
     }
     code = await _forget(call, request.group_id, wanted)
+    known = view_of(await call.caller.cluster.client()).topics if code is NONE else {}
+
+    def answer(topic: str, number: int) -> Any:
+        exists = topic in known and 0 <= number < len(known[topic].partitions)
+        return types.OffsetDeleteResponsePartition(
+            partition_index=number, error_code=NONE if exists else ErrorCode.unknown_topic_or_partition
+        )
+
     return types.OffsetDeleteResponse(
         error_code=code,
         throttle_time=NO_TIME,
@@ -204,10 +212,7 @@ async def _delete_offsets(call: Call) -> Any:
         else tuple(
             types.OffsetDeleteResponseTopic(
                 name=topic.name,
-                partitions=tuple(
-                    types.OffsetDeleteResponsePartition(partition_index=each.partition_index, error_code=NONE)
-                    for each in topic.partitions
-                ),
+                partitions=tuple(answer(topic.name, each.partition_index) for each in topic.partitions),
             )
             for topic in request.topics
         ),

@@ -284,7 +284,9 @@ async def _offsets_of(call: Call, name: str, topics: Iterable[Any] | None) -> _F
             return _Found(NONE, dict.fromkeys(keys))
         code = code_of(error)  # clients know few of them here
         return _Found(ErrorCode.coordinator_load_in_progress if error.retriable else code, nothing)
-    return _Found(NONE, found if topics is None else {key: found.get(key, NO_OFFSET) for key in keys})
+    if topics is None:
+        return _Found(NONE, {key: offset for key, offset in found.items() if offset.note != FORGOTTEN})
+    return _Found(NONE, {key: found.get(key, NO_OFFSET) for key in keys})
 
 
 async def _stable(
