@@ -48,11 +48,14 @@ class ServedGroups:
         group = self._groups.get(name)
         return None if group is None else group.members.get(member_id)
 
-    def get(self, name: str, client: millpond.Client) -> ServedGroup | None:
-        """The group, made if need be; None if there are too many members."""
+    def get(self, name: str, member_id: str, client: millpond.Client) -> ServedGroup | None:
+        """The group of a member, made if need be; None if that is new, and there are too many."""
         self._client = client
+        is_new = self.find(name, member_id) is None
+        if is_new and sum(len(each.members) for each in self._groups.values()) >= MEMBERS_MAX:
+            return None
         group = self._groups.get(name)
-        if group is None and sum(len(each.members) for each in self._groups.values()) < MEMBERS_MAX:
+        if group is None:
             group = self._groups[name] = ServedGroup(_Delegates(self, name))
         return group
 

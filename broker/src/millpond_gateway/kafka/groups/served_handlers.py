@@ -46,7 +46,7 @@ async def _beat(call: Call) -> Any:
     if code is not Code.NONE:
         return _refused(call, code)
     client = await call.caller.cluster.client()
-    group = groups.served.get(request.group_id, client)
+    group = groups.served.get(request.group_id, request.member_id, client)
     if group is None:
         return _refused(call, Code.COORDINATOR_NOT_AVAILABLE, "this gateway has too many members of groups")
     told = await group.beat(_said(call, call.gateway.part(TopicIds).of(client)))

@@ -8,6 +8,7 @@ import pytest
 from millpond import TopicPartition
 from millpond.errors import Forbidden, InvalidRequest, UnknownMember
 from millpond_gateway.kafka.groups import served as s
+from millpond_gateway.kafka.groups import served_groups
 from millpond_gateway.kafka.groups.members import Code, State
 
 ONE, TWO, THREE, FOUR = (TopicPartition("orders", number) for number in range(4))
@@ -352,3 +353,12 @@ def test_ids_tell_which_protocol_a_member_speaks():
     assert s.is_served("0d1b7b0a-94a5-4a3b-9f5e-2b1d1c2a3f4e")
     assert not s.is_served("rdkafka-0d1b7b0a94a54a3b9f5e2b1d1c2a3f4e")
     assert not s.is_served("")
+
+
+async def test_a_gateway_that_is_full_takes_no_members_into_groups_that_it_has(monkeypatch):
+    monkeypatch.setattr(served_groups, "MEMBERS_MAX", 1)
+    groups = served_groups.ServedGroups(None, None, lambda: False)
+    group = groups.get("billing", "me", None)
+    group.members["me"] = s.ServedMember(s.Beat("me", 0))
+    assert groups.get("billing", "you", None) is None
+    assert groups.get("billing", "me", None) is group
