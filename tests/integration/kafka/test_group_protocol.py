@@ -259,8 +259,11 @@ def test_offsets_of_what_does_not_exist_are_not_said_to_be_deleted(client, topic
     assert answer.topics[0].partitions[0].error_code is ErrorCode.unknown_topic_or_partition
 
 
-def test_a_consumer_without_a_group_commits_where_nobody_is_a_member(client, topic):
+@pytest.mark.parametrize("member_id", ["", "Zk3QfL+wSzK2aB/cD4eF5g"])
+def test_a_consumer_without_a_group_commits_where_nobody_is_a_member(client, topic, member_id):
+    """With `group.protocol=consumer`, librdkafka has an id from the start."""
     alone = Member(client, topic)
+    alone.id = member_id
     assert alone.commit(topic, 0) is OK
     assert alone.committed(topic) == (0, "")
     member = Member(client, topic)

@@ -68,6 +68,16 @@ class AllGroups:
         """The group, if it has members."""
         return self._groups.get(name)
 
+    def is_nobody(self, name: str, member_id: str, generation: int) -> bool:
+        """Whether who commits speaks for no member. With `group.protocol=consumer`, librdkafka names its id
+        though it has never joined, which Kafka takes while a group is empty.
+        """
+        if generation >= 0 or not member_id:
+            return generation < 0
+        group = self.find(name)
+        has_members = name in self.served.active or (group is not None and bool(group.machine.members))
+        return is_served(member_id) and not has_members
+
     def delegate_of(self, name: str) -> Delegate | None:
         """A member of the group for brokers, if this gateway has one."""
         group = self.find(name)

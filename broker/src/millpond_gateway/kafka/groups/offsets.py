@@ -163,7 +163,7 @@ async def _commit_all(call: Call, client: millpond.Client, commits: Commits) -> 
         return commits.all_with(ErrorCode(refusal))
     group, generation = groups.find(request.group_id), request.generation_id_or_member_epoch
     try:
-        if generation < 0 and not request.member_id:
+        if groups.is_nobody(request.group_id, request.member_id, generation):
             await groups.has_ended(request.group_id)
             return await _commit_alone(call, client, group, commits)
         if (member := groups.served.find(request.group_id, request.member_id)) is not None:
@@ -171,8 +171,8 @@ async def _commit_all(call: Call, client: millpond.Client, commits: Commits) -> 
                 return commits.all_with(ErrorCode(code))
             fenced = await member.commit(commits.offsets)
             return commits.codes | dict.fromkeys(fenced, ErrorCode.unknown_member_id)
-        if groups.takes_over and is_served(request.member_id):  # it says next what it reads
-            return commits.all_with(ErrorCode.coordinator_load_in_progress)
+        if generation >= 0 and groups.takes_over and is_served(request.member_id):
+            return commits.all_with(ErrorCode.coordinator_load_in_progress)  # it says next what it reads
         if (returning := groups.returning(request.group_id, request.member_id, generation)) is not None:
             fenced = await returning.commit_returning(commits.offsets)
             return commits.codes | dict.fromkeys(fenced, ErrorCode.rebalance_in_progress)

@@ -294,9 +294,9 @@ async def _stage(call: Call, commits: Commits) -> Codes:
             fenced = await served.stage(commits.offsets, name) if commits.offsets else ()
             return commits.codes | dict.fromkeys(fenced, ErrorCode.illegal_generation)
         return commits.all_with(ErrorCode.illegal_generation)
-    if groups.takes_over and is_served(member[0]):  # it says next what it reads
+    if generation >= 0 and groups.takes_over and is_served(member[0]):  # it says next what it reads
         return commits.all_with(ErrorCode.coordinator_load_in_progress)
-    if member[0] or generation >= 0:
+    if not groups.is_nobody(request.group_id, member[0], generation):
         code = GroupCode.UNKNOWN_MEMBER_ID if group is None else group.check_commit(*member, generation)
         fenced = ()
         if group is not None and code is GroupCode.NONE and commits.offsets:
