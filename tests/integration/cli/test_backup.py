@@ -38,3 +38,13 @@ def test_a_broker_alone_has_nothing_to_rebalance(cli: Cli) -> None:
     assert cli.json("cluster", "rebalance", "--dry-run") == []
     assert cli.json("cluster", "rebalance", "--cancel") == []
     assert "3 replicas need as many brokers" in cli.refusal("cluster", "rebalance", "--replicas", "3")
+
+
+def test_a_damaged_backup_is_refused_in_one_line(cli: Cli, tmp_path: Path) -> None:
+    """Its files are read by a task group, whose failure is no interrupt."""
+    topic = cli.topic(partitions=1)
+    cli.run("produce", topic, stdin=b"one\n")
+    cli.run("backup", str(tmp_path), "--topic", topic)
+    for file in (tmp_path / "files").iterdir():
+        file.write_bytes(bytes(file.stat().st_size))
+    assert "is damaged" in cli.refusal("restore", str(tmp_path), "--dry-run")

@@ -16,6 +16,7 @@ import threading
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
@@ -206,6 +207,7 @@ def with_client(
     bootstrap = None if is_default_cluster() else common.bootstrap
     timeout = TIMEOUT_SECONDS if common.timeout is None else common.timeout
     is_terminated = False
+    interrupts: list[int] = []
 
     async def connected() -> T:
         task = asyncio.current_task()
@@ -220,12 +222,14 @@ def with_client(
         if threading.current_thread() is threading.main_thread() and _ends_by(signal.SIGTERM):
             asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, terminate)
         try:
-            async with connect(bootstrap, client_id=CLIENT_ID, timeout=timeout) as client:
-                if common.timeout is None:
-                    client.connection.timeout = patience
-                return await work(client)
+            with _noting_interrupts(interrupts):
+                async with connect(bootstrap, client_id=CLIENT_ID, timeout=timeout) as client:
+                    if common.timeout is None:
+                        client.connection.timeout = patience
+                    return await work(client)
         except Exception:  # a failure while a signal ends the work is a result of the signal
-            if task.cancelling():
+            # Before Python 3.13, a task group in which a task fails leaves its caller `cancelling`, too.
+            if task.cancelling() and (is_terminated or interrupts):
                 raise asyncio.CancelledError from None
             raise
 
@@ -237,6 +241,26 @@ def with_client(
         raise
     except ExceptionGroup as group:
         raise _first(group) from None
+
+
+@contextlib.contextmanager
+def _noting_interrupts(noted: list[int]) -> Iterator[None]:
+    """Note each Ctrl-C before it is handled as it would have been."""
+    handler = signal.getsignal(signal.SIGINT)
+    if threading.current_thread() is not threading.main_thread() or not callable(handler):
+        yield
+        return
+
+    def note(number: int, frame: FrameType | None) -> None:
+        noted.append(number)
+        handler(number, frame)
+
+    signal.signal(signal.SIGINT, note)
+    try:
+        yield
+    finally:
+        if signal.getsignal(signal.SIGINT) is note:
+            signal.signal(signal.SIGINT, handler)
 
 
 def _ends_by(number: signal.Signals) -> bool:
