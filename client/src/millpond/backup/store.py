@@ -29,7 +29,14 @@ PARTS_AT_ONCE: Final = 4
 """Of a file that is uploaded. Each has 5 MiB, and by default 30 seconds: fewer suit slow links."""
 _MESSAGE: Final = re.compile(r"<Message>([^<]+)</Message>")
 """What S3 and its like say themselves in the answer."""
-_OURS: Final = frozenset((SNAPSHOTS, FILES, UNFINISHED, LOCK, UNFINISHED + BESIDE, "lost+found"))
+_OURS: Final = frozenset((SNAPSHOTS, FILES, UNFINISHED, LOCK, UNFINISHED + BESIDE))
+_EVERYWHERE: Final = frozenset(
+    ("lost+found", ".DS_Store", "Thumbs.db", "@eaDir", "#recycle", "#snapshot", ".snapshot", ".zfs")
+)
+"""What file systems, network storage and file managers put into directories by themselves."""
+SNAPSHOT_ID: Final = re.compile(r"[0-9]{6,}-[0-9]{8}T[0-9]{6}Z")
+FILE_NAME: Final = re.compile(rf"{FILES}/[0-9]{{8}}T[0-9]{{6}}Z-[0-9a-f]{{6}}-[0-9]{{5,}}")
+"""Of the files that runs write. Any other belongs to somebody else, and is never removed."""
 
 
 class Store(Protocol):
@@ -63,6 +70,8 @@ async def opened(where: str, *, is_new: bool = False, is_dry: bool = False) -> A
     root = _root(where, is_new=is_new, is_dry=is_dry)
     lock = _lock(root, is_writing=is_new and not is_dry)
     try:
+        if is_new and not is_dry:
+            _remove_half_written(root)
         yield DirectoryStore(root)
     finally:
         if lock is not None:
@@ -77,11 +86,20 @@ def _root(where: str, *, is_new: bool, is_dry: bool) -> Path:
         root.mkdir(mode=0o700, parents=True, exist_ok=True)
     elif not root.is_dir():
         raise NotADataDirectory(path=where, reason="there is no such directory")
-    if others := {entry.name for entry in root.iterdir()} - _OURS:
+    others = {entry.name for entry in root.iterdir()} - _OURS - _EVERYWHERE
+    if others and not any(SNAPSHOT_ID.fullmatch(path.name) for path in root.glob(f"{SNAPSHOTS}/*")):
         raise NotADataDirectory(
             path=where, reason=f"it has other files, such as {min(others)}, and no backup"
         )
     return root
+
+
+def _remove_half_written(root: Path) -> None:
+    """Remove the file that a run was writing when it was killed."""
+    for path in root.glob(f"{FILES}/*{BESIDE}"):
+        if FILE_NAME.fullmatch(f"{FILES}/{path.stem}"):
+            with suppress(OSError):  # it only takes room
+                path.unlink()
 
 
 def _lock(root: Path, *, is_writing: bool) -> int | None:

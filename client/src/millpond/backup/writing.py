@@ -8,7 +8,6 @@ run that was interrupted goes on where it was.
 from __future__ import annotations
 
 import asyncio
-import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -34,7 +33,7 @@ from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond._transport.backup import calls
 from millpond._transport.backup.records import Diverged, RecordReader
 from millpond.backup.schemas import read_schemas
-from millpond.backup.store import FILES, SNAPSHOTS, UNFINISHED, Store, new_name
+from millpond.backup.store import FILE_NAME, FILES, SNAPSHOT_ID, SNAPSHOTS, UNFINISHED, Store, new_name
 from millpond.client import Client
 from millpond.wire.errors import CorruptBatch, OffsetOutOfRange, UnknownTopic
 from millpond.wire.record import TopicPartition
@@ -50,7 +49,6 @@ SAVE_SECONDS: Final = 30.0
 """Between two notes of how far a run is."""
 LAST_NOTE_SECONDS: Final = 10.0
 """That a run which has failed may take to save how far it was."""
-_ID: Final = re.compile(r"[0-9]{6,}-[0-9]{8}T[0-9]{6}Z")
 
 
 class Progress(Protocol):
@@ -96,7 +94,7 @@ class Saved:
 async def snapshots(store: Store) -> list[str]:
     """The ids of all snapshots, the oldest first: a number, and when it was made."""
     names = [name.partition("/")[2] for name in await store.names(SNAPSHOTS)]
-    return [name for name in names if _ID.fullmatch(name)]
+    return [name for name in names if SNAPSHOT_ID.fullmatch(name)]
 
 
 async def read_snapshot(store: Store, snapshot_id: str) -> Snapshot:
@@ -180,7 +178,7 @@ async def prune(store: Store, keep: int, choice: tuple[str, ...] = ()) -> None:
     for name in old:
         await store.remove(f"{SNAPSHOTS}/{name}")
     for file in await store.names(FILES):
-        if file not in needed:
+        if file not in needed and FILE_NAME.fullmatch(file):
             await store.remove(file)
 
 

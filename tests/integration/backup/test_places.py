@@ -1,0 +1,52 @@
+"""The place of backups is shared with other programs, and with other backups, and loses data."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+import pytest_asyncio
+
+import millpond
+from millpond.backup import back_up, opened, restore
+from millpond.client import Client
+from tests.integration.broker.serving import serving
+
+
+@pytest_asyncio.fixture(scope="module")
+async def client(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Client]:
+    """Of a broker with a record in each of the topics `a` and `b`."""
+    async with (
+        serving(tmp_path_factory.mktemp("broker")) as broker,
+        millpond.connect(broker.address) as client,
+    ):
+        async with client.producer() as producer:
+            for topic in "ab":
+                await client.admin.create_topic(topic, partitions=1)
+                await producer.send(topic, b"record")
+        yield client
+
+
+async def test_files_of_others_are_neither_in_the_way_nor_removed(client: Client, tmp_path: Path) -> None:
+    """framps/raspiBackup#530: a directory that network storage makes by itself stopped all backups."""
+    for directory in ("@eaDir", "files/@eaDir"):
+        (tmp_path / directory).mkdir(parents=True)
+    letter = tmp_path / "files" / "letter.txt"
+    letter.touch()
+    async with opened(str(tmp_path), is_new=True) as store:
+        await back_up(client, store, keep=1)
+    assert letter.exists()
+    (tmp_path / "how-to-restore.txt").touch()
+    async with opened(str(tmp_path)) as store:
+        assert (await restore(client, store, dry_run=True)).records == 2
+
+
+async def test_what_a_killed_run_was_writing_goes_with_the_next(tmp_path: Path) -> None:
+    (tmp_path / "files").mkdir()
+    half = tmp_path / "files" / "20260101T000000Z-0a1b2c-00000.new"
+    half.touch()
+    async with opened(str(tmp_path), is_new=True, is_dry=True):
+        assert half.exists()
+    async with opened(str(tmp_path), is_new=True):
+        assert not half.exists()
