@@ -50,3 +50,16 @@ async def test_what_a_killed_run_was_writing_goes_with_the_next(tmp_path: Path) 
         assert half.exists()
     async with opened(str(tmp_path), is_new=True):
         assert not half.exists()
+
+
+async def test_a_file_that_was_cut_short_is_not_relied_on(client: Client, tmp_path: Path) -> None:
+    """restic/restic#21953: a store had truncated files, and each later snapshot used them again."""
+    async with opened(str(tmp_path), is_new=True) as store:
+        await back_up(client, store)
+        (file,) = await store.names("files")
+        await store.write(file, (await store.read(file))[:-1])
+        (note,) = (await back_up(client, store)).notes
+        assert file in note
+        assert (await restore(client, store, dry_run=True)).records == 2
+        healed = await back_up(client, store)
+        assert (healed.new_records, healed.notes) == (0, ())

@@ -220,7 +220,8 @@ class _Restore:
         except FileNotFoundError:
             raise CorruptBatch(reason=f"{self._store.where} has lost its file {piece.file}") from None
         if len(data) != piece.size or crc32c(data) != piece.crc:
-            raise CorruptBatch(reason=f"{piece.file} in {self._store.where} is damaged")
+            advice = "move it away, so that the next backup copies again what the cluster still has"
+            raise CorruptBatch(reason=f"{piece.file} in {self._store.where} is damaged; {advice}")
         return data
 
     # --- topics and records ---------------------------------------------------------------------------

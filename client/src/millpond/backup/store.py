@@ -14,7 +14,7 @@ import secrets
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, runtime_checkable
 
 from millpond.wire.errors import DirectoryInUse, NotADataDirectory
 
@@ -55,6 +55,21 @@ class Store(Protocol):
 
     async def remove(self, name: str) -> None:
         """Remove a file, if it is there."""
+
+
+@runtime_checkable
+class Measured(Protocol):
+    """A store that knows how large its files are without reading them. One of a program's own need not."""
+
+    async def sizes(self, folder: str) -> dict[str, int]:
+        """Return the bytes of each file in a folder, by its name."""
+
+
+async def sizes_in(store: Store, folder: str) -> dict[str, int | None]:
+    """Return the bytes of each file in a folder; None: the store does not tell."""
+    if isinstance(store, Measured):
+        return {**await store.sizes(folder)}
+    return dict.fromkeys(await store.names(folder))
 
 
 @asynccontextmanager
@@ -141,6 +156,16 @@ class DirectoryStore:
             return [f"{folder}/{name}" for name in names if not name.endswith(BESIDE)]
         return []
 
+    async def sizes(self, folder: str) -> dict[str, int]:
+        return await asyncio.to_thread(self._sizes, folder)
+
+    def _sizes(self, folder: str) -> dict[str, int]:
+        found = {}
+        for name in self._names(folder):
+            with suppress(FileNotFoundError):
+                found[name] = (self._root / name).stat().st_size
+        return found
+
     async def read(self, name: str, at: int = 0, size: int | None = None) -> bytes:
         return await asyncio.to_thread(self._read, name, at, size)
 
@@ -200,11 +225,14 @@ class ObjectStore:
         self._store: Any = from_url(url)
 
     async def names(self, folder: str) -> list[str]:
-        found: list[str] = []
+        return sorted(await self.sizes(folder))
+
+    async def sizes(self, folder: str) -> dict[str, int]:
+        found: dict[str, int] = {}
         async with self._failing():
             async for some in self._api.list(self._store, prefix=folder):
-                found += [meta["path"] for meta in some]
-        return sorted(found)
+                found |= {meta["path"]: meta["size"] for meta in some}
+        return found
 
     async def read(self, name: str, at: int = 0, size: int | None = None) -> bytes:
         async with self._failing():

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from crc32c import crc32c
 
-from millpond._core.backup.planning import durable, merged, usable
+from millpond._core.backup.planning import durable, lacking, merged, usable
 from millpond._core.backup.snapshot import (
     GroupPosition,
     PartitionCopy,
@@ -33,7 +33,16 @@ from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond._transport.backup import calls
 from millpond._transport.backup.records import Diverged, RecordReader
 from millpond.backup.schemas import read_schemas
-from millpond.backup.store import FILE_NAME, FILES, SNAPSHOT_ID, SNAPSHOTS, UNFINISHED, Store, new_name
+from millpond.backup.store import (
+    FILE_NAME,
+    FILES,
+    SNAPSHOT_ID,
+    SNAPSHOTS,
+    UNFINISHED,
+    Store,
+    new_name,
+    sizes_in,
+)
 from millpond.client import Client
 from millpond.wire.errors import CorruptBatch, OffsetOutOfRange, UnknownTopic
 from millpond.wire.record import TopicPartition
@@ -257,7 +266,7 @@ class _Run:
     # --- what there is --------------------------------------------------------------------------------
 
     async def _before(self) -> tuple[dict[str, TopicCopy], set[str]]:
-        """The copies to go on from, by topic id, and the files that there are."""
+        """The copies to go on from, by topic id, and the files that are whole."""
         found, names = list[Snapshot](), await snapshots(self._store)
         # By number, because clocks are set back, and two snapshots may be made in a second.
         number = 1 + (int(names[-1].partition("-")[0]) if names else 0)
@@ -272,7 +281,11 @@ class _Run:
                 break  # the others have only a part
         with suppress(FileNotFoundError, CorruptBatch):
             found.append(decode(await self._store.read(UNFINISHED)))
-        return merged(found), {*await self._store.names(FILES)}
+        copies, sizes = merged(found), await sizes_in(self._store, FILES)
+        if lost := lacking(copies.values(), sizes):
+            which = min(lost) + (" and others" if len(lost) > 1 else "")
+            self._notes.append(f"earlier snapshots have lost data ({which}); this one does not rely on them")
+        return copies, sizes.keys() - lost
 
     def _chosen(
         self, found: Mapping[str, calls.StoredTopic], names: Sequence[str]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import replace
 from itertools import takewhile
 
@@ -32,6 +32,19 @@ def usable(
     if is_compacted and (before.end, before.term) != (end, term):
         return nothing
     return before.from_here_on(log_start)
+
+
+def lacking(copies: Iterable[TopicCopy], sizes: Mapping[str, int | None]) -> set[str]:
+    """Return the files of these copies that are gone, or end before a piece does. `sizes`: the bytes of those
+    that are there; None: unknown.
+    """
+    return {
+        piece.file
+        for topic in copies
+        for partition in topic.partitions
+        for piece in partition.pieces
+        if (size := sizes.get(piece.file, 0)) is not None and size < piece.at + piece.size
+    }
 
 
 def durable(copy: PartitionCopy, files: Container[str]) -> PartitionCopy:
