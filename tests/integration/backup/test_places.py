@@ -11,6 +11,7 @@ import pytest_asyncio
 import millpond
 from millpond.backup import back_up, opened, restore
 from millpond.client import Client
+from millpond.errors import UnknownTopic
 from tests.integration.broker.serving import serving
 
 
@@ -63,3 +64,15 @@ async def test_a_file_that_was_cut_short_is_not_relied_on(client: Client, tmp_pa
         assert (await restore(client, store, dry_run=True)).records == 2
         healed = await back_up(client, store)
         assert (healed.new_records, healed.notes) == (0, ())
+
+
+async def test_a_topic_comes_from_the_last_snapshot_that_has_it(client: Client, tmp_path: Path) -> None:
+    """k8up-io/k8up#867: the last snapshot of all was taken, which was one of something else."""
+    async with opened(str(tmp_path), is_new=True) as store:
+        _, wanted, last = [await back_up(client, store, topics=topics) for topics in ([], ["a"], ["b"])]
+        restored = await restore(client, store, topics=["a"], dry_run=True)
+        assert restored.id == wanted.id
+        assert wanted.id in restored.notes[0]
+        assert "only of b" in (await restore(client, store, dry_run=True)).notes[0]
+        with pytest.raises(UnknownTopic):
+            await restore(client, store, snapshot=last.id, topics=["a"], dry_run=True)

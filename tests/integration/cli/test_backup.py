@@ -18,6 +18,7 @@ def test_a_topic_is_backed_up_deleted_and_restored(cli: Cli, tmp_path: Path) -> 
     assert cli.json("restore", where, "--list") == [{"snapshot": saved["id"], "topics": 1, "records": 2}]
 
     assert "already exists" in cli.refusal("restore", where)
+    assert "no snapshot has the topic 'other'" in cli.refusal("restore", where, "--topic", "other")
     cli.run("topic", "delete", topic)
     assert cli.text("restore", where) == (
         "restored 1 topic with 2 records, 0 groups, 0 queues, 0 scheduled messages\n"

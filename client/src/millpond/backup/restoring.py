@@ -10,7 +10,8 @@ from __future__ import annotations
 import hashlib
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from contextlib import suppress
+from dataclasses import asdict, dataclass, replace
 from typing import Any, Final
 
 from crc32c import crc32c
@@ -32,6 +33,7 @@ from millpond.wire.errors import (
     NotADataDirectory,
     TopicExists,
     UnknownTopic,
+    UnsupportedFormat,
 )
 from millpond.wire.record import TopicPartition
 from millpond.wire.schemas import SCHEMAS_TOPIC
@@ -69,8 +71,9 @@ async def restore(
     dry_run: bool = False,
     progress: Progress | None = None,
 ) -> Restored:
-    """Restore a snapshot, by default the last one: all of it, or only some topics with what belongs to them.
-    With `dry_run`, only check that everything can be read, and note what is in its way.
+    """Restore a snapshot: all of it, or only some topics with what belongs to them. By default it is the last
+    one that has these topics. With `dry_run`, only check that everything can be read, and note what is in its
+    way.
 
     The client needs the right to administer the cluster. Raises TopicExists for a topic that exists,
     GroupNotEmpty for a group with members, CorruptBatch for a damaged backup, UnsupportedFormat for one of a
@@ -80,8 +83,34 @@ async def restore(
     if not found or snapshot not in (None, *found):
         wanted = "a snapshot" if snapshot is None else f"the snapshot {snapshot}"
         raise NotADataDirectory(path=store.where, reason=f"it does not have {wanted}")
-    chosen = await read_snapshot(store, snapshot or found[-1])
-    return await _Restore(client, store, chosen, progress or Silent()).run(topics, is_dry=dry_run)
+    chosen, notes = await _last_with(store, [snapshot] if snapshot else found, topics)
+    if snapshot is None and not topics and chosen.choice and (whole := await _last_of_all(store, found)):
+        only = ", ".join(chosen.choice)
+        notes.append(f"the last snapshot was made only of {only}; the last of the whole cluster is {whole}")
+    restored = await _Restore(client, store, chosen, progress or Silent()).run(topics, is_dry=dry_run)
+    return replace(restored, notes=(*notes, *restored.notes))
+
+
+async def _last_with(store: Store, ids: Sequence[str], topics: Sequence[str]) -> tuple[Snapshot, list[str]]:
+    """The last of these snapshots that has all the topics, or else the last of all; and what to tell of that.
+    A topic is missed after it was deleted, when later snapshots have been made without it.
+    """
+    last = await read_snapshot(store, ids[-1])
+    if missing := [name for name in topics if name not in last.topics]:
+        for name in reversed(ids[:-1]):
+            earlier = await read_snapshot(store, name)
+            if earlier.topics.keys() >= {*topics}:
+                return earlier, [f"the last snapshot does not have {missing[0]}; this is from {name}"]
+    return last, []
+
+
+async def _last_of_all(store: Store, ids: Sequence[str]) -> str | None:
+    """The last of these snapshots that was made of all topics, and can be read."""
+    for name in reversed(ids):
+        with suppress(CorruptBatch, UnsupportedFormat):
+            if not (await read_snapshot(store, name)).choice:
+                return name
+    return None
 
 
 class _Restore:

@@ -11,6 +11,7 @@ from millpond.cli.app import Command
 from millpond.cli.output import counted, print_table, say
 from millpond.cli.progress import record_bar
 from millpond.cli.session import PATIENT_SECONDS, CommonOptions, patient, with_client
+from millpond.wire.errors import UnknownTopic
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -24,7 +25,9 @@ if TYPE_CHECKING:
 @click.option(
     "--topic", metavar="NAME", multiple=True, help="Only this topic, with its companions. Can be repeated."
 )
-@click.option("--snapshot", metavar="ID", help="The snapshot to restore.  [default: the last one]")
+@click.option(
+    "--snapshot", metavar="ID", help="The snapshot to restore.  [default: the last one with the topics]"
+)
 @click.option("--list", "is_list", is_flag=True, help="Only list the snapshots. No cluster is needed.")
 @click.option(
     "--dry-run", is_flag=True, help="Only check that everything can be read, and say what is in its way."
@@ -68,7 +71,13 @@ def command(
     if is_list:
         _print_list(common, asyncio.run(listed()))
         return
-    restored = with_client(common, work, patience=PATIENT_SECONDS)
+    try:
+        restored = with_client(common, work, patience=PATIENT_SECONDS)
+    except UnknownTopic as error:  # the usual advice is to create it, which would be in the way of a restore
+        if error.topic not in topic:
+            raise
+        which = "no snapshot has" if snapshot is None else f"the snapshot {snapshot} does not have"
+        raise click.ClickException(f"{which} the topic {error.topic!r}") from None
     for note in restored.notes:
         say(f"millpond: {note}")
     if common.as_objects:
