@@ -129,13 +129,17 @@ _READERS: Final[Mapping[str, Callable[[str], Any]]] = {
 
 
 @contextmanager
-def continuing(traceparent: str | bytes | None) -> Iterator[None]:
-    """Let what is sent in this block belong to the trace of an HTTP request, or of a record, that had this
-    header. None, and what is no such header, change nothing.
+def continuing(traceparent: str | bytes | None, tracestate: str | bytes | None = None) -> Iterator[None]:
+    """Let what is sent in this block belong to the trace of an HTTP request, or of a record, that had these
+    headers. None, and what is no `traceparent`, change nothing.
     """
-    context = parse(traceparent.encode(errors="replace") if isinstance(traceparent, str) else traceparent)
+    context = None if traceparent is None else parse(_encoded(traceparent), _encoded(tracestate))
     with nullcontext() if context is None else within(context):
         yield
+
+
+def _encoded(header: str | bytes | None) -> bytes | None:
+    return header.encode(errors="replace") if isinstance(header, str) else header
 
 
 class Exporter:

@@ -6,10 +6,11 @@ import asyncio
 import json
 
 import pytest
+from opentelemetry import trace as opentelemetry
 
 from millpond.errors import InvalidRequest
 from millpond.testing import LocalCluster
-from millpond.tracing import Tracing
+from millpond.tracing import Tracing, continuing
 
 WAIT_S = 30
 
@@ -147,3 +148,41 @@ async def test_a_message_that_a_transaction_acknowledges_is_traced_to_its_end(
                 await asyncio.sleep(0.1)
         process = found[0].spans[-1]
         assert (process.name, process.attributes["outcome"], process.error) == ("process", "ack", "")
+
+
+@pytest.mark.parametrize("way", ["handler", "block"])
+async def test_what_the_sender_has_decided_and_noted_goes_on(
+    millpond_cluster: LocalCluster, millpond_topic: str, way: str
+) -> None:
+    """spring-cloud-sleuth#2001: `tracestate` was dropped. opentelemetry-instrumentation-bullmq#13: consumers
+    recorded what the producer had not sampled. opentelemetry-python-contrib#1732: a loop was in no trace.
+    """
+    topic, onward, trace_id = millpond_topic, f"{millpond_topic}-next", b"a" * 32
+    async with (
+        millpond_cluster.client(tracing=Tracing(stored=False)) as client,
+        client.producer() as producer,
+    ):
+        for name in (topic, onward):
+            await client.admin.create_topic(name, partitions=1)
+        for flags in (b"01", b"00"):
+            with continuing(b"-".join((b"00", trace_id, b"b" * 16, flags)), "vendor=7"):
+                await producer.send(topic, flags)
+
+        async def handle(message) -> None:
+            assert opentelemetry.get_current_span().get_span_context().trace_state.get("vendor") == "7"
+            await producer.send(onward, message.value)
+
+        async with client.worker(topic, group="g", retries=[], stop="end") as worker:
+            if way == "handler":
+                await worker.run(handle)
+            else:
+                async for message in worker:
+                    async with message:
+                        await handle(message)
+        assert not opentelemetry.get_current_span().get_span_context().is_valid
+        async with client.consumer(onward, stop="end") as consumer:
+            found = {record.value: record.headers async for record in consumer}
+    assert found.keys() == {b"00", b"01"}
+    for flags, headers in found.items():
+        assert headers["traceparent"].split(b"-")[1::2] == [trace_id, flags]
+        assert headers["tracestate"] == b"vendor=7"

@@ -35,5 +35,11 @@ def test_a_context_replaces_the_one_that_is_there():
     context = TraceContext(TRACE, SPAN)
     changed = with_context(had, context)
     assert [name for name, _ in changed.multi_items()] == ["a", "tracestate", "traceparent"]
-    assert context_in(changed) == context
+    assert context_in(changed) == context._replace(state=b"s=1")
     assert context_in(NO_HEADERS) is None
+
+
+def test_of_a_long_state_whole_entries_are_passed_on():
+    entries = [b"k%d=%s" % (number, b"v" * 200) for number in range(3)]
+    context = parse(f"00-{TRACE}-{SPAN}-01".encode(), b",".join(entries))
+    assert with_context(NO_HEADERS, context)["tracestate"] == b",".join(entries[:2])

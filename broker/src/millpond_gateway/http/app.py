@@ -164,7 +164,7 @@ def _endpoint(
             path = converted(request.path_params, paths[method]) if request.path_params else None
             with gateways.of(callers.token(request)) as gateway, Body(bodies) as source:
                 query, body = await _read(operation, request, source)
-                with continuing(header_of(request, b"traceparent")):
+                with continuing(header_of(request, b"traceparent"), header_of(request, b"tracestate")):
                     answer = await operation.run(gateway, Call(request, path, query, body))
         except (MillpondError, Refusal) as error:
             return failure(error)

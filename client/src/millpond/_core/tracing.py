@@ -8,6 +8,7 @@ consumer gets it, and `process` until it is settled.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, Protocol
@@ -87,6 +88,9 @@ class Surroundings(Protocol):
     def current(self) -> TraceContext | None:
         """The span that the caller is in."""
 
+    def within(self, context: TraceContext) -> AbstractContextManager[None]:
+        """Let the caller be in this span while a block lasts."""
+
     def record(self, span: Span) -> None:
         """A span has ended. Called in any thread."""
 
@@ -131,7 +135,7 @@ class Tracer:
 
     def begin(self, name: str, parent: TraceContext, **attributes: Attribute) -> OpenSpan:
         """Begin a span below another one."""
-        context = TraceContext(parent.trace_id, f"{self._draw(SPAN_ID_BITS):016x}")
+        context = TraceContext(parent.trace_id, f"{self._draw(SPAN_ID_BITS):016x}", state=parent.state)
         return OpenSpan(self, context, parent.span_id, name, self.around.now_ns(), attributes)
 
     def _draw(self, bits: int) -> int:

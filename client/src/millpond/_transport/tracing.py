@@ -7,13 +7,13 @@ import secrets
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any, Final
 
-from millpond._core.tracing import OpenSpan, Span
+from millpond._core.tracing import Span
 from millpond._transport.worker.handlers import is_asynchronous
-from millpond.wire.trace_context import TraceContext
+from millpond.wire.trace_context import TraceContext, shortened
 
 _current: Final[ContextVar[TraceContext | None]] = ContextVar("millpond_trace", default=None)
 
@@ -25,6 +25,7 @@ class Surroundings:
         self.record = record
         self.now_ns = time.time_ns
         self.draw = secrets.randbits
+        self.within = within
 
     def current(self) -> TraceContext | None:
         """See `_core.tracing.Surroundings`. The program's own spans count before those of messages."""
@@ -32,7 +33,10 @@ class Surroundings:
             context = api.get_current_span().get_span_context()
             if context.is_valid:
                 return TraceContext(
-                    f"{context.trace_id:032x}", f"{context.span_id:016x}", bool(context.trace_flags & 1)
+                    f"{context.trace_id:032x}",
+                    f"{context.span_id:016x}",
+                    bool(context.trace_flags & 1),
+                    shortened(context.trace_state.to_header().encode()) if context.trace_state else b"",
                 )
         return _current.get()
 
@@ -56,11 +60,15 @@ def within(context: TraceContext) -> Iterator[None]:
             int(context.span_id, 16),
             is_remote=False,
             trace_flags=api.TraceFlags(int(context.is_sampled)),
+            trace_state=api.TraceState.from_header(
+                [context.state.decode("latin-1")] if context.state else []
+            ),
         )
         with api.use_span(api.NonRecordingSpan(span_context)):
             yield
     finally:
-        _current.reset(token)
+        with suppress(ValueError):  # a program may leave a message's block in another task than it entered
+            _current.reset(token)
 
 
 def in_trace(handler: Callable[[Any], Any]) -> Callable[[Any], Any]:
@@ -69,20 +77,20 @@ def in_trace(handler: Callable[[Any], Any]) -> Callable[[Any], Any]:
 
         @functools.wraps(handler)
         async def handle(message: Any) -> Any:
-            span: OpenSpan | None = getattr(message, "span", None)
-            if span is None:
+            context: TraceContext | None = getattr(message, "trace", None)
+            if context is None:
                 return await handler(message)
-            with within(span.context):
+            with within(context):
                 return await handler(message)
 
         return handle
 
     @functools.wraps(handler)
     def call(message: Any) -> Any:
-        span: OpenSpan | None = getattr(message, "span", None)
-        if span is None:
+        context: TraceContext | None = getattr(message, "trace", None)
+        if context is None:
             return handler(message)
-        with within(span.context):
+        with within(context):
             return handler(message)
 
     return call

@@ -1,13 +1,16 @@
-"""Messages of traces that are recorded. All others cost nothing."""
+"""Messages that are part of a trace. All others cost nothing."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from contextlib import ExitStack
+from types import TracebackType
+from typing import Any, Final, Self, TypeVar
 
-from millpond._core.tracing import OpenSpan, Tracer
+from millpond._core.tracing import OpenSpan, Surroundings, Tracer
 from millpond._core.worker.messages import Message, Settlement, Verdict
 from millpond.wire.record import NO_HEADERS
+from millpond.wire.trace_context import TraceContext, context_in
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -15,7 +18,35 @@ V = TypeVar("V")
 FAILURES: Final = (Verdict.NACK, Verdict.REJECT)
 
 
-class TracedMessage(Message[K, V]):
+class MessageInTrace(Message[K, V]):
+    """A message whose handler, and whose `with` block, go on with its trace. Also if that is not recorded:
+    otherwise they would begin traces of their own, against the decision of the sender.
+    """
+
+    trace: TraceContext
+    around: Surroundings
+    _blocks: tuple[ExitStack, ...] = ()
+
+    def __enter__(self) -> Self:
+        block, current = ExitStack(), self.around.current()
+        if current is None or current.trace_id != self.trace.trace_id:  # a handler keeps its own span
+            block.enter_context(self.around.within(self.trace))
+        self._blocks += (block,)
+        return self
+
+    async def __aenter__(self) -> Self:
+        return self.__enter__()
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if self._blocks:
+            block, self._blocks = self._blocks[-1], self._blocks[:-1]
+            block.close()
+        super().__exit__(kind, error, trace)
+
+
+class TracedMessage(MessageInTrace[K, V]):
     """A message whose outcome ends a span."""
 
     span: OpenSpan
@@ -47,13 +78,15 @@ def traced(
 
     def taking() -> Message[Any, Any] | None:
         message = take()
-        if message is None or message[6] is NO_HEADERS:
+        if message is None or message[6] is NO_HEADERS or (context := context_in(message[6])) is None:
             return message
         span = tracer.delivered(message, group=group, attempt=message.attempt)
+        # It stays the same object, which others refer to, and has the same attributes.
+        message.__class__ = MessageInTrace if span is None else TracedMessage
+        assert isinstance(message, MessageInTrace), "it is one now"
+        message.trace, message.around = context if span is None else span.context, tracer.around
         if span is not None:
-            # It stays the same object, which others refer to, and has the same attributes.
-            message.__class__ = TracedMessage
-            message.span = span  # type: ignore[attr-defined]  # it is one now
+            message.span = span  # type: ignore[attr-defined]  # it is a TracedMessage
         return message
 
     return taking
