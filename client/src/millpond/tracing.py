@@ -16,13 +16,14 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Final
 
 from millpond._core.tracing import Span, Tracer, broker_spans
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond._transport.admin.topics import create_topic
 from millpond._transport.connection import Connection
-from millpond._transport.otlp import OtlpExporter
+from millpond._transport.otlp import Collector
 from millpond._transport.span_file import SpanFile
 from millpond._transport.tasks import Tasks
 from millpond._transport.tracing import Surroundings, within
@@ -69,8 +70,8 @@ class Tracing:
     file: write them to this file, too, as JSON, one in each line. At `file_bytes` a new one begins, and
         `files` are kept.
     otlp: send them to the collector of OpenTelemetry at this address, such as
-        http://localhost:4318/v1/traces; True: to the one that OTEL_EXPORTER_OTLP_ENDPOINT names. This needs
-        the extra `tracing`.
+        http://localhost:4318/v1/traces, or localhost:4318 for the same; True: to the one that
+        OTEL_EXPORTER_OTLP_ENDPOINT names. This needs the extra `tracing`.
     on_spans: called with those that have ended, about once a second.
     """
 
@@ -124,7 +125,7 @@ _READERS: Final[Mapping[str, Callable[[str], Any]]] = {
     "file": str,
     "file_bytes": int,
     "files": int,
-    "otlp": lambda text: text if "/" in text else text not in ("0", "false", "no"),
+    "otlp": lambda text: text if "/" in text or ":" in text else text not in ("0", "false", "no"),
 }
 
 
@@ -160,7 +161,8 @@ class Exporter:
             self._file = SpanFile(tracing.file, tracing.file_bytes, tracing.files)
         self._otlp = None
         if tracing.otlp:
-            self._otlp = OtlpExporter(tracing.otlp if isinstance(tracing.otlp, str) else None)
+            endpoint = tracing.otlp if isinstance(tracing.otlp, str) else None
+            self._otlp = Collector(endpoint, partial(self._tell, "otlp"))
 
     def start(self) -> None:
         """Trace what producers, consumers and workers do that are made from now on."""
@@ -169,6 +171,8 @@ class Exporter:
         connection.telemetry.tracer = Tracer(self._tracing.sample, connection.client_id, around)
         connection.adopt(self)
         self._tasks.keep(self._run, "traces")
+        if self._otlp is not None:
+            self._otlp.start()
 
     def _record(self, span: Span) -> None:
         if len(self._spans) < SPANS_MAX:
@@ -199,9 +203,10 @@ class Exporter:
                     self._tell("on_spans", error)
                 else:
                     self._tell("on_spans", None)
-            for name, sink in (("file", self._file), ("otlp", self._otlp)):
-                if sink is not None:
-                    self._tell(name, await _failure(asyncio.to_thread(sink.write, spans)))
+            if self._otlp is not None:
+                self._otlp.add(spans)
+            if self._file is not None:
+                self._tell("file", await _failure(asyncio.to_thread(self._file.write, spans)))
             if self._tracing.stored:
                 self._tell("topic", await _failure(self._store(spans)))
 
@@ -270,8 +275,10 @@ class Exporter:
     async def close(self, timeout: float | None = None) -> None:
         """Export the last spans, and end. The client closes this after its producers and workers."""
         self._connection.release(self)
+        now = asyncio.get_running_loop().time
+        end = now() + (CLOSE_S if timeout is None else min(CLOSE_S, timeout))
         try:
-            async with asyncio.timeout(CLOSE_S if timeout is None else min(CLOSE_S, timeout)):
+            async with asyncio.timeout_at(end):
                 await self.flush()
         except TimeoutError:
             _log.warning("the last traces are lost: exporting them took too long")
@@ -280,7 +287,7 @@ class Exporter:
             if self._producer is not None:
                 await self._producer.close(0.0)
             if self._otlp is not None:
-                await asyncio.to_thread(self._otlp.close)
+                await asyncio.to_thread(self._otlp.close, max(0.0, end - now()))
 
 
 async def _failure(work: Any) -> Exception | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import threading
 
 import pytest
 from opentelemetry import trace as opentelemetry
@@ -186,3 +187,26 @@ async def test_what_the_sender_has_decided_and_noted_goes_on(
     for flags, headers in found.items():
         assert headers["traceparent"].split(b"-")[1::2] == [trace_id, flags]
         assert headers["tracestate"] == b"vendor=7"
+
+
+async def test_a_collector_that_hangs_holds_up_no_other_export(
+    millpond_cluster: LocalCluster, millpond_topic: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """open-telemetry/opentelemetry-python#2024: with a collector that was down, the program hung."""
+    answers, threads = threading.Event(), []
+
+    def hang(*_: object) -> None:
+        threads.append(threading.current_thread())
+        answers.wait()
+
+    monkeypatch.setattr("millpond._transport.otlp.OtlpExporter.write", hang)
+    async with millpond_cluster.client(tracing=Tracing(otlp=True)) as client, client.producer() as producer:
+        try:
+            await client.admin.create_topic(millpond_topic, partitions=1)
+            await producer.send(millpond_topic, b"order")
+            async with asyncio.timeout(WAIT_S):
+                while not (threads and await client.admin.list_traces(topic=millpond_topic)):
+                    await asyncio.sleep(0.1)
+        finally:
+            answers.set()
+    assert threads[0].daemon, "the end of a program does not wait for it"

@@ -10,7 +10,8 @@ import pytest
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 
 from millpond._core.tracing import Span
-from millpond._transport.otlp import OtlpExporter
+from millpond._transport.otlp import Collector, OtlpExporter
+from millpond.tracing import Tracing
 
 TRACE, SPAN, PARENT = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7", "000000000000000a"
 
@@ -26,7 +27,7 @@ def collector():
             if self.headers.get("Content-Encoding") == "gzip":
                 body = gzip.decompress(body)
             got.append(ExportTraceServiceRequest.FromString(body))
-            self.send_response(400 if self.path == "/refused" else 200)
+            self.send_response(200 if self.path == "/v1/traces" else 400)
             self.send_header("Content-Length", "0")
             self.end_headers()
 
@@ -62,3 +63,15 @@ def test_a_collector_that_refuses_spans_is_an_error_and_no_more(collector):
     with pytest.raises(OSError, match="does not take them"):
         exporter.write([Span(TRACE, SPAN, "", "publish", 0, 1)])
     exporter.close()
+
+
+@pytest.mark.parametrize("scheme", ["http://", ""])
+def test_an_address_without_a_path_gets_the_usual_one(collector, scheme):
+    """open-telemetry/opentelemetry-python#5628: spans were posted to the root, and lost."""
+    address, told = collector[0].removesuffix("/v1/traces").replace("http://", scheme), []
+    assert Tracing.of(None, {"MILLPOND_TRACING": f"otlp={address}"}).otlp == address
+    sending = Collector(address, told.append)
+    sending.start()
+    sending.add([Span(TRACE, SPAN, "", "publish", 0, 1)])
+    sending.close(30)
+    assert told == [None]

@@ -5,12 +5,19 @@ The collector is the one of the variable OTEL_EXPORTER_OTLP_ENDPOINT, unless ano
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import threading
+from collections.abc import Callable, Sequence
 from typing import Any, Final
+from urllib.parse import urlsplit
 
 from millpond._core.tracing import Span
 from millpond.wire.errors import InvalidConfig
 
+PATH: Final = "/v1/traces"
+WAITING_MAX: Final = 20_000
+"""Spans that wait for a collector that is slow. More of them are dropped."""
+REQUEST_SPANS_MAX: Final = 2000
+"""Less than a megabyte, which collectors and the proxies before them take."""
 KINDS: Final = {"publish": "PRODUCER", "deliver": "CONSUMER", "process": "CONSUMER"}
 """Of spans, as OpenTelemetry calls them. All others are INTERNAL."""
 ATTRIBUTES: Final = {
@@ -34,7 +41,7 @@ class OtlpExporter:
         except ImportError as error:
             reason = f"{error}; install it with: pip install 'millpond[tracing]'"
             raise InvalidConfig(key="otlp", reason=reason) from None
-        self._exporter: Any = OTLPSpanExporter(endpoint=endpoint)
+        self._exporter: Any = OTLPSpanExporter(endpoint=None if endpoint is None else _url(endpoint))
         self._resource = Resource.create()  # named by OTEL_SERVICE_NAME and OTEL_RESOURCE_ATTRIBUTES
         self._scope = InstrumentationScope("millpond")
 
@@ -76,6 +83,69 @@ class OtlpExporter:
     def close(self) -> None:
         """Release its connections."""
         self._exporter.shutdown()
+
+
+class Collector:
+    """Sends spans in a thread of its own. A collector that hangs holds up neither the other exports nor the
+    end of the program, which would wait for a thread of the event loop.
+    """
+
+    def __init__(self, endpoint: str | None, tell: Callable[[Exception | None], None]) -> None:
+        """`tell` is called, in any thread, with why spans are lost, and with None when some have arrived."""
+        self._exporter = OtlpExporter(endpoint)
+        self._tell = tell
+        self._waiting: list[Span] = []
+        self._is_closed = False
+        self._changed = threading.Condition()
+        self._thread = threading.Thread(target=self._run, name="millpond-otlp", daemon=True)
+
+    def start(self) -> None:
+        """Begin to send."""
+        self._thread.start()
+
+    def add(self, spans: Sequence[Span]) -> None:
+        """Have them sent. This does not wait."""
+        with self._changed:
+            room = WAITING_MAX - len(self._waiting)
+            self._waiting += spans[:room]
+            self._changed.notify()
+        if len(spans) > room:
+            self._tell(OSError("the collector is too slow"))
+
+    def _run(self) -> None:
+        while spans := self._next():
+            try:
+                self._exporter.write(spans)
+            except (OSError, ValueError) as error:
+                self._tell(error)
+            else:
+                self._tell(None)
+
+    def _next(self) -> list[Span]:
+        with self._changed:
+            self._changed.wait_for(lambda: self._waiting or self._is_closed)
+            spans, self._waiting = self._waiting[:REQUEST_SPANS_MAX], self._waiting[REQUEST_SPANS_MAX:]
+            return spans
+
+    def close(self, seconds: float) -> None:
+        """Wait so long for the last spans to be sent, and drop what is left."""
+        with self._changed:
+            self._is_closed = True
+            self._changed.notify()
+        if self._thread.is_alive():
+            self._thread.join(seconds)
+        if self._thread.is_alive():
+            with self._changed:
+                self._waiting = []
+            self._tell(OSError("the collector has not answered in time"))
+        self._exporter.close()
+
+
+def _url(address: str) -> str:
+    """Where spans are posted. The SDK adds the usual path only to the address in its variable."""
+    url = address if "://" in address else f"http://{address}"
+    parts = urlsplit(url)
+    return url if parts.path else parts._replace(path=PATH).geturl()
 
 
 def _valid(text: str) -> str:
