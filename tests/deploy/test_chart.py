@@ -42,16 +42,16 @@ EVERYTHING: dict[str, Any] = {
 pytestmark = pytest.mark.skipif(shutil.which("helm") is None, reason="helm is not installed")
 
 
-def helm(tmp_path: Path, values: dict[str, Any]) -> subprocess.CompletedProcess[str]:
+def helm(tmp_path: Path, values: dict[str, Any], release: str = "log") -> subprocess.CompletedProcess[str]:
     file = tmp_path / "values.json"
     file.write_text(json.dumps(values))
-    command = ["helm", "template", "log", CHART, "--namespace", "shop", "--values", file]
+    command = ["helm", "template", release, CHART, "--namespace", "shop", "--values", file]
     return subprocess.run([*command, "--kube-version", "1.33.0"], capture_output=True, text=True, check=False)
 
 
-def rendered(tmp_path: Path, values: dict[str, Any]) -> dict[tuple[str, str], Any]:
+def rendered(tmp_path: Path, values: dict[str, Any], release: str = "log") -> dict[tuple[str, str], Any]:
     """What the chart makes of these values, by kind and name."""
-    done = helm(tmp_path, values)
+    done = helm(tmp_path, values, release)
     assert done.returncode == 0, done.stderr
     found = [each for each in yaml.safe_load_all(done.stdout) if each is not None]
     return {(each["kind"], each["metadata"]["name"]): each for each in found}
@@ -119,3 +119,19 @@ def test_values_that_cannot_work_are_refused(tmp_path: Path, values: dict[str, A
 def test_there_is_no_secret_in_the_defaults(tmp_path: Path) -> None:
     assert yaml.safe_load((CHART / "values.yaml").read_text())["clusterSecret"] == ""
     assert not [kind for kind, _ in rendered(tmp_path, EVERYTHING) if kind == "Secret"]
+
+
+def test_names_and_tags_of_digits_stay_text(tmp_path: Path) -> None:
+    """codecentric/helm-charts#639: the hash of a commit had no letter, and was refused as a tag."""
+    values = {
+        "clusterSecret": "1",
+        "fullnameOverride": "log",
+        "image": {"tag": 3108617},
+        "tls": {"secretName": "2"},
+        "broker": {"priorityClassName": "3", "storage": {"className": "4"}},
+    }
+    found = rendered(tmp_path, values, release="2026")
+    for each in found.values():
+        kubernetes_validate.validate(each, VERSIONS[-1], strict=True)
+    (container,) = found["StatefulSet", "log"]["spec"]["template"]["spec"]["containers"]
+    assert container["image"] == "millpond:3108617"

@@ -33,7 +33,7 @@ spec:
       imagePullSecrets: {{- toYaml . | nindent 8 }}
       {{- end }}
       {{- with .Values.broker.priorityClassName }}
-      priorityClassName: {{ . }}
+      priorityClassName: {{ quote . }}
       {{- end }}
       {{- with .Values.broker.nodeSelector }}
       nodeSelector: {{- toYaml . | nindent 8 }}
@@ -144,12 +144,12 @@ spec:
       volumes:
         - name: cluster
           secret:
-            secretName: {{ required "clusterSecret is missing: see values.yaml" .Values.clusterSecret }}
+            secretName: {{ required "clusterSecret is missing: see values.yaml" .Values.clusterSecret | quote }}
             defaultMode: 0400
             items: [{key: secret, path: secret}]
         {{- with .Values.tls.secretName }}
         - name: tls
-          secret: {secretName: {{ . }}, defaultMode: 0400}
+          secret: {secretName: {{ quote . }}, defaultMode: 0400}
         {{- end }}
   volumeClaimTemplates:
     - apiVersion: v1
@@ -158,7 +158,7 @@ spec:
       spec:
         accessModes: [ReadWriteOnce]
         {{- with .Values.broker.storage.className }}
-        storageClassName: {{ . }}
+        storageClassName: {{ quote . }}
         {{- end }}
         resources: {requests: {storage: {{ .Values.broker.storage.size }}}}
 ---

@@ -71,7 +71,7 @@ spec:
       {{- with .Values.tls.secretName }}
       volumes:
         - name: tls
-          secret: {secretName: {{ . }}, items: [{key: ca.crt, path: ca.crt}]}
+          secret: {secretName: {{ quote . }}, items: [{key: ca.crt, path: ca.crt}]}
       {{- end }}
 ---
 apiVersion: v1
