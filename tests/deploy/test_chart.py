@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -85,9 +86,18 @@ def test_brokers_know_each_other_by_names_that_need_no_readiness(tmp_path: Path)
 
 
 def test_alerts_are_about_the_brokers_of_this_release(tmp_path: Path) -> None:
+    """cloudoperators/greenhouse-extensions#1867: rules looked at every cluster that Prometheus watches."""
     found = rendered(tmp_path, EVERYTHING)
     rules = found["PrometheusRule", "log-millpond"]["spec"]["groups"][0]["rules"]
-    assert rules[0]["expr"] == 'up{job="log-millpond"} == 0'
+    ours = '{job="log-millpond",namespace="shop"'
+    assert rules[0]["expr"] == f"up{ours}}} == 0"
+    for rule in rules:
+        assert rule["expr"].count(ours) == len(re.findall(r"\b(?:up|millpond_\w+)\b", rule["expr"]))
+        assert rule["labels"]["namespace"] == "shop"
+    if shutil.which("promtool") is not None:
+        file = tmp_path / "rules.json"
+        file.write_text(json.dumps(found["PrometheusRule", "log-millpond"]["spec"]))
+        subprocess.run(["promtool", "check", "rules", file], capture_output=True, check=True)
     (endpoint,) = found["ServiceMonitor", "log-millpond"]["spec"]["endpoints"]
     assert endpoint["relabelings"][0]["replacement"] == "log-millpond"
     assert json.loads(found["ConfigMap", "log-millpond-dashboard"]["data"]["millpond.json"])["panels"]

@@ -69,4 +69,5 @@ monitoring:
   rules: false
   dashboard: false
   interval: 15s
+  job: "" # by default NAME. The dashboard tells clusters apart by it: set it if other namespaces have one of that name
   labels: {} # by which your Prometheus finds them, such as {release: kube-prometheus-stack}

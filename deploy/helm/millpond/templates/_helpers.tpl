@@ -49,6 +49,31 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- join "," $voters }}
 {{- end }}
 
+{{- define "millpond.job" -}}
+{{ .Values.monitoring.job | default (include "millpond.fullname" .) }}
+{{- end }}
+
+{{- /*
+The alerts, each about the brokers of this release only: one Prometheus may watch several clusters, and those in other
+namespaces may have the same name. Series have the label `namespace` if our ServiceMonitor has them scraped.
+*/ -}}
+{{- define "millpond.alerts" -}}
+{{- $alerts := .Files.Get "files/alerts.yml" | fromYaml }}
+{{- $ours := printf "job=%q" (include "millpond.job" .) }}
+{{- if .Values.monitoring.serviceMonitor }}
+{{- $ours = printf "%s,namespace=%q" $ours .Release.Namespace }}
+{{- end }}
+{{- range $group := $alerts.groups }}
+{{- range $rule := $group.rules }}
+{{- $query := replace `{job="millpond"}` "" $rule.expr }}
+{{- $query = regexReplaceAll `\b(up|millpond_\w+)\b` $query (printf "${1}{%s}" $ours) | replace "}{" "," }}
+{{- $_ := set $rule "expr" $query }}
+{{- $_ := set $rule.labels "namespace" $.Release.Namespace }}
+{{- end }}
+{{- end }}
+{{- toYaml $alerts }}
+{{- end }}
+
 {{- /* A value of broker.config, as brokers read it from their environment. */ -}}
 {{- define "millpond.setting" -}}
 {{- if kindIs "slice" . }}{{ join "," . }}{{ else if kindIs "float64" . }}{{ if ne . (floor .) }}{{ fail (printf "broker.config: %v is not a whole number" .) }}{{ end }}{{ int64 . }}{{ else }}{{ . }}{{ end }}

@@ -19,7 +19,7 @@ spec:
       relabelings:
         # Alerts and the dashboard tell clusters apart by their job.
         - targetLabel: job
-          replacement: {{ include "millpond.fullname" . }}
+          replacement: {{ include "millpond.job" . | quote }}
         - sourceLabels: [__meta_kubernetes_pod_name]
           targetLabel: instance
 {{- end }}
@@ -55,7 +55,7 @@ metadata:
     {{- toYaml . | nindent 4 }}
     {{- end }}
 spec:
-  {{- .Files.Get "files/alerts.yml" | replace `job="millpond"` (printf `job="%s"` (include "millpond.fullname" .)) | nindent 2 }}
+  {{- include "millpond.alerts" . | nindent 2 }}
 {{- end }}
 {{- if .Values.monitoring.dashboard }}
 ---
