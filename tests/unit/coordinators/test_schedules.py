@@ -187,6 +187,25 @@ async def test_the_next_leader_posts_an_open_batch_as_it_was():
         await made.until_posted(b"a", b"b")
 
 
+async def test_a_batch_that_its_topic_does_not_take_is_late_until_it_does():
+    async def late_ms():
+        counts = {}
+        (await made.leading()).count(counts, made.clock.now_ms() + SOON_MS)
+        return counts.get(TARGET, {}).get("late_ms", 0)
+
+    async with schedules() as made:
+        refused = []
+        made.topics.refusal = lambda producer: refused.append(producer) or StorageFull(path="/")
+        await made.schedule(b"a")
+        await made.cluster.until(lambda: refused)
+        assert await late_ms() >= SOON_MS
+        made.topics.refusal = lambda _producer: None
+        await made.until_posted(b"a")
+        async with asyncio.timeout(10):
+            while await late_ms():
+                await asyncio.sleep(0.01)
+
+
 async def test_a_coordinator_that_failed_is_followed_by_one_that_knows_all_it_did(monkeypatch):
     """Also within one leadership."""
     monkeypatch.setattr(topics, "RESTART_SECONDS", 0.01)

@@ -113,6 +113,10 @@ class Lane:
             return self._obstacle(message)
         return self._reason
 
+    def has_sent(self, place: Place) -> bool:
+        """Whether the open batch for this partition is known to be there."""
+        return place in self._sent
+
     def _obstacle(self, message: Message) -> str:
         """Why a message cannot be posted as it is; empty: it can be."""
         if message.size_bytes > self._record_bytes_max:

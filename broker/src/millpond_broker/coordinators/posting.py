@@ -6,7 +6,7 @@ Each target has a lane of its own, so that one which cannot take its messages ho
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Final
 
 from millpond_broker.coordinators.lane import TOGETHER_MESSAGES, Lane
@@ -15,7 +15,7 @@ from millpond_broker.coordinators.pace import Pace
 from millpond_broker.coordinators.scheduled_log import ScheduledLog
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.schedules.agenda import Entry, due_ms_of, target_of
-from millpond_broker.core.schedules.machine import Target
+from millpond_broker.core.schedules.machine import Batch, Target
 from millpond_broker.core.schedules.messages import Message
 from millpond_broker.system import Clock
 
@@ -62,6 +62,14 @@ class Posting:
         lane = self._lanes.get(target_of(entry.when))
         is_due = due_ms_of(entry.when) <= self._clock.now_ms()
         return "" if lane is None or not is_due else lane.reason(entry, message)
+
+    def unsent(self) -> Iterator[Batch]:
+        """The open batches that are not known to be there. Their messages are not pending any more."""
+        messages = self._log.messages
+        for place, batch in messages.batches.items():
+            lane = self._lanes.get(messages.target_number(place))
+            if lane is None or not lane.has_sent(place):
+                yield batch
 
     async def run(self) -> None:
         """Until cancelled."""

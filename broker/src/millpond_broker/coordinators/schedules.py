@@ -252,6 +252,9 @@ class ScheduleCoordinator:
             found["set_aside"] += late.aside
             if late.first_ms is not None:
                 found["late_ms"] = max(found["late_ms"], now_ms - late.first_ms)
+        for batch in self._posting.unsent():  # to a partition without a leader, say
+            found = counts.setdefault(bytes.fromhex(batch.opened.topic_id), Counter())
+            found["late_ms"] = max(found["late_ms"], now_ms - min(batch.opened.due_ms, default=now_ms))
 
 
 class Schedules:
