@@ -161,7 +161,10 @@ groups:
           description: Its disk or its followers are slower than the producers (limits.produce_bytes_max).
 
       - alert: MillpondGroupLagGrows
-        expr: max by (job, group, topic) (delta(millpond_group_lag_seconds[10m])) > 30
+        # `delta` alone goes on for ten minutes after a group was deleted, or its coordinator has changed.
+        expr: >-
+          max by (job, group, topic) (delta(millpond_group_lag_seconds[10m])) > 30
+          and max by (job, group, topic) (millpond_group_lag_seconds) > 30
         for: 10m
         labels: {severity: warning}
         annotations:

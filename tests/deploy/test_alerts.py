@@ -1,7 +1,7 @@
 """Each alert fires for its fault, and for nothing else: judged by Prometheus' own `promtool`.
 
 A healthy cluster of three brokers is the background. Each fault changes some of its series, and exactly the
-alerts in its row have to fire.
+alerts in its row have to fire. The series are made up; tests/soak/alerts.py causes real faults.
 """
 
 from __future__ import annotations
@@ -121,6 +121,14 @@ def _after_a_fail_over() -> dict[str, object]:
     return {**test, "name": "after a fail-over", "input_series": series}
 
 
+def _after_a_group_is_deleted() -> dict[str, object]:
+    """jirwin/burrow_exporter#17: groups that were gone raised alerts. This one had stalled before."""
+    test = _test(None)
+    name = 'millpond_group_lag_seconds{topic="orders",partition="0",group="gone"}'
+    stalled = {**_series(name, 2, "0"), "values": f"0+0x{MINUTES - 12} 60+60x4 stale"}
+    return {**test, "name": "after a group is deleted", "input_series": [*test["input_series"], stalled]}
+
+
 def _test(alert: str | None) -> dict[str, object]:
     """A cluster with the fault of this alert, or with none."""
     fault = {} if alert is None else FAULTS[alert]
@@ -159,7 +167,7 @@ def test_the_dashboard_shows_every_wait_that_alerts_watch() -> None:
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool is not installed (Debian: prometheus)")
 def test_alerts_fire_for_their_faults_and_are_quiet_otherwise(tmp_path: Path) -> None:
     tests = tmp_path / "tests.yml"
-    every = [*(_test(alert) for alert in (None, *FAULTS)), _after_a_fail_over()]
+    every = [*(_test(alert) for alert in (None, *FAULTS)), _after_a_fail_over(), _after_a_group_is_deleted()]
     tests.write_text(json.dumps({"rule_files": [str(ALERTS)], "evaluation_interval": "1m", "tests": every}))
     done = subprocess.run(["promtool", "test", "rules", tests], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout[-5000:] + done.stderr[-5000:]
