@@ -12,14 +12,15 @@ import argparse
 import asyncio
 import json
 import math
+import shutil
 import subprocess
 import sys
 import tempfile
 import time
 import urllib.parse
 import urllib.request
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any, Final
 
@@ -151,6 +152,19 @@ async def load(mix: Mix, seconds: float) -> None:
     await running_mix
 
 
+@asynccontextmanager
+async def open_transaction(cluster: LocalCluster) -> AsyncIterator[None]:
+    """The mix has none, and its panel is empty without one."""
+    async with (
+        cluster.client() as client,
+        client.producer(transactional_id="shown", transaction_timeout=900) as producer,
+    ):
+        await client.admin.create_topic("invoices", partitions=1)
+        async with producer.transaction():
+            await producer.send("invoices", b"x")
+            yield
+
+
 def alerts_after_a_loss(cluster: LocalCluster, server: Prometheus, seconds: float) -> dict[str, float]:
     """The seconds from a broker's death until each alert fires."""
     fired: dict[str, float] = {}
@@ -175,6 +189,8 @@ def main() -> int:
         "--loss", type=float, default=0.0, help="kill a broker, and watch alerts for so many seconds"
     )
     options = parser.parse_args()
+    if options.picture and shutil.which("chromium") is None:
+        parser.error("--picture needs the program chromium")
     with LocalCluster(brokers=3) as cluster, running(cluster.bootstrap) as gateway:
         targets = [cluster.http_address(number) for number in range(3)]
         with prometheus(options.prometheus, targets) as server:
@@ -182,8 +198,9 @@ def main() -> int:
 
             async def look() -> tuple[list[str], set[str]]:
                 working = asyncio.create_task(load(mix, options.seconds + 15))
-                await asyncio.sleep(options.seconds)
-                found = await asyncio.to_thread(wrong, server), await asyncio.to_thread(server.firing)
+                async with open_transaction(cluster):
+                    await asyncio.sleep(options.seconds)
+                    found = await asyncio.to_thread(wrong, server), await asyncio.to_thread(server.firing)
                 if options.picture:
                     shown = await asyncio.to_thread(results, server, options.seconds)
                     await asyncio.to_thread(photograph, shown, options.picture)

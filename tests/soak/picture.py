@@ -39,17 +39,18 @@ def _drawn(panel: Shown) -> str:
         return f"<h1>{panel.series[0][1][-1][1]:g}</h1>" if panel.series else "<h1>-</h1>"
     known = [(name, [point for point in points if math.isfinite(point[1])]) for name, points in panel.series]
     known = sorted(known, key=lambda each: -max((value for _, value in each[1]), default=0))[:SERIES_MAX]
-    top = max((value for _, points in known for _, value in points), default=0) or 1
+    top = max((value for _, points in known for _, value in points), default=0)
     lines, names = [], []
     for colour, (name, points) in zip(COLOURS, known, strict=False):
         places = " ".join(
-            f"{1000 * (1 + at / panel.seconds):.0f},{100 - 95 * value / top:.1f}" for at, value in points
+            f"{1000 * (1 + at / panel.seconds):.0f},{100 - 95 * value / (top or 1):.1f}"
+            for at, value in points
         )
         stroke = f'fill="none" stroke="{colour}" stroke-width="1.5" vector-effect="non-scaling-stroke"'
         lines.append(f'<polyline {stroke} points="{places}"/>')
         names.append(f'<span style="color:{colour}">{html.escape(name)}</span>')
     box = f'<svg viewBox="0 0 1000 100" preserveAspectRatio="none">{"".join(lines)}</svg>'
-    return f"<p>max {top:.4g}</p>{box}<p>{' '.join(names)}</p>"
+    return f"<p>max {top:.4g}</p>{box}<p>{' '.join(names)}</p>" if known else "<p>no data</p>"
 
 
 def page(panels: Sequence[Shown]) -> str:
