@@ -502,7 +502,7 @@ async def test_a_cluster_without_consumer_groups_says_so() -> None:
         async with millpond.connect(older.address, timeout=20.0) as client:
             with pytest.raises(UnsupportedFormat, match="does not support"):
                 await client.consumer("t", group="g")
-            with pytest.raises(UnsupportedFormat, match="does not support"):
+            with pytest.raises(UnsupportedFormat, match="does not support ListGroups: upgrade"):
                 await client.admin.list_groups()
     finally:
         await older.stop()

@@ -167,7 +167,7 @@ class Link:
             return ClusterUnavailable(tried={self.address: _brief(details)})
         if code is grpc.StatusCode.UNIMPLEMENTED:
             return UnsupportedFormat(
-                what=f"{self.address} does not support {what}; it is not a compatible broker"
+                what=f"{self.address} does not support {what}: upgrade that broker, if it is one of millpond"
             )
         if code is grpc.StatusCode.CANCELLED:
             try:
