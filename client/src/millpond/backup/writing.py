@@ -361,7 +361,8 @@ class _Run:
     async def _plan(self, before: Mapping[str, TopicCopy], files: set[str]) -> dict[TopicPartition, _Wanted]:
         connection = self._connection
         self._leave_out_deleted()
-        while True:
+        answers = None
+        while answers is None:
             known = {name: connection.view.topics[name] for name in self._topics}
             questions = [
                 OffsetQuestion(known[name], partition)
@@ -370,7 +371,6 @@ class _Run:
             ]
             try:
                 answers = await list_offsets(connection, questions, connection.deadline(None))
-                break
             except UnknownTopic:
                 if not self._leave_out_deleted():
                     raise
