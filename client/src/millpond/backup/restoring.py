@@ -40,8 +40,10 @@ from millpond.wire.schemas import SCHEMAS_TOPIC
 
 RIGHTS: Final = ("queue_defaults", "members", "rules", "quotas", "users", "tokens")
 """What belongs to no topic."""
-NAMED_MAX: Final = 5
+NAMED_MAX: Final = 10
 """Topics in an error."""
+OF_GATEWAYS: Final = ("mqtt.", "kafka.")
+"""How the names of topics begin that gateways create when they start."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -113,6 +115,10 @@ async def _last_of_all(store: Store, ids: Sequence[str]) -> str | None:
     return None
 
 
+def _number_of(name: str) -> str:
+    return str(int.from_bytes(hashlib.blake2b(name.encode(), digest_size=6).digest()) + 1)
+
+
 class _Restore:
     def __init__(self, client: Client, store: Store, snapshot: Snapshot, progress: Progress) -> None:
         self._client = client
@@ -126,7 +132,11 @@ class _Restore:
     def _number(self, topic: TopicCopy) -> str:
         """The value of `restoring`: by it, topics that this snapshot has begun to fill are known again."""
         name = f"{self._snapshot.cluster} {self._snapshot.id} {self._snapshot.created_ms} {topic.id}"
-        return str(int.from_bytes(hashlib.blake2b(name.encode(), digest_size=6).digest()) + 1)
+        return _number_of(name)
+
+    def _number_of_end(self) -> str:
+        """The value of `restoring` by which the last topic says that all of them only have to be opened."""
+        return _number_of(" ".join(map(self._number, self._topics.values())))
 
     async def run(self, topics: Sequence[str], *, is_dry: bool) -> Restored:
         snapshot = self._snapshot
@@ -137,9 +147,11 @@ class _Restore:
             if (found := [each for each in its if each.topic in self._topics])
         }
         queues = [each for each in snapshot.queues if each.topic in self._topics]
+        is_filled = self._is_filled()
         try:
-            await self._check(positions)
-            await self._check_schemas(topics)
+            if not is_filled:
+                await self._check(positions)
+                await self._check_schemas(topics)
         except (GroupNotEmpty, InvalidRequest, TopicExists) as error:
             if not is_dry:
                 raise
@@ -153,7 +165,7 @@ class _Restore:
         self._progress.begin(records)
         if is_dry:
             await side_by_side(self._verify, copies.values())
-        else:
+        elif not is_filled:
             await self._create()
             for group, its in positions.items():
                 await calls.set_positions(self._connection, group, its)
@@ -162,16 +174,16 @@ class _Restore:
                 "queues", [each for each in self._requests("queues") if each["topic"] in self._topics]
             )
             await side_by_side(lambda each: calls.set_progress(self._connection, each), queues)
-        scheduled = await self._schedule(is_dry=is_dry)
-        if not is_dry:
+        scheduled = await self._schedule(is_dry=is_dry or is_filled)
+        if not is_dry and not is_filled:
             for kind in RIGHTS if not topics else ():
                 await self._repeat(kind, self._requests(kind))
             refusals = await restore_schemas(
                 self._client.admin, snapshot.requests, self._topics if topics else ()
             )
             self._notes += [f"a schema was refused: {refusal}" for refusal in refusals]
-            for name in self._topics:
-                await self._client.admin.alter_topic(name, unset=["restoring"])
+        if not is_dry:
+            await self._open()
         return Restored(
             id=snapshot.id,
             topics=len(self._topics),
@@ -181,6 +193,20 @@ class _Restore:
             scheduled=scheduled,
             notes=tuple(self._notes),
         )
+
+    def _is_filled(self) -> bool:
+        """Whether an earlier run was interrupted while it opened the topics."""
+        known = self._connection.view.topics
+        marks = [known[name].config.get("restoring") if name in known else None for name in self._topics]
+        return marks[-1:] == [self._number_of_end()] and None not in marks
+
+    async def _open(self) -> None:
+        """Open all topics. The last one says meanwhile that those which are open belong to this restore."""
+        alter = self._client.admin.alter_topic
+        for last in [*self._topics][-1:]:
+            await alter(last, config={"restoring": self._number_of_end()})
+        for name in self._topics:
+            await alter(name, unset=["restoring"])
 
     def _requests(self, kind: str) -> Sequence[Mapping[str, Any]]:
         found: Sequence[Mapping[str, Any]] = self._snapshot.requests.get(kind, ())
@@ -223,7 +249,12 @@ class _Restore:
             if len(there) == 1:
                 raise TopicExists(topic=there[0])
             some = ", ".join(there[:NAMED_MAX]) + (" and others" if len(there) > NAMED_MAX else "")
-            raise InvalidRequest(reason=f"{len(there)} of these topics exist already: {some}")
+            advice = (
+                "gateways have created them: stop those, and delete these topics"
+                if all(name.startswith(OF_GATEWAYS) for name in there)
+                else "delete them, or choose the topics to restore"
+            )
+            raise InvalidRequest(reason=f"{len(there)} of these topics exist already: {some}; {advice}")
         for listing in await list_groups(self._connection, self._connection.deadline(None)):
             if listing.group in positions and listing.members:
                 raise GroupNotEmpty(group=listing.group, members=f"{listing.members} of them")

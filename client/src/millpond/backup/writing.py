@@ -29,7 +29,7 @@ from millpond._core.backup.snapshot import (
     encode,
 )
 from millpond._core.queue_lanes import dead_letters, lanes
-from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
+from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, list_offsets
 from millpond._transport.backup import calls
 from millpond._transport.backup.records import Diverged, RecordReader
 from millpond.backup.schemas import read_schemas
@@ -58,6 +58,9 @@ SAVE_SECONDS: Final = 30.0
 """Between two notes of how far a run is."""
 LAST_NOTE_SECONDS: Final = 10.0
 """That a run which has failed may take to save how far it was."""
+TRANSACTION_SECONDS_MAX: Final = 10.0
+"""How long open transactions are waited for. One that hangs must not prevent backups."""
+LOOK_SECONDS: Final = 0.2
 
 
 class Progress(Protocol):
@@ -358,14 +361,14 @@ class _Run:
                     break
         return tuple(pieces), count
 
-    async def _plan(self, before: Mapping[str, TopicCopy], files: set[str]) -> dict[TopicPartition, _Wanted]:
+    async def _logs(self, *, uncommitted: bool = False) -> dict[TopicPartition, OffsetAnswer]:
         connection = self._connection
         self._leave_out_deleted()
         answers = None
         while answers is None:
             known = {name: connection.view.topics[name] for name in self._topics}
             questions = [
-                OffsetQuestion(known[name], partition)
+                OffsetQuestion(known[name], partition, uncommitted=uncommitted)
                 for name, topic in self._topics.items()
                 for partition in range(topic.request["partitions"])  # later ones are for the next snapshot
             ]
@@ -374,8 +377,29 @@ class _Run:
             except UnknownTopic:
                 if not self._leave_out_deleted():
                     raise
-        wanted = {}
-        for key, answer in sorted(answers.items()):
+        return answers
+
+    async def _decided_logs(self) -> dict[TopicPartition, OffsetAnswer]:
+        """The logs, once the transactions that are open now have ended. Behind one of those may lie the
+        output of another, whose offsets were read already: a restore without it would lose these records.
+        """
+        written, until = await self._logs(uncommitted=True), time.monotonic() + TRANSACTION_SECONDS_MAX
+        while True:
+            logs = await self._logs()
+            held = [key for key, log in logs.items() if log.high_watermark < written[key].high_watermark]
+            if not held:
+                return logs
+            if time.monotonic() >= until:
+                where = ", ".join(f"{key.topic}-{key.partition}" for key in sorted(held))
+                self._notes.append(f"left out: what was written behind an open transaction in {where}")
+                return logs
+            await asyncio.sleep(LOOK_SECONDS)
+
+    async def _plan(self, before: Mapping[str, TopicCopy], files: set[str]) -> dict[TopicPartition, _Wanted]:
+        answers = await self._decided_logs()
+        self._leave_out_deleted()
+        known, wanted = self._connection.view.topics, {}
+        for key, answer in sorted(item for item in answers.items() if item[0].topic in self._topics):
             topic, copied = known[key.topic], before.get(known[key.topic].topic_id.hex())
             has_copy = copied is not None and key.partition < len(copied.partitions)
             copy = usable(

@@ -84,7 +84,7 @@ def command(
         common.print_object({"where": where, "dry_run": dry_run, **restored.as_dict()})
         return
     print(
-        f"{'could restore' if dry_run else 'restored'} {counted(restored.topics, 'topic')} with"
+        f"{'checked' if dry_run else 'restored'} {counted(restored.topics, 'topic')} with"
         f" {counted(restored.records, 'record')}, {counted(restored.groups, 'group')},"
         f" {counted(restored.queues, 'queue')}, {counted(restored.scheduled, 'scheduled message')}"
     )
