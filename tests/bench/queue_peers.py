@@ -377,10 +377,10 @@ class Redis(Peer):
     def follow(self, took: list[float], over: threading.Event) -> None:
         client = self._connect()
         while not over.is_set():
+            # It does not wait for replicas here: no other worker waits for its acknowledgements either.
             for number, fields in self._take(client, 10, 100):
                 took.append(age_ms(fields[b"value"]))
                 client.xack("jobs", "workers", number)
-                self._wait(client)
 
     def sender(self) -> Callable[[bytes], None]:
         client = self._connect()
