@@ -135,12 +135,10 @@ class Pipeline:
             if self._producing is not None and not self.connection.closed:
                 self._producing.wake()
 
-    async def yield_to_others(self) -> None:
-        """Let other tasks run after every YIELD_RECORDS calls, since a send that finds room never waits."""
-        self._unyielded += 1
-        if self._unyielded >= YIELD_RECORDS:
-            self._unyielded = 0
-            await asyncio.sleep(0)
+    def is_yield_due(self) -> bool:
+        """True at every YIELD_RECORDS calls: other tasks must run, and a send with room never waits."""
+        self._unyielded = (self._unyielded + 1) % YIELD_RECORDS
+        return not self._unyielded
 
     # --- waiting ----------------------------------------------------------------------------------------
 

@@ -173,8 +173,21 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         Raises DeliveryTimeout (not written) if there is no room within `timeout` seconds, by default
         `delivery_timeout`, and otherwise the errors of `send`.
         """
-        pipeline = self.pipeline
+        pipeline, batch = self.pipeline, self.hot
         writes = pipeline.check_writable()
+        if (
+            batch is not None
+            and key is None
+            and headers is None
+            and partition is None
+            and timestamp is None
+            and type(value) is bytes
+            and len(value) + VALUE_OVERHEAD_BYTES <= batch.left
+        ):
+            delivery = self.send_nowait(value)  # which only appends it, since the room is leased
+            if pipeline.is_yield_due():
+                await asyncio.sleep(0)
+            return delivery
         self.catch_up()
         deadline: Deadline | None = None
         if not self.view.topic_id:
@@ -188,7 +201,8 @@ class BoundTopic(TopicIntake, Generic[K, V]):
             except BufferFull:
                 pass
             else:
-                await pipeline.yield_to_others()
+                if pipeline.is_yield_due():
+                    await asyncio.sleep(0)
                 return delivery
         if deadline is None:
             deadline = pipeline.deadline(timeout)
