@@ -86,3 +86,11 @@ def test_records_without_a_key_are_refused(directory: Path) -> None:
 def test_a_queue_that_keeps_everything_has_no_table(directory: Path) -> None:
     with embedded.open(directory) as queue, pytest.raises(InvalidConfig, match="compact"):
         queue.table()
+
+
+def test_a_coroutine_function_that_nobody_would_await_is_refused(directory):
+    async def on_change(key, value):
+        pass
+
+    with opened(directory) as queue, pytest.raises(InvalidConfig, match="plain function"):
+        queue.table(on_change=on_change)

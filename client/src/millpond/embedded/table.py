@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import logging
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -11,7 +12,7 @@ from typing import Any, Final, Self
 from millpond.embedded.partition import Partition
 from millpond.embedded.shield import Arrivals
 from millpond.embedded.spool import LOOK_S
-from millpond.wire.errors import ClientClosed, MillpondError, OffsetOutOfRange
+from millpond.wire.errors import ClientClosed, InvalidConfig, MillpondError, OffsetOutOfRange
 
 OnChange = Callable[[bytes, bytes | None], None]
 
@@ -34,6 +35,10 @@ class Table(Mapping[bytes, bytes]):
         produce: Callable[[bytes, bytes | None], tuple[int, int]],
         on_change: OnChange | None,
     ) -> None:
+        if inspect.iscoroutinefunction(on_change):
+            raise InvalidConfig(
+                key="on_change", reason="must be a plain function: there is no event loop here"
+            )
         self._partitions = partitions
         self._arrivals = arrivals
         self._look = look
