@@ -45,6 +45,18 @@ class _Lost(Exception):
     """Records that the table has read are gone."""
 
 
+class _Keys:
+    """A deserializer of keys that also fails for those that no dictionary takes, such as lists."""
+
+    def __init__(self, deserializer: Deserializer[Any]) -> None:
+        self._decode = decode_with(deserializer, "key_deserializer")
+
+    def decode(self, data: bytes, ctx: SerdeContext, /) -> Any:
+        key = self._decode(data, ctx)
+        hash(key)
+        return key
+
+
 class _Follower(Consumer[K, V]):
     def _diverged(self, found: FetchedDivergence) -> None:
         super()._diverged(found)
@@ -63,7 +75,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         the next change is applied. What it raises is logged.
 
     Looking up never waits. Iterating shows the table as it was when that began. A key whose latest value
-    cannot be deserialized is missing, which is logged.
+    cannot be deserialized is missing, which is logged. So is a key that is not hashable.
     """
 
     def __init__(
@@ -81,7 +93,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         self._connection = connection
         self._on_change = on_change
         self._deserializers: dict[str, Any] = {
-            "key_deserializer": key_deserializer,
+            "key_deserializer": None if key_deserializer is None else _Keys(key_deserializer),
             "value_deserializer": value_deserializer,
         }
         self._consumer = self._new_consumer()
@@ -252,7 +264,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
                     await self._read(self._consumer, self._values, self._on_change)
                 except _Lost:
                     await self._begin_anew()
-            except Exception as error:  # for instance a key that cannot be in a dictionary
+            except Exception as error:  # of any kind: those who write are told
                 if self._error is None:
                     _log.error("table %s is not followed any more: %r", self.topic, error)
                     self._error = error

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import time
 
 import pytest
@@ -118,6 +119,18 @@ async def test_a_table_begins_anew_after_records_were_lost(client: Client, millp
         await table.set(b"next", b"3")
         assert dict(table) == {b"kept": b"1", b"next": b"3"}
     assert told == [(b"kept", b"1"), (b"lost", None), (b"next", b"3")]
+
+
+async def test_a_key_that_no_dictionary_takes_is_passed_over(client: Client, millpond_topic: str) -> None:
+    """JSON makes a list of a tuple."""
+    await client.admin.create_topic(millpond_topic, partitions=1, config=COMPACT)
+    keys = {"key_serializer": lambda key: json.dumps(key).encode(), "key_deserializer": json.loads}
+    async with client.table(millpond_topic, **keys) as table:
+        await table.set((1, 2), b"1")
+        await table.delete((1, 2))
+        await table.set("next", b"2")
+        async with client.table(millpond_topic, **keys) as later:
+            assert dict(table) == dict(later) == {"next": b"2"}
 
 
 async def test_a_group_goes_on_in_a_topic_that_was_altered(client: Client, millpond_topic: str) -> None:
