@@ -7,8 +7,10 @@ when it is opened; then one task applies what is written, by whomever.
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextvars import ContextVar
 from typing import Any, Final, Generic, TypeVar
 
 from millpond._core.consumer.fetch_buffer import FetchedDivergence
@@ -39,6 +41,8 @@ RETRY_S: Final = 1.0
 """The pause before the topic is read again after an error."""
 
 _log: Final = logging.getLogger("millpond")
+_within: Final = ContextVar[object]("millpond_on_change", default=None)
+"""The call of `on_change` that a task is in, or was started by."""
 
 
 class _Lost(Exception):
@@ -105,7 +109,8 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         self._has_read = asyncio.Event()
         """Set when more was applied, and replaced then."""
         self._error: Exception | None = None
-        self._follower: asyncio.Task[None] | None = None
+        self._call: object = None
+        """Stands for the call of `on_change` that the table waits for, if there is one."""
 
     async def _open(self) -> None:
         self._connection.adopt(self)
@@ -163,7 +168,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
 
     async def set(self, key: K, value: V, *, timeout: float | None = None) -> None:
         """Store a value. When this returns, it is durable, and this table has it, unless another change came
-        later. Only `on_change` does not wait for the table.
+        later. Only `on_change` does not wait for the table, nor do its tasks while it runs.
 
         Raises the errors of `Producer.send`, and what has ended the table, if anything has.
         """
@@ -182,7 +187,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
             raise self._error
         deadline = self._connection.deadline(timeout)
         ack = await self._producer.send(self.topic, value, key=key, timeout=timeout)
-        if asyncio.current_task() is not self._follower:  # otherwise the table waits for `on_change`
+        if self._call is None or _within.get() is not self._call:  # otherwise the table waits for the caller
             await self._until(ack.partition, ack.offset + 1, deadline)
 
     async def _catch_up(self, timeout: float | None) -> None:
@@ -257,7 +262,6 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
             return None
 
     async def _follow(self) -> None:
-        self._follower = asyncio.current_task()
         while self._error is None:
             try:
                 try:
@@ -291,12 +295,19 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
 
     async def _tell(self, changes: Iterable[tuple[Any, Any]], on_change: OnChange) -> None:
         for key, value in changes:
+            self._call = object()
+            _within.set(self._call)
             try:
                 told = on_change(key, value)
-                if told is not None:
+                if told is not None and inspect.isawaitable(told):
                     await told
-            except Exception:  # the program's own: the table goes on
+            except (Exception, asyncio.CancelledError) as error:  # the program's own: the table goes on
+                task = asyncio.current_task()
+                if isinstance(error, asyncio.CancelledError) and (task is None or task.cancelling()):
+                    raise  # this task is meant, and not just something that `on_change` has awaited
                 _log.exception("on_change of table %s failed for key %r", self.topic, key)
+            finally:
+                self._call = None
 
     def _advanced(self) -> None:
         self._has_read.set()

@@ -133,6 +133,50 @@ async def test_a_key_that_no_dictionary_takes_is_passed_over(client: Client, mil
             assert dict(table) == dict(later) == {"next": b"2"}
 
 
+async def test_a_callback_may_write_in_tasks_of_its_own(client: Client, millpond_topic: str) -> None:
+    """A task that outlasts it finds its own change in the table, as everybody else does."""
+    await client.admin.create_topic(millpond_topic, partitions=1, config=COMPACT)
+    results: list[object] = []
+    later: list[asyncio.Task[bytes | None]] = []
+
+    async def write_later() -> bytes | None:
+        await table.set(b"later", b"3")
+        return table.get(b"later")
+
+    async def on_change(key: bytes, _value: bytes | None) -> None:
+        if key == b"first":
+            writes = table.set(b"second", b"2"), table.delete(b"third")
+            results.extend(await asyncio.gather(*writes, return_exceptions=True))
+            later.append(asyncio.create_task(write_later()))
+
+    async with client.table(millpond_topic, on_change=on_change) as table:
+        await table.set(b"first", b"1")
+        while not later:
+            await asyncio.sleep(0.01)
+        assert await later[0] == b"3"
+        assert results == [None, None]
+
+
+async def test_a_callback_that_awaits_something_cancelled_misses_no_change(
+    client: Client, millpond_topic: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """That is logged; a result that cannot be awaited is no failure."""
+    await client.admin.create_topic(millpond_topic, partitions=1, config=COMPACT)
+    told: list[bytes] = []
+    cancelled = asyncio.get_running_loop().create_future()
+    cancelled.cancel()
+
+    def on_change(key: bytes, _value: bytes | None) -> object:
+        told.append(key)
+        return cancelled if key == b"a" else key
+
+    async with client.table(millpond_topic, on_change=on_change) as table, client.producer() as producer:
+        await producer.send_many(millpond_topic, [b"1", b"2"], keys=[b"a", b"b"])
+        await table.set(b"c", b"3")
+    assert told == [b"a", b"b", b"c"]
+    assert caplog.text.count("on_change of table") == 1
+
+
 async def test_a_group_goes_on_in_a_topic_that_was_altered(client: Client, millpond_topic: str) -> None:
     """Offsets are missing all at once."""
     await client.admin.create_topic(millpond_topic, partitions=1)
