@@ -9,10 +9,11 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from typing import Any, Final, Generic, TypeVar
 
+from millpond._core.cluster_view import ClusterView
 from millpond._core.consumer.fetch_buffer import FetchedDivergence
 from millpond._core.consumer.record_batch import RecordBatch
 from millpond._core.retry import Deadline
@@ -31,6 +32,7 @@ from millpond.wire.errors import (
     OperationTimeout,
     Outcome,
 )
+from millpond.wire.record import TopicPartition
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -62,6 +64,28 @@ class _Keys:
 
 
 class _Follower(Consumer[K, V]):
+    """Raises _Lost where another consumer would go on: after lost records, and in a new topic of its name."""
+
+    _first_view: ClusterView
+    _is_replaced = False
+
+    async def _begin(self, view: ClusterView, wanted: Sequence[TopicPartition], deadline: Deadline) -> None:
+        self._first_view = view
+        await super()._begin(view, wanted, deadline)
+
+    def _follow(self, view: ClusterView) -> None:
+        super()._follow(view)
+        for name in self._subscription.topics:
+            first, now = self._first_view.topics.get(name), view.topics.get(name)
+            if first is not None and now is not None and now.topic_id != first.topic_id:
+                self._is_replaced = True
+                self._ready.set()
+
+    def _check(self) -> None:
+        super()._check()
+        if self._is_replaced:
+            raise _Lost
+
     def _diverged(self, found: FetchedDivergence) -> None:
         super()._diverged(found)
         raise _Lost
@@ -114,14 +138,16 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
 
     async def _open(self) -> None:
         self._connection.adopt(self)
+        await self._producer
+        self._consumer, self._values = await self._read_all()
+        self._tasks.keep(self._follow, "table")
+
+    async def _check_topic(self) -> None:
         view = await self._connection.topic(self.topic, self._connection.deadline(None))
         if not view.compacted:
             raise InvalidRequest(
                 reason=f"topic {self.topic!r} would lose keys in time; set its cleanup_policy to compact"
             )
-        await self._producer
-        self._consumer, self._values = await self._read_all()
-        self._tasks.keep(self._follow, "table")
 
     async def close(self, timeout: float | None = None) -> None:
         """Stop following the topic, within `timeout` seconds if given. The values can still be looked up."""
@@ -218,6 +244,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
     async def _read_all(self) -> tuple[_Follower[K, V], dict[K, V]]:
         """Read the topic up to its present end. Return the consumer, which goes on from there."""
         while True:
+            await self._check_topic()
             consumer, values = self._new_consumer(), dict[K, V]()
             try:
                 await consumer

@@ -177,6 +177,33 @@ async def test_a_callback_that_awaits_something_cancelled_misses_no_change(
     assert caplog.text.count("on_change of table") == 1
 
 
+async def test_a_table_does_not_mix_two_topics_of_one_name(client: Client, millpond_topic: str) -> None:
+    """The table is held up while its topic is deleted and made again, so it never sees that there is none."""
+    await client.admin.create_topic(millpond_topic, partitions=1, config=COMPACT)
+    told: list[tuple[bytes, bytes | None]] = []
+    replaced = asyncio.Event()
+
+    async def on_change(key: bytes, value: bytes | None) -> None:
+        told.append((key, value))
+        await replaced.wait()
+
+    async with client.table(millpond_topic, on_change=on_change) as table:
+        async with client.producer() as producer:
+            await producer.send(millpond_topic, b"1", key=b"old")
+        while not told:
+            await asyncio.sleep(0.01)
+        await client.admin.delete_topic(millpond_topic)
+        await client.admin.create_topic(millpond_topic, partitions=2, config=COMPACT)
+        while len(table._consumer.assignment) < 2:
+            await asyncio.sleep(0.01)
+        replaced.set()
+        await table.set(b"new", b"2")
+        assert dict(table) == {b"new": b"2"}
+        while len(told) < 3:
+            await asyncio.sleep(0.01)
+    assert told == [(b"old", b"1"), (b"old", None), (b"new", b"2")]
+
+
 async def test_a_group_goes_on_in_a_topic_that_was_altered(client: Client, millpond_topic: str) -> None:
     """Offsets are missing all at once."""
     await client.admin.create_topic(millpond_topic, partitions=1)
