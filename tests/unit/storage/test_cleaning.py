@@ -87,6 +87,16 @@ def test_after_a_pass_nothing_is_due() -> None:
     assert cleaned.plan() is not None
 
 
+def test_records_with_old_timestamps_stay_as_long_as_others() -> None:
+    """The least time counts from when they were written, as retention does."""
+    cleaned = Cleaned(lag_ms_min=HOUR_MS)
+    cleaned.write(30)
+    cleaned.files.all_written_ms = cleaned.now_ms = cleaned.now_ms + 5 * HOUR_MS
+    assert cleaned.plan(is_forced=True) is None
+    cleaned.now_ms += 2 * HOUR_MS
+    assert cleaned.plan(is_forced=True) is not None
+
+
 def test_a_full_disk_is_made_room_on() -> None:
     """What is left of a segment must fit, not the segment."""
     cleaned = Cleaned()

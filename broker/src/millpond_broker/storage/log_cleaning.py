@@ -87,8 +87,8 @@ class LogCleaning(LogState):
         )
 
     def _old_enough(self, end: int, latest_ms: int) -> int:
-        """Return where the first segment begins that has newer records, at most `end`. Those that were
-        cleaned before are not asked again.
+        """Return where the first segment begins that has newer records, or was written to later, at most
+        `end`. Those that were cleaned before are not asked again.
         """
         if self.options.compaction is None or not self.options.compaction.lag_ms_min:
             return end
@@ -98,7 +98,7 @@ class LogCleaning(LogState):
                     continue
                 if segment.base_offset >= end:
                     break
-                newest_ms = self._segments.max_timestamp(segment)
+                newest_ms = self._segments.newest_ms(segment, latest_ms)
                 if newest_ms is not None and newest_ms > latest_ms:
                     return segment.base_offset
         return end

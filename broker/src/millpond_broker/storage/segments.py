@@ -194,7 +194,7 @@ class Segments:
         """Return the log start according to the retention (rule 35). Raises LogDamaged, OSError."""
         old_ms = None if options.retention_ms is None else now_ms - options.retention_ms
         return retained_from(
-            (Retained(at.next_offset, at.size_bytes, self._newest_ms(at, old_ms)) for at in self.as_list()),
+            (Retained(at.next_offset, at.size_bytes, self.newest_ms(at, old_ms)) for at in self.as_list()),
             log_start,
             size_bytes=self.size_bytes,
             now_ms=now_ms,
@@ -204,7 +204,7 @@ class Segments:
             is_needed=is_needed,
         )
 
-    def _newest_ms(self, segment: Segment, old_ms: int | None) -> int | None:
+    def newest_ms(self, segment: Segment, old_ms: int | None) -> int | None:
         """Return the greatest timestamp in a segment or the time of the last write to it, whichever is later,
         or None. The time of the file is read only if all records are older than `old_ms`; otherwise it makes
         no difference. Raises LogDamaged, OSError.
