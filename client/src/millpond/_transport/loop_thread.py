@@ -178,7 +178,7 @@ class LoopThread:
         """Raise InvalidRequest in the thread itself, where a call would wait for its own end."""
         if threading.get_ident() == self._thread.ident:
             raise InvalidRequest(
-                reason="a deserializer, partitioner or log handler of this client cannot wait for the client",
+                reason="on_change, a deserializer, a partitioner or a log handler cannot wait for the client",
                 outcome=outcome,
             )
 
