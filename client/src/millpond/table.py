@@ -11,7 +11,7 @@ import inspect
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, NoReturn, TypeVar
 
 from millpond._core.cluster_view import ClusterView
 from millpond._core.consumer.fetch_buffer import FetchedDivergence
@@ -49,6 +49,15 @@ _within: Final = ContextVar[object]("millpond_on_change", default=None)
 
 class _Lost(Exception):
     """Records that the table has read are gone."""
+
+
+class _Unread(dict[Any, Any]):
+    """The values of a table that has not been read. It must not look like an empty one."""
+
+    def _refuse(self, *_: object) -> NoReturn:
+        raise InvalidRequest(reason="the table is not open: await it, or enter it with `async with`")
+
+    __getitem__ = __contains__ = __iter__ = __len__ = copy = _refuse
 
 
 class _Keys:
@@ -128,7 +137,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         self._producer: Producer[K, V] = Producer(
             connection, key_serializer=key_serializer, value_serializer=value_serializer
         )
-        self._values: dict[K, V] = {}
+        self._values: dict[K, V] = _Unread()
         self._tasks = Tasks("table")
         self._has_read = asyncio.Event()
         """Set when more was applied, and replaced then."""
@@ -176,7 +185,8 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         return key in self._values
 
     def __repr__(self) -> str:
-        return f"<Table {self.topic}: {len(self)} keys>"
+        size = "not open" if isinstance(self._values, _Unread) else f"{len(self)} keys"
+        return f"<Table {self.topic}: {size}>"
 
     def copy(self) -> dict[K, V]:
         """Return the present values as a dictionary of your own."""

@@ -296,3 +296,11 @@ def test_the_same_without_await(millpond_cluster: LocalCluster, millpond_topic: 
             assert dict(table) == {b"a": b"2"}
         assert table[b"a"] == b"2"
     assert [change for change in told if change[0] == b"a"] == [(b"a", b"1"), (b"a", b"2")]
+
+
+async def test_a_table_that_was_not_opened_does_not_look_empty(client, millpond_topic):
+    table = client.table(millpond_topic)
+    for look in (len, list, dict, lambda table: table.get(b"flag"), lambda table: b"flag" in table):
+        with pytest.raises(InvalidRequest, match="not open"):
+            look(table)
+    assert "not open" in repr(table)
