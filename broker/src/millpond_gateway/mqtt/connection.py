@@ -48,7 +48,6 @@ from millpond_gateway.mqtt.port import Answer, Delivery, Gone, TooLarge, Unavail
 from millpond_gateway.mqtt.routes import Wanted
 from millpond_gateway.mqtt.session import Session
 from millpond_gateway.mqtt.sessions import now_ms
-from millpond_gateway.mqtt.stored import Held
 from millpond_gateway.mqtt.writer import Writer
 
 if TYPE_CHECKING:
@@ -104,6 +103,7 @@ class Connection:
         self._unsaved: list[bytes] = []
         """What may be sent once the session is stored: the second half of QoS 2 survives a gateway."""
         self._is_saving = False
+        self._is_sending_retained = False
         self.tasks: Final[set[asyncio.Task[None]]] = set()
         """What the cluster is asked for this client."""
         self.once: Final = asyncio.Lock()
@@ -397,18 +397,20 @@ class Connection:
 
     async def _subscribe(self, packet: Subscribe) -> None:
         hub = self.hub
-        answers, retained = await hub.subscribe(self, packet)
+        answers = await hub.subscribe(self, packet)
         text = "; ".join(answer.text for answer in answers if answer.text)
         properties = Properties(reason_string=text) if text else NO_PROPERTIES
         reasons = tuple(answer.reason for answer in answers)
         self.send(Suback(packet.packet_id, reasons, properties))  # [MQTT-3.8.4-1], -2, -5 and -6
-        if retained:
-            hub.start(self._send_retained(retained), "mqtt-retained")
+        if self.session.owes_retained and not self._is_sending_retained:
+            self._is_sending_retained = True
+            hub.start(self._send_retained(), "mqtt-retained")
 
-    async def _send_retained(self, retained: list[Held]) -> None:
-        """Send retained messages as fast as the client takes them."""
-        for held in retained:
-            for index, due in enumerate(self.hub.retained(self, held)):
+    async def _send_retained(self) -> None:
+        """Send retained messages as fast as the client takes them, for one subscription after the other."""
+        dues = (due for held in self.session.owed_retained() for due in self.hub.retained(self, held))
+        try:
+            for index, due in enumerate(dues):
                 if index % RETAINED_TOGETHER == RETAINED_TOGETHER - 1:
                     self._flush()
                     await asyncio.sleep(0)
@@ -418,6 +420,8 @@ class Connection:
                     return
                 self.send_message(due)
                 self.pump()
+        finally:
+            self._is_sending_retained = False
 
     # --- messages of the client ---------------------------------------------------------------------------
 

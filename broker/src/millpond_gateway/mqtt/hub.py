@@ -436,9 +436,9 @@ class Hub:
     def _is_ordinary(self, topic_filter: str) -> bool:
         return not (topic_filter.startswith(SHARE) or self.queues.owns(topic_filter))
 
-    async def subscribe(self, client: Connection, packet: Subscribe) -> tuple[list[Answer], list[Held]]:
-        """Returns an answer for each filter, and the subscriptions that get retained messages."""
-        session, answers, retained = client.session, list[Answer](), list[Held]()
+    async def subscribe(self, client: Connection, packet: Subscribe) -> list[Answer]:
+        """Returns an answer for each filter. The session notes those that get retained messages."""
+        session, answers = client.session, list[Answer]()
         properties = NO_PROPERTIES
         if packet.properties is not NO_PROPERTIES:
             properties = Properties(
@@ -451,26 +451,30 @@ class Hub:
             before = session.subscriptions.get(each.filter)
             since = self._log.now() if before is None else before.since  # [MQTT-3.8.4-4]
             held = Held(each, properties, since)
-            answer = await self._subscribe(client, held)
+            gets_retained = self._is_ordinary(each.filter) and (  # [MQTT-3.3.1-9] to -11
+                each.retain_handling == 0 or (each.retain_handling == 1 and before is None)
+            )
+            if gets_retained and not session.can_owe_retained(held):
+                answer = Answer(ReasonCode.QUOTA_EXCEEDED, "too many subscriptions await retained messages")
+            else:
+                answer = await self._subscribe(client, held)
             answers.append(answer)
-            if answer.reason.is_failure or not self._is_ordinary(each.filter):
-                continue
-            if each.retain_handling == 0 or (each.retain_handling == 1 and before is None):
-                retained.append(held)  # [MQTT-3.3.1-9] to -11
+            if gets_retained and not answer.reason.is_failure:
+                session.owe_retained(held)
         if session.is_kept:
             await self.sessions.save(client)
-        return answers, retained
+        return answers
 
     async def _subscribe(self, client: Connection, held: Held) -> Answer:
         """The subscription is part of the session before anything is waited for. So it also ends with it."""
-        topic_filter, subscriptions = held.subscription.filter, client.session.subscriptions
+        topic_filter, session = held.subscription.filter, client.session
         answer = self._check(held.subscription)
         if answer is not None:
             return answer
-        before = subscriptions.get(topic_filter)
-        subscriptions[topic_filter] = held
+        before = session.subscriptions.get(topic_filter)
+        session.hold(held)
         try:
-            if client.session.is_kept and self.sessions.is_too_large(client):
+            if self.sessions.is_too_large(client) if session.is_kept else session.has_too_many_subscriptions:
                 answer = Answer(ReasonCode.QUOTA_EXCEEDED, "the session has too many subscriptions")
             elif self._is_ordinary(topic_filter):
                 self._routes.add(client, held)
@@ -480,9 +484,9 @@ class Hub:
         finally:
             if answer is None or answer.reason.is_failure:
                 if before is None:
-                    del subscriptions[topic_filter]
+                    session.drop(topic_filter)
                 else:
-                    subscriptions[topic_filter] = before
+                    session.hold(before)
         return answer
 
     def _check(self, subscription: Subscription) -> Answer | None:
@@ -517,7 +521,7 @@ class Hub:
         """[MQTT-3.10.4-1], -2 and -6."""
         reasons = []
         for topic_filter in filters:
-            if client.session.subscriptions.pop(topic_filter, None) is None:
+            if not client.session.drop(topic_filter):
                 reasons.append(ReasonCode.NO_SUBSCRIPTION_EXISTED)
                 continue
             reasons.append(ReasonCode.SUCCESS)

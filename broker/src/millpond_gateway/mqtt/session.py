@@ -7,6 +7,7 @@ the log, and the session is `behind` until that was read again.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
@@ -35,6 +36,13 @@ V3_EXPIRY_S: Final = 30 * 24 * 3600
 KEEP_ALIVE_FACTOR: Final = 1.5
 STUCK_TICKS: Final = 5
 """After so many looks at the same unacknowledged message, the session's own offsets are stored."""
+SUBSCRIBED_BYTES_MAX: Final = 900_000
+"""For the subscriptions of a session that is not kept: as much as a kept one has room for in its record."""
+OWED_BYTES_MAX: Final = SUBSCRIBED_BYTES_MAX
+"""For subscriptions that wait for their retained messages: all that a session has, each of them once."""
+SUBSCRIPTION_BYTES: Final = 30
+PROPERTY_BYTES: Final = 8
+"""What a subscription and a user property count for beside their texts: about what they take in a record."""
 
 
 def expiry_of(connect: Connect) -> int:
@@ -59,6 +67,11 @@ class Session:
         """The names of messages with QoS 2 that are not released; see StoredSession."""
         self.incoming: Final = Incoming(limits=self.is_v5)
         self.subscriptions: Final[dict[str, Held]] = {} if before is None else dict(before.subscriptions)
+        """Changed only by `hold` and `drop`."""
+        self._subscribed_bytes = sum(map(_size_of, self.subscriptions.values()))
+        self._owed: deque[Held] = deque()
+        """Subscriptions whose retained messages are still to be sent, in the order in which they came."""
+        self._owed_bytes = 0
         self.progress: Final = Progress(() if before is None else before.done)
         self.behind: Final[dict[int, int]] = {}
         """For partitions with messages that were not taken: the offset from which the log has them."""
@@ -104,6 +117,47 @@ class Session:
     def is_silent(self, heard_at: float, now: float) -> bool:
         """Whether the client was silent for longer than its keep-alive allows ([MQTT-3.1.2-22])."""
         return 0 < self.keep_alive_s * KEEP_ALIVE_FACTOR < now - heard_at
+
+    # --- subscriptions ------------------------------------------------------------------------------------
+
+    def hold(self, held: Held) -> None:
+        """Add a subscription, or replace the one with the same filter."""
+        before = self.subscriptions.get(held.subscription.filter)
+        self._subscribed_bytes += _size_of(held) - (0 if before is None else _size_of(before))
+        self.subscriptions[held.subscription.filter] = held
+
+    def drop(self, topic_filter: str) -> bool:
+        """Remove a subscription. Returns whether there was one."""
+        held = self.subscriptions.pop(topic_filter, None)
+        if held is not None:
+            self._subscribed_bytes -= _size_of(held)
+        return held is not None
+
+    @property
+    def has_too_many_subscriptions(self) -> bool:
+        """Whether they are more than a session that is not kept may have."""
+        return self._subscribed_bytes > SUBSCRIBED_BYTES_MAX
+
+    def can_owe_retained(self, held: Held) -> bool:
+        """Whether this subscription has room among those that wait for retained messages."""
+        return self._owed_bytes + _size_of(held) <= OWED_BYTES_MAX
+
+    def owe_retained(self, held: Held) -> None:
+        """Let a subscription wait for its retained messages."""
+        self._owed.append(held)
+        self._owed_bytes += _size_of(held)
+
+    @property
+    def owes_retained(self) -> bool:
+        """Whether any subscription waits for them."""
+        return bool(self._owed)
+
+    def owed_retained(self) -> Iterator[Held]:
+        """Take the subscriptions that wait, also those that come meanwhile."""
+        while self._owed:
+            held = self._owed.popleft()
+            self._owed_bytes -= _size_of(held)
+            yield held
 
     # --- messages for the client --------------------------------------------------------------------------
 
@@ -255,6 +309,13 @@ class Session:
             will=will,
             will_delay_s=self.will_delay_s,
         )
+
+
+def _size_of(held: Held) -> int:
+    properties = sum(
+        len(name) + len(value) + PROPERTY_BYTES for name, value in held.properties.user_properties
+    )
+    return SUBSCRIPTION_BYTES + len(held.subscription.filter) + properties
 
 
 def _sent(due: Due) -> Sent:

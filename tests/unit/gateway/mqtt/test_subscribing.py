@@ -1,0 +1,101 @@
+"""What a client that goes on subscribing can make a gateway hold."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from millpond_gateway.mqtt import outgoing, session
+from millpond_gateway.mqtt.connection import Connection
+from millpond_gateway.mqtt.hub import Hub
+from millpond_gateway.mqtt.messages import Message
+from millpond_gateway.mqtt.packets import (
+    Connect,
+    Packet,
+    Properties,
+    Puback,
+    Publish,
+    ReasonCode,
+    Suback,
+    Subscribe,
+    Subscription,
+    Unsubscribe,
+    Version,
+)
+from millpond_gateway.mqtt.packets.codec import Reader, encode
+from millpond_gateway.tasks import Background
+
+V5 = Version.V5_0
+GRANTED, REFUSED = ReasonCode(1), ReasonCode.QUOTA_EXCEEDED
+TWO_BYTES = 2 * (session.SUBSCRIPTION_BYTES + 1)
+"""Room for two subscriptions with filters of one letter."""
+
+
+class Client:
+    """A client whose session is not kept, and which takes one message at a time. Only `r` is retained."""
+
+    unsent = 0
+
+    def __init__(self, background: Background) -> None:
+        self._reader = Reader(1000, V5)
+        self._answers: asyncio.Queue[Packet] = asyncio.Queue()
+        self.messages: asyncio.Queue[Packet] = asyncio.Queue()
+        hub = Hub(None, SimpleNamespace(owns=lambda _: False), background)
+        retained = {"r": [Message.of(Publish("r", b"x", 1, retain=True), "", 0)]}
+        hub._retained = SimpleNamespace(matching=lambda name: retained.get(name, ()))
+        hub._log = SimpleNamespace(now=tuple)
+        hub.left = lambda *_, **__: None
+        options = SimpleNamespace(packet_bytes_max=1000)
+        hubs = SimpleNamespace(options=options, background=background, is_stopping=False)
+        self.connection = Connection(self, hubs)
+        connect = Connect(client_id="c", version=V5, properties=Properties(receive_max=1))
+        self.connection.session = session.Session("c", connect)
+        self.connection._reader.version = V5
+        self.connection._hub = hub
+
+    def write(self, data: bytes) -> None:
+        for packet in self._reader.feed(data):
+            (self.messages if isinstance(packet, Publish) else self._answers).put_nowait(packet)
+
+    def read(self, *, is_wanted: bool) -> None: ...
+
+    def send(self, packet: Packet) -> None:
+        self.connection.received(encode(packet, V5))
+
+    async def ask(self, packet: Packet) -> Packet:
+        self.send(packet)
+        return await self._answers.get()
+
+    async def subscribe(self, *filters: str) -> tuple[ReasonCode, ...]:
+        answer = await self.ask(Subscribe(1, tuple(Subscription(name, 1) for name in filters)))
+        assert isinstance(answer, Suback)
+        return answer.reasons
+
+
+@pytest.fixture
+async def client():
+    async with Background() as background:
+        client = Client(background)
+        yield client
+        client.connection.lost()
+
+
+async def test_a_session_that_is_not_kept_has_room_for_only_so_many_subscriptions(client, monkeypatch):
+    monkeypatch.setattr(session, "SUBSCRIBED_BYTES_MAX", TWO_BYTES)
+    assert await client.subscribe("a", "b", "c", "a") == (GRANTED, GRANTED, REFUSED, GRANTED)
+    await client.ask(Unsubscribe(1, ("a",)))
+    assert await client.subscribe("long", "c") == (REFUSED, GRANTED)
+    assert list(client.connection.session.subscriptions) == ["b", "c"]
+
+
+async def test_subscriptions_are_refused_until_the_client_acknowledges_retained_messages(client, monkeypatch):
+    monkeypatch.setattr(session, "OWED_BYTES_MAX", TWO_BYTES)
+    monkeypatch.setattr(outgoing, "WAITING_MAX", 1)
+    reasons = [(await client.subscribe("r"))[0] for _ in range(7)]
+    # One message is sent, one waits for its turn, one for room, and two subscriptions wait behind that.
+    assert reasons == [GRANTED] * 5 + [REFUSED] * 2
+    for _ in range(5):
+        client.send(Puback((await client.messages.get()).packet_id))
+    assert await client.subscribe("r") == (GRANTED,)
