@@ -181,6 +181,8 @@ class TransactionalProducer:
             if self._ended_with is not commit:
                 raise Refused(Code.INVALID_TXN_STATE)
             return
+        if self._delegate.name is None:  # only being fenced leaves a transaction open without a name
+            raise Refused(Code.PRODUCER_FENCED)
         async with self._ending:
             try:
                 await self._delegate.end(self._partitions, self._groups, commit=commit, timeout=END_S)

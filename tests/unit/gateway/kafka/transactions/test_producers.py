@@ -32,11 +32,12 @@ class Delegate:
         return self.name
 
     async def end(self, partitions, groups, *, commit, timeout):
+        assert self.name is not None, "it was taken"
         self.ends.append((set(partitions), set(groups), commit))
         await asyncio.sleep(0)
         if self.errors:
             error = self.errors.pop(0)
-            if isinstance(error, TransactionAborted):
+            if isinstance(error, TransactionAborted | ProducerFenced):
                 self.name = None
             raise error
         self.epoch += 1
@@ -116,6 +117,14 @@ async def test_an_unknown_outcome_is_asked_for_again(setting):
     assert await refusal(producer.end(commit=True)) is Code.COORDINATOR_NOT_AVAILABLE
     await producer.end(commit=True)
     assert setting.delegates[0].ends == [({ONE}, set(), True)] * 2
+
+
+async def test_a_fenced_producer_is_told_so_each_time_it_ends_its_transaction(setting):
+    _, producer = await setting.take()
+    await producer.add_partitions([ONE])
+    setting.delegates[0].errors.append(ProducerFenced(producer_id=7, epoch=60))
+    for commit in (True, True, False):
+        assert await refusal(producer.end(commit=commit)) is Code.PRODUCER_FENCED
 
 
 async def test_a_transaction_that_took_too_long_is_aborted_and_the_producer_goes_on(setting):
