@@ -162,6 +162,13 @@ def test_clients_of_five_years_ago_sign_in_without_headers(address: str, passwor
             assert client._socket.recv(1) == b""
 
 
+def test_a_client_cannot_begin_to_sign_in_again_and_again(address: str):
+    with RawClient(address) as client:
+        codes = [client.ask(17, 1, "SaslHandshake", mechanism="SCRAM-SHA-256").error_code for _ in range(2)]
+        assert codes == [0, 34]
+        assert client._socket.recv(1) == b""
+
+
 def test_nothing_is_served_until_a_client_has_signed_in(address: str):
     with RawClient(address) as client:
         refused = client.ask(17, 1, "SaslHandshake", mechanism="SCRAM-SHA-512")

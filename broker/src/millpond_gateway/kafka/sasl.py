@@ -48,7 +48,9 @@ class SignIn:
 async def sasl_handshake(call: Call) -> Any:
     """Agree on how the client signs in. Nothing but that is served from then on."""
     mechanism = call.request.mechanism
-    if mechanism in _MECHANISMS:
+    if call.caller.sign_in is not None:  # each beginning would keep an exchange with a broker open
+        call.caller.is_refused, code = True, ErrorCode.illegal_sasl_state
+    elif mechanism in _MECHANISMS:
         call.caller.sign_in, code = SignIn(mechanism, is_bare=call.version == 0), NONE
     else:
         code = ErrorCode.unsupported_sasl_mechanism
