@@ -14,6 +14,7 @@ from kio.schema.errors import ErrorCode
 
 import millpond.sync
 from millpond.testing import LocalCluster
+from millpond_gateway.kafka.connection import UNANSWERED_MAX
 from millpond_gateway.kafka.server import REQUEST_BYTES_MAX
 from tests.integration.kafka.processes import until
 from tests.integration.kafka.raw import RawClient, part
@@ -91,6 +92,19 @@ def test_a_retry_through_another_gateway_duplicates_nothing(gateways: tuple[str,
         fenced = write(other, topic, batch(b"e", producer=(77, 0, 3)))
         assert fenced.error_code is ErrorCode.invalid_producer_epoch
         assert read(other, topic, 0).high_watermark == 4
+
+
+def test_what_was_sent_without_acknowledgement_is_written_after_its_client_has_left(
+    gateways: tuple[str, str], client: RawClient, topic: str
+):
+    count = 3 * UNANSWERED_MAX
+    data = part(PRODUCE, 9, "PartitionProduceData", index=0, records=batch(b"a"))
+    topics = (part(PRODUCE, 9, "TopicProduceData", name=topic, partition_data=(data,)),)
+    request = {"transactional_id": None, "acks": 0, "timeout": timedelta(seconds=10), "topic_data": topics}
+    with RawClient(gateways[0]) as leaving:
+        for _ in range(count):
+            leaving.send(PRODUCE, 9, "ProduceRequest", **request)
+    until(lambda: read(client, topic, 0).high_watermark == count, "all records are written")
 
 
 def test_a_producer_is_told_the_time_that_its_records_get(

@@ -31,6 +31,8 @@ class Caller:
         self.is_encrypted: Final = is_encrypted
         self.client_id = ""
         """Of its last request."""
+        self.wants_answers = True
+        """False if its last Produce has asked for no acknowledgement."""
         self.sign_in: SignIn | None = None
         """While the client says who it is, nothing else is served."""
         self.is_refused = False

@@ -24,6 +24,8 @@ UNANSWERED_MAX: Final = 64
 """With so many requests under way, no more are begun."""
 UNANSWERED_BYTES_MAX: Final = 16 << 20
 """The same for their bytes."""
+LEFT_S: Final = 5.0
+"""How long requests are dealt with after their client has left, if it has asked for no answers to them."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -57,6 +59,7 @@ class Connection:
         """Whether it is among those whose requests are arriving."""
         self._is_stalled = False
         self._is_lost = False
+        self._ending: asyncio.TimerHandle | None = None
         self._changed = asyncio.Event()
         """Set when there is a request, or room to begin one."""
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -89,9 +92,21 @@ class Connection:
         self._changed.set()
 
     def lost(self) -> None:
-        """The connection has ended. Nobody waits for what is under way."""
+        """The connection has ended. A client that waits for answers repeats what has none. One that asks for
+        none takes its records for delivered, so these are still written.
+        """
         self.arriving(0)
         self._is_lost = True
+        if self._caller.wants_answers or self.is_idle:
+            self._end()
+        else:
+            self._ending = self._loop.call_later(LEFT_S, self._end)
+            self.stalled(is_stalled=False)
+
+    def _end(self) -> None:
+        """Give up what is under way."""
+        if self._ending is not None:
+            self._ending.cancel()
         for task in self._tasks:
             task.cancel()
         self._count(-self._bytes)
@@ -222,5 +237,7 @@ class Connection:
             self._count(-first.size)
             if first.data:
                 self._link.write(first.data)
+        if self._is_lost and self.is_idle:
+            self._end()
         self._pace()
         self._changed.set()

@@ -79,6 +79,7 @@ async def produce(call: Call) -> Any:
         return _answer(
             call, [_every(call, _Outcome(ErrorCode.invalid_required_acks)) for _ in request.topic_data]
         )
+    call.caller.wants_answers = acks != "none"
     client = await call.caller.cluster.client()
     writer = call.gateway.part(Writers).of(client)
     names = call.gateway.part(TopicIds).of(client) if call.version >= 13 else {}
