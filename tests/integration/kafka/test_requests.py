@@ -274,6 +274,38 @@ def test_other_errors_have_their_codes(client: RawClient, topic: str, name: str)
     assert read(client, f"{name}-not", 0).error_code is ErrorCode.unknown_topic_or_partition
 
 
+def test_old_releases_of_librdkafka_learn_where_a_log_begins_and_ends(client: RawClient, topic: str):
+    """They use version 0 of ListOffsets, which has a list of offsets for each partition."""
+    write(client, topic, batch(b"a", b"b"))
+    named = struct.pack(">ih", 1, len(topic)) + topic.encode() + struct.pack(">ii", 1, 0)
+    for timestamp, told in (
+        (-2, struct.pack(">hiq", OK, 1, 0)),
+        (-1, struct.pack(">hiq", OK, 1, 2)),
+        (NOW_MS, struct.pack(">hi", ErrorCode.unsupported_version, 0)),
+    ):
+        request = struct.pack(">hhihi", LIST, 0, 7, -1, -1) + named + struct.pack(">qi", timestamp, 1)
+        client._socket.sendall(len(request).to_bytes(4) + request)
+        assert client._read(int.from_bytes(client._read(4))) == (7).to_bytes(4) + named + told
+
+
+def test_old_releases_of_librdkafka_commit_offsets(client: RawClient, topic: str):
+    """They use version 1 of OffsetCommit, which has a time beside each offset."""
+    text = struct.pack(">h", len(topic)) + topic.encode()
+    header, nobody = struct.pack(">hhih", 8, 1, 7, -1), struct.pack(">ih", -1, 0)
+    request = header + text + nobody + (1).to_bytes(4) + text + struct.pack(">iiqqh", 1, 0, 5, -1, -1)
+    found = client.ask(10, 0, "FindCoordinator", key=topic)
+    with RawClient(f"{found.host}:{found.port}") as coordinator:
+
+        def is_committed() -> bool:
+            coordinator._socket.sendall(len(request).to_bytes(4) + request)
+            answer = coordinator.receive(8, 2, "OffsetCommitResponse")
+            return answer.topics[0].partitions[0].error_code is OK
+
+        until(is_committed, "the offset is committed")
+        told = coordinator.ask(9, 2, "OffsetFetch", group_id=topic, topics=None)
+    assert told.topics[0].partitions[0].committed_offset == 5
+
+
 def test_a_version_of_apiversions_that_is_not_known_is_answered_with_the_first(client: RawClient):
     client._socket.sendall(struct.pack(">ihhih", 10, VERSIONS, 99, 5, -1))
     answer = client.receive(VERSIONS, 0, "ApiVersionsResponse")

@@ -25,7 +25,7 @@ from millpond_gateway.kafka.transactions.handlers import TRANSACTION_APIS
 _ALL: Final = (
     Api(0, 3, 13, produce),
     Api(1, 4, 18, fetch),
-    Api(2, 1, 7, list_offsets),
+    Api(2, 0, 7, list_offsets),
     Api(3, 0, 13, metadata),
     Api(23, 2, 4, offset_for_leader_epoch),
     Api(60, 0, 2, describe_cluster),

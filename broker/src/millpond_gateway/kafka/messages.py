@@ -11,6 +11,7 @@ from dataclasses import MISSING, fields
 from datetime import timedelta
 from functools import cache
 from io import BytesIO
+from types import ModuleType
 from typing import Any, Final, NamedTuple, get_origin
 
 from kio.index import load_payload_module
@@ -19,9 +20,13 @@ from kio.serial import entity_reader, entity_writer
 from kio.serial.errors import SerialError
 from kio.static.constants import EntityType
 
+from millpond_gateway.kafka.old_versions import list_offsets_v0, offset_commit_v1
+
 HEADER: Final = struct.Struct(">hhih")
 """API key, version, correlation id, and the length of the client id, which is -1 for none."""
 NO_TIME: Final = timedelta(0)
+LIST_OFFSETS: Final = 2
+OFFSET_COMMIT: Final = 8
 _EMPTY: Final = {"string": "", "bytes": b"", "bool": False, "records": b"", "uuid": None, "float64": 0.0}
 
 
@@ -58,8 +63,7 @@ class Types:
     """
 
     def __init__(self, key: int, version: int) -> None:
-        self._request = load_payload_module(key, version, EntityType.request)
-        self._response = load_payload_module(key, version, EntityType.response)
+        self._request, self._response = _modules(key, version)
         request = _payload(self._request, "Request")
         self._is_flexible = request.__flexible__
         self._read = entity_reader(request)
@@ -104,8 +108,18 @@ class Types:
 
 @cache
 def types_of(key: int, version: int) -> Types:
-    """The messages of an API that `kio` knows in this version."""
+    """The messages of an API in a version that the gateway speaks."""
     return Types(key, version)
+
+
+def _modules(key: int, version: int) -> tuple[ModuleType, ModuleType]:
+    """Where the classes of the request are, and those of the answer."""
+    if (key, version) == (LIST_OFFSETS, 0):
+        return list_offsets_v0, list_offsets_v0
+    if (key, version) == (OFFSET_COMMIT, 1):  # it is answered like the next one
+        return offset_commit_v1, load_payload_module(key, 2, EntityType.response)
+    request = load_payload_module(key, version, EntityType.request)
+    return request, load_payload_module(key, version, EntityType.response)
 
 
 def _payload(module: Any, suffix: str) -> Any:

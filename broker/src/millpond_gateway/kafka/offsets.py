@@ -159,6 +159,8 @@ async def _offsets(call: Call) -> Any:
             return _answer(call, part, ErrorCode.invalid_request, None)
         if part.timestamp < NEWEST:  # later versions have more such names
             return _answer(call, part, ErrorCode.unsupported_version, None)
+        if call.version == 0 and part.timestamp not in (EARLIEST, LATEST):  # it asks for Kafka's segments
+            return _answer(call, part, ErrorCode.unsupported_version, None)
         if part.timestamp == NEWEST and key in latest:
             return _newest_answer(call, part, latest[key])
         found = answers.get(key, unknown.get(topic, ErrorCode.unknown_topic_or_partition))
@@ -192,6 +194,7 @@ def _answer(call: Call, part: Any, answer: OffsetAnswer | MillpondError | ErrorC
         error_code=code,
         timestamp=timestamp,
         offset=offset,
+        old_style_offsets=(offset,) if code is NONE else (),
         leader_epoch=-1,
     )
 

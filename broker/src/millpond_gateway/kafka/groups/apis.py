@@ -9,7 +9,7 @@ from millpond_gateway.kafka.groups import admin, handlers, offsets
 from millpond_gateway.kafka.groups.served_handlers import SERVED_APIS
 
 GROUP_APIS: Final = (
-    Api(8, 2, 9, offsets.offset_commit),
+    Api(8, 1, 9, offsets.offset_commit),
     Api(9, 1, 9, offsets.offset_fetch),
     Api(10, 0, 5, handlers.find_coordinator),
     Api(11, 0, 9, handlers.join_group),
