@@ -34,6 +34,8 @@ Acks = Literal["all", "leader", "none"]
 
 MESSAGE_BYTES: Final = 2 << 20
 """With so many bytes, a message gets no further batches."""
+WAITING_BYTES_MAX: Final = 256 << 20
+"""For one broker. Callers give up waiting while it hangs, and would send more for ever."""
 
 
 class Written(NamedTuple):
@@ -56,6 +58,7 @@ class _Stream:
 
     def __init__(self) -> None:
         self.waiting: deque[_Sent] = deque()
+        self.waiting_bytes = 0
         self.unanswered: dict[int, _Sent] = {}
         self.wake = asyncio.Event()
 
@@ -85,7 +88,8 @@ class BatchWriter:
     def write(self, topic: TopicView, partition: int, batch: bytes, acks: Acks) -> asyncio.Future[Written]:
         """Send a batch to the leader.
 
-        Raises UnknownPartition, and NotLeader while the partition has no leader.
+        Raises UnknownPartition, NotLeader while the partition has no leader, and BrokerNotReady while too
+        much waits for it.
         """
         if self._is_closing:
             raise ClientClosed(what="writer")
@@ -99,6 +103,9 @@ class BatchWriter:
             link = self._connection.link(leader.id)
             stream = self._streams[leader.id] = _Stream()
             self._tasks.start(self._run(leader.id, link, stream), f"write-{leader.id}")
+        if stream.waiting_bytes >= WAITING_BYTES_MAX:
+            raise BrokerNotReady(reason=f"broker {leader.id} has not taken what was sent before")
+        stream.waiting_bytes += len(batch)
         self._last_id += 1
         request = pb.ProduceBatch(id=self._last_id, topic_id=topic.topic_id, partition=partition, batch=batch)
         answer: asyncio.Future[Written] = self._loop.create_future()
@@ -155,6 +162,7 @@ class BatchWriter:
                     await stream.wake.wait()
                     continue
                 sent = _message(stream.waiting)
+                stream.waiting_bytes -= sum(len(each.batch.batch) for each in sent)
                 acks = sent[0].acks
                 if acks != "none":
                     stream.unanswered |= {each.batch.id: each for each in sent}
