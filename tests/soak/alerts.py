@@ -3,7 +3,7 @@
     python -m tests.soak.alerts --prometheus .tools/bin/prometheus
 
 It takes ten minutes, nearly all of it idle: the rules are loaded unchanged, with their waiting times.
-Alerts that need hours, or a disk or certificate that fails, are only in tests/deploy/test_alerts.py.
+The alerts about disks and single brokers, and those that wait longer, are in `slow_alerts`.
 """
 
 from __future__ import annotations

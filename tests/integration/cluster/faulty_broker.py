@@ -2,7 +2,7 @@
 
 `python -m tests.integration.cluster.faulty_broker --config FILE …`: as the broker's own command. What is to
 fail stands in the file `faults` beside the configuration, a JSON list of [operation, part of a path, errno];
-it may change while the broker runs.
+it may change while the broker runs. With the operation `slow`, syncs take so many milliseconds longer.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import os
 import sys
+import time
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -32,7 +33,9 @@ class Faults:
         except FileNotFoundError:
             return
         for what, part, number in ordered:
-            if what == operation and part in f"{where}/":
+            if (what, operation) == ("slow", "sync") and part in f"{where}/":
+                time.sleep(number / 1000)
+            elif what == operation and part in f"{where}/":
                 raise OSError(number, os.strerror(number), str(where))
 
 
