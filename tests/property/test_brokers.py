@@ -61,6 +61,7 @@ def test_acknowledged_records_survive_faults() -> None:
         assert name in line[1].split(), f"{module} ran"
 
 
+@pytest.mark.timeout(SECONDS_MAX)
 @pytest.mark.parametrize("seed", ["3", "20"])
 def test_a_seed_is_a_run(seed: str) -> None:
     """The same trace in two processes, whose memory lies elsewhere; with restarts, and with other topics."""
@@ -70,6 +71,7 @@ def test_a_seed_is_a_run(seed: str) -> None:
     assert first == second
 
 
+@pytest.mark.timeout(SECONDS_MAX)
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_a_planted_bug_is_noticed(mutant: Mutant) -> None:
     seeds = range(mutant.found_by, mutant.found_by + TRIES)  # any change of the code makes a seed another run
