@@ -25,10 +25,13 @@ class RawProducer:
         self._key = TopicPartition(topic, partition)
         self._acks = ACKS[acks]
         self._call: Any = None
+        self.broker: int | None = None
+        """The one that it sends to."""
 
     async def __aenter__(self) -> Self:
         leader = self._connection.view.leader(*self._key)
         assert leader is not None
+        self.broker = leader.id
         self._call = self._connection.link(leader.id).stream(PRODUCE, "Produce")
         await self._call.wait_for_connection()
         return self

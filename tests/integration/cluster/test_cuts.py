@@ -79,11 +79,13 @@ class Insistent:
     """When it was sent, offset, number."""
     refused: list[tuple[float, MillpondError]] = field(default_factory=list)
     sent: int = 0
+    broker: int | None = None
 
     @asynccontextmanager
     async def insisting(self, client: Client) -> AsyncIterator[None]:
         """For as long as the block lasts."""
         async with RawProducer(client, self.topic, self.partition, acks=self.acks) as raw:
+            self.broker = raw.broker
             task = asyncio.ensure_future(self._insist(raw))
             try:
                 yield
@@ -175,7 +177,6 @@ async def test_a_leader_that_is_cut_off_stops_acknowledging_and_another_goes_on(
     knows no other: it finds whoever leads all the same, and is shown nothing that is lost.
     """
     load = Load(topic, range(3))
-    stalls = Stalls()
     controller = await controller_of(client)
     leader = controller if who == "controller" else 1 + controller % 3
     partition = await led_by(client, topic, leader)
@@ -189,8 +190,8 @@ async def test_a_leader_that_is_cut_off_stops_acknowledging_and_another_goes_on(
         async with load.running(client):
             await load.progress()
             async with everywhere.insisting(client), alone.insisting(client):
-                # After a stall another broker may lead, which is not cut off.
-                is_leader_cut = stalls.seconds < STALL_S
+                # After a stall of the machine another broker may lead, which is not cut off.
+                is_leader_cut = everywhere.broker == alone.broker == leader
                 with three.network.without(cut_off(leader, direction)):
                     cut_at = time.monotonic()
                     await load.progress(partition, timeout=2 * (2 * SESSION_S + ELECTION_S))
