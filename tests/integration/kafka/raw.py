@@ -8,9 +8,9 @@ import struct
 from io import BytesIO
 from typing import Any, Self
 
-from kio.index import load_payload_module
 from kio.serial import entity_reader, entity_writer
-from kio.static.constants import EntityType
+
+from millpond_gateway.kafka.messages import _modules
 
 ANSWER_S = 30
 
@@ -44,7 +44,7 @@ class RawClient:
 
     def receive(self, key: int, version: int, name: str) -> Any:
         """The next answer."""
-        kind = getattr(load_payload_module(key, version, EntityType.response), name)
+        kind = getattr(_modules(key, version)[1], name)
         (size,) = struct.unpack(">i", self._read(4))
         data = self._read(size)
         begin = 4 + kind.__header_schema__.__flexible__
@@ -67,7 +67,7 @@ class RawClient:
 
 def part(key: int, version: int, name: str, /, **fields: Any) -> Any:
     """A request or a part of one. Fields that this version does not have are left out."""
-    kind = getattr(load_payload_module(key, version, EntityType.request), name)
+    kind = getattr(_modules(key, version)[0], name)
     return kind(
         **{field.name: fields[field.name] for field in dataclasses.fields(kind) if field.name in fields}
     )
