@@ -9,6 +9,7 @@ import pytest
 
 from millpond import embedded
 from millpond.errors import DirectoryInUse, InvalidConfig, NotADataDirectory
+from tests.unit.embedded.taking import taken
 
 
 def values(queue: embedded.Queue, group: str = "new") -> list[bytes]:
@@ -24,7 +25,7 @@ def test_a_copy_has_records_groups_work_and_dead_letters(directory: Path, tmp_pa
     with embedded.open(directory, partitions=2) as queue:
         queue.produce_many(numbered(0, 10))
         with queue.worker("mailers") as worker:
-            done, dead = worker.poll(max_messages=2, timeout=5.0)
+            done, dead = taken(worker, 2)
             done.ack().result()
             dead.reject("unreadable").result()
         for record in queue.consume("billing", timeout=0):
@@ -37,7 +38,8 @@ def test_a_copy_has_records_groups_work_and_dead_letters(directory: Path, tmp_pa
             assert not values(restored, "billing")
             assert [each.value for each in restored.dead_letters()] == [dead.value]
             with restored.worker("mailers") as worker:
-                left = {message.value for message in worker.poll(max_messages=20, timeout=5.0)}
+                left = {message.value for message in taken(worker, 8)}
+                assert not worker.poll(timeout=0.1)
             assert left == {value for _, value in numbered(0, 10)} - {done.value, dead.value}
             found = {(each.partition, each.offset): each.value for each in restored.consume("x", timeout=0)}
             assert found.items() <= places.items()

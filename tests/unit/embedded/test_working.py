@@ -17,8 +17,7 @@ from millpond import embedded
 from millpond.embedded import work, work_log
 from millpond.errors import ClientClosed, CorruptBatch, InvalidConfig, InvalidGroupName, OperationTimeout
 from tests.awake import awake
-
-WAIT_S = 30
+from tests.unit.embedded.taking import WAIT_S, taken
 
 
 def until(holds) -> None:
@@ -26,16 +25,6 @@ def until(holds) -> None:
     while not holds():
         assert awake() < deadline, "it did not happen in time"
         time.sleep(0.005)
-
-
-def taken(worker, count: int) -> list:
-    """So many messages."""
-    found = []
-    while len(found) < count:
-        more = worker.poll(count - len(found), timeout=WAIT_S)
-        assert more, "there are no more"
-        found += more
-    return found
 
 
 def values(messages) -> list[bytes]:

@@ -1,0 +1,13 @@
+"""A poll returns what is ready, which can be one message of many."""
+
+WAIT_S = 30
+
+
+def taken(worker, count: int) -> list:
+    """So many messages."""
+    found = []
+    while len(found) < count:
+        more = worker.poll(count - len(found), timeout=WAIT_S)
+        assert more, "there are no more"
+        found += more
+    return found
