@@ -146,7 +146,7 @@ def encode_batch(
         base_sequence=producer.base_sequence,
         record_count=count,
     )
-    return seal(unchecked, BODY_SIZE.pack(len(body)) + block)
+    return seal(unchecked, BODY_SIZE.pack(len(body)), block)
 
 
 def _check_time(timestamp: int) -> None:
@@ -154,11 +154,13 @@ def _check_time(timestamp: int) -> None:
         raise InvalidRecord(reason=f"timestamp {timestamp} ms is no time that a record can have")
 
 
-def seal(header: BatchHeader, body: bytes | memoryview) -> Batch:
+def seal(header: BatchHeader, *parts: bytes | memoryview) -> Batch:
     """Join a header and the bytes that follow it to a batch, and set its checksum."""
-    checked = header.pack()[CRC_START:]
-    header = header._replace(crc=crc32c(body, crc32c(checked)))
-    return Batch(header, b"".join((header.pack(), body)))
+    crc = crc32c(header.pack()[CRC_START:])
+    for part in parts:
+        crc = crc32c(part, crc)
+    header = header._replace(crc=crc)
+    return Batch(header, b"".join((header.pack(), *parts)))
 
 
 def parse_batch(data: bytes | memoryview) -> Batch:

@@ -68,6 +68,9 @@ class Headers(Mapping[str, bytes]):
     def __len__(self) -> int:
         return len({name for name, _ in self._items})
 
+    def __bool__(self) -> bool:
+        return bool(self._items)
+
     def __eq__(self, other: object) -> bool:
         if isinstance(other, Headers):
             return self._items == other._items
