@@ -311,7 +311,16 @@ class Producer(Delivering, Generic[K, V]):
         """Send one record, waiting only for room in the buffer; see `BoundTopic.enqueue` and `send`."""
         if ttl is not None:
             headers = expiring(headers, ttl)
-        return await self.topic(topic, priority=priority).enqueue(
+        bound = self._topics.get(topic) if priority is None else None
+        if bound is None:
+            bound = self.topic(topic, priority=priority)
+        elif key is None and headers is None and partition is None and timestamp is None:
+            self._connection.check_open()  # all else that ends sending leaves no hot batch
+            if (delivery := bound.put_plain(value)) is not None:
+                if self._pipeline.is_yield_due():
+                    await asyncio.sleep(0)
+                return delivery
+        return await bound.enqueue(
             value, key=key, headers=headers, partition=partition, timestamp=timestamp, timeout=timeout
         )
 

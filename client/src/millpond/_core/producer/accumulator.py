@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from millpond._core.cluster_view import ClusterView, TopicView
-from millpond._core.producer.batch import BatchState, Columns, PendingBatch, Row, UnawaitedFailures
+from millpond._core.producer.batch import BatchState, Columns, PendingBatch, UnawaitedFailures
 from millpond._core.producer.keyed import IdempotencyKey, KeyedQueue
 from millpond._core.producer.partition_queue import PartitionQueue
 from millpond.wire.errors import (
@@ -370,8 +370,9 @@ class TopicIntake:
     def measure(self, value: bytes | None, key: bytes | None, headers: Headers) -> int:
         """The size of a record in bytes, overhead included. Raises RecordTooLarge."""
         size = (0 if value is None else len(value)) + (0 if key is None else len(key))
-        pairs = headers.multi_items()
-        size += sum(len(name.encode()) + len(content) for name, content in pairs)
+        pairs = () if headers is NO_HEADERS else headers.multi_items()
+        for name, content in pairs:
+            size += len(name.encode()) + len(content)
         if size > self.record_bytes_max:
             raise RecordTooLarge(size_bytes=size, limit_bytes=self.record_bytes_max)
         size += ROW_OVERHEAD_BYTES + HEADER_OVERHEAD_BYTES * len(pairs)
@@ -421,7 +422,7 @@ class TopicIntake:
                 accumulator.cool()
             rows = batch.to_rows()
             index = len(rows)
-            rows.append(Row(value, key, headers, accumulator.now_ms if timestamp is None else timestamp))
+            rows.append((value, key, headers, accumulator.now_ms if timestamp is None else timestamp))
         return batch, index
 
     def _open_batch(self, number: int | None, size: int) -> PendingBatch:
@@ -438,9 +439,9 @@ class TopicIntake:
         return queue.open
 
     def _fits(self, batch: PendingBatch | None, size: int) -> bool:
-        if batch is None or not batch.size_bytes:
+        if batch is None or not (used := batch.leased - batch.left):
             return True
-        if batch.size_bytes + size > self._batch_bytes or len(batch) >= RECORDS_MAX:
+        if used + size > self._batch_bytes or len(batch) >= RECORDS_MAX:
             return False
         return self.accumulator.now - batch.created_at <= OPEN_S_MAX
 

@@ -10,6 +10,8 @@ from __future__ import annotations
 import enum
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
+from itertools import repeat
+from operator import is_not
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from millpond.wire.batch import Batch, Producer, decode_batch, encode_batch, seal
@@ -37,13 +39,8 @@ class Ack(NamedTuple):
     timestamp: int
 
 
-class Row(NamedTuple):
-    """One record of a batch whose records have more than a value."""
-
-    value: bytes | None
-    key: bytes | None
-    headers: Headers
-    timestamp: int
+Row = tuple[bytes | None, bytes | None, Headers, int]
+"""Value, key, headers and timestamp of one record. A named tuple would take several times as long to make."""
 
 
 class Columns(NamedTuple):
@@ -211,7 +208,7 @@ class PendingBatch:
         """Convert the records to rows, which can have keys, headers and timestamps of their own."""
         if self.rows is None:
             times = self._times() if self.values else []
-            rows = [Row(value, None, NO_HEADERS, at) for value, at in zip(self.values, times, strict=True)]
+            rows: list[Row] = list(zip(self.values, repeat(None), repeat(NO_HEADERS), times))
             # In this order an interrupt between the two loses nothing, since `rows` takes precedence.
             self.rows = rows
             self.values = []
@@ -283,9 +280,9 @@ class PendingBatch:
         values, keys, headers, timestamps = zip(*self.rows, strict=True)
         return Columns(
             values,
-            keys if any(key is not None for key in keys) else None,
-            headers if any(headers) else None,
-            timestamps,
+            keys if any(map(is_not, keys, repeat(None))) else None,
+            headers if any(map(is_not, headers, repeat(NO_HEADERS))) and any(headers) else None,
+            timestamps[0] if timestamps.count(timestamps[0]) == len(timestamps) else timestamps,
         )
 
     def _times(self) -> list[int]:

@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
+from itertools import cycle
 from typing import Any, Final
 
 from millpond._core.cluster_view import ClusterView
@@ -78,7 +79,8 @@ class Pipeline:
         self._thread = 0
         self._flushing: dict[Callable[[], None], int] = {}
         """Callbacks for when all batches up to a number are settled."""
-        self._unyielded = 0
+        self.is_yield_due: Final = cycle([False] * (YIELD_RECORDS - 1) + [True]).__next__
+        """True at every YIELD_RECORDS calls: other tasks must run, and a send with room never waits."""
 
     def start(self) -> None:
         """Begin to send. The producer belongs to the running event loop from now on."""
@@ -134,11 +136,6 @@ class Pipeline:
             self.accumulator.end_tick()
             if self._producing is not None and not self.connection.closed:
                 self._producing.wake()
-
-    def is_yield_due(self) -> bool:
-        """True at every YIELD_RECORDS calls: other tasks must run, and a send with room never waits."""
-        self._unyielded = (self._unyielded + 1) % YIELD_RECORDS
-        return not self._unyielded
 
     # --- waiting ----------------------------------------------------------------------------------------
 

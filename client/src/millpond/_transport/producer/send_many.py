@@ -7,6 +7,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import datetime
 from itertools import accumulate, repeat
+from operator import add
 from typing import Any, Final, Literal, NamedTuple
 
 from millpond._core.producer.accumulator import (
@@ -104,11 +105,11 @@ class SendMany:
             self._check_keyed()
 
     def _measured(self) -> list[int]:
-        """The size of each record, overhead included. Raises RecordTooLarge."""
+        """The size of each record, without ROW_OVERHEAD_BYTES. Raises RecordTooLarge."""
         values, keys, headers, _ = self._columns
-        sizes = [0 if value is None else len(value) for value in values]
+        sizes = _lengths(values)
         if keys is not None:
-            sizes = [size + (0 if key is None else len(key)) for size, key in zip(sizes, keys, strict=True)]
+            sizes = list(map(add, sizes, _lengths(keys)))
         overheads = None
         if headers is not None:
             pairs = [item.multi_items() for item in headers]
@@ -118,20 +119,23 @@ class SendMany:
         largest = max(sizes, default=0)
         if largest > self._topic.record_bytes_max:
             raise RecordTooLarge(size_bytes=largest, limit_bytes=self._topic.record_bytes_max)
-        if overheads is None:
-            sizes = [size + ROW_OVERHEAD_BYTES for size in sizes]
-        else:
-            sizes = [size + more + ROW_OVERHEAD_BYTES for size, more in zip(sizes, overheads, strict=True)]
+        if overheads is not None:
+            sizes = list(map(add, sizes, overheads))
+            largest = max(sizes, default=0)
         buffer_bytes = self._topic.accumulator.options.buffer_bytes
-        if (largest := max(sizes, default=0)) > buffer_bytes:
-            raise RecordTooLarge(size_bytes=largest, limit_bytes=buffer_bytes)
+        if sizes and largest + ROW_OVERHEAD_BYTES > buffer_bytes:
+            raise RecordTooLarge(size_bytes=largest + ROW_OVERHEAD_BYTES, limit_bytes=buffer_bytes)
         return sizes
+
+    def _size_of(self, indexes: range | list[int]) -> int:
+        """What these records take of the buffer."""
+        return sum(_take(self._sizes, indexes)) + ROW_OVERHEAD_BYTES * len(indexes)
 
     def _check_keyed(self) -> None:
         """Raises RecordTooLarge if the records of a partition do not fit into one batch."""
         limit = self._topic.keyed_bytes_max
         for indexes in self._by_partition().values():
-            if (size := sum(map(self._sizes.__getitem__, indexes))) > limit:
+            if (size := self._size_of(indexes)) > limit:
                 raise RecordTooLarge(size_bytes=size, limit_bytes=limit)
 
     async def send(self, deadline: Deadline) -> None:
@@ -152,7 +156,7 @@ class SendMany:
         accumulator = self._topic.accumulator
         sent = 0
         for number, indexes in self._interleaved():
-            size = sum(map(self._sizes.__getitem__, indexes))
+            size = self._size_of(indexes)
             if not await self._room(size, deadline):
                 self._failed.update(dict.fromkeys(indexes, accumulator.no_room(deadline.timeout)))
                 continue
@@ -235,12 +239,16 @@ class SendMany:
             yield indexes
             return
         limit = min(self._topic.batch_bytes, self._topic.accumulator.options.buffer_bytes)
-        ends = list(accumulate(map(self._sizes.__getitem__, indexes)))
+        ends: list[int] = list(accumulate(_take(self._sizes, indexes)))
+
+        def end_of(index: int) -> int:
+            return ends[index] + ROW_OVERHEAD_BYTES * (index + 1)
+
         start = base = 0
         while start < len(indexes):
-            end = max(start + 1, bisect_right(ends, base + limit, lo=start))
+            end = max(start + 1, bisect_right(range(len(ends)), base + limit, lo=start, key=end_of))
             end = min(end, start + RECORDS_MAX)
-            base = ends[end - 1]
+            base = end_of(end - 1)
             yield indexes[start:end]
             start = end
 
@@ -294,6 +302,13 @@ class SendMany:
         _put(result.partitions, indexes, [batch.queue.partition] * batch.count)
         _put(result.offsets, indexes, offsets)
         _put(result.timestamps, indexes, times)
+
+
+def _lengths(column: Sequence[bytes | None]) -> list[int]:
+    try:
+        return list(map(len, column))  # type: ignore[arg-type]  # a null raises
+    except TypeError:
+        return [0 if item is None else len(item) for item in column]
 
 
 def _take(column: Sequence[Any], indexes: range | list[int]) -> Sequence[Any]:

@@ -34,7 +34,7 @@ from millpond.wire.errors import (
     UnknownTopic,
     caused,
 )
-from millpond.wire.record import Headers
+from millpond.wire.record import NO_HEADERS, Headers
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -125,23 +125,24 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         UnknownTopic also for a new topic that this client does not know yet, because only `send` and
         `enqueue` ask the cluster. For the arguments and other errors see `send`.
         """
-        batch = self.hot
-        if (
-            batch is not None
-            and key is None
-            and headers is None
-            and partition is None
-            and timestamp is None
-            and type(value) is bytes
-        ):
-            left = batch.left - len(value) - VALUE_OVERHEAD_BYTES
-            if left >= 0:
-                batch.left = left
-                values = batch.values
-                index = len(values)
-                values.append(value)
-                return Delivery(batch, index)
+        is_plain = key is None and headers is None and partition is None and timestamp is None
+        if is_plain and (delivery := self.put_plain(value)) is not None:
+            return delivery
         return Delivery(*self.put(value, key, headers, partition, timestamp))
+
+    def put_plain(self, value: V | None) -> Delivery | None:
+        """Append a record that has only a value to the hot batch. None if it has to go the long way."""
+        batch = self.hot
+        if batch is None or type(value) is not bytes:
+            return None
+        left = batch.left - len(value) - VALUE_OVERHEAD_BYTES
+        if left < 0:
+            return None
+        batch.left = left
+        values = batch.values
+        index = len(values)
+        values.append(value)
+        return Delivery(batch, index)
 
     def put(
         self,
@@ -173,18 +174,10 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         Raises DeliveryTimeout (not written) if there is no room within `timeout` seconds, by default
         `delivery_timeout`, and otherwise the errors of `send`.
         """
-        pipeline, batch = self.pipeline, self.hot
+        pipeline = self.pipeline
         writes = pipeline.check_writable()
-        if (
-            batch is not None
-            and key is None
-            and headers is None
-            and partition is None
-            and timestamp is None
-            and type(value) is bytes
-            and len(value) + VALUE_OVERHEAD_BYTES <= batch.left
-        ):
-            delivery = self.send_nowait(value)  # which only appends it, since the room is leased
+        is_plain = key is None and headers is None and partition is None and timestamp is None
+        if is_plain and (delivery := self.put_plain(value)) is not None:
             if pipeline.is_yield_due():
                 await asyncio.sleep(0)
             return delivery
@@ -311,10 +304,12 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         timestamp: int | datetime | None,
     ) -> tuple[bytes | None, bytes | None, Headers, int | None]:
         """Serialize and check a record. Raises TypeError, ValueError, InvalidRecord."""
-        had = headers_of(headers)
-        return (
-            self._bytes_of(value, "value", had),
-            None if key is None else self._bytes_of(key, "key", had),
+        had = NO_HEADERS if headers is None else headers_of(headers)
+        is_value_ready = self._value_encode is None and type(value) is bytes
+        is_key_ready = key is None or (self._key_encode is None and type(key) is bytes)
+        return (  # type: ignore[return-value]  # what is ready is bytes or None
+            value if is_value_ready else self._bytes_of(value, "value", had),
+            key if is_key_ready else self._bytes_of(key, "key", had),
             had,
             None if timestamp is None else _milliseconds(timestamp),
         )

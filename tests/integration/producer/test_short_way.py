@@ -1,0 +1,82 @@
+"""Records that have only a value are appended to a hot batch without most checks. What still has to hold."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+import millpond
+from millpond._transport import process
+from millpond._transport.producer.pipeline import YIELD_RECORDS
+from millpond.errors import ClientClosed, ForkedClient, InvalidRequest
+from tests.integration.producer.test_sending import records_of
+
+
+async def heat(producer: millpond.Producer, topic: str) -> None:
+    for _ in range(3):
+        await producer.enqueue(topic, b"first")
+    assert producer.topic(topic).hot is not None
+
+
+async def test_each_record_gets_its_own_offset_and_what_else_it_was_given(client, topic) -> None:
+    options = [{}, {}, {"key": b"k"}, {}, {"headers": {"h": b"1"}}, {}, {"partition": 2}, {}, {"ttl": 60}, {}]
+    async with client.producer(batch_bytes=1024) as producer:
+        sent = [
+            (b"%d" % number, given, await producer.enqueue(topic, b"%d" % number, **given))
+            for number, given in enumerate(options * 5 + [{}] * 2 * YIELD_RECORDS)
+        ]
+    there = {(record.partition, record.offset): record for record in await records_of(client, topic)}
+    assert len(there) == len(sent)
+    for value, given, delivery in sent:
+        ack = await delivery
+        record = there[ack.partition, ack.offset]
+        assert (record.value, record.key) == (value, given.get("key"))
+        assert bool(record.headers) == ("headers" in given or "ttl" in given)
+        assert record.partition == given.get("partition", record.partition)
+
+
+async def test_other_tasks_run_while_records_are_enqueued(client, topic) -> None:
+    async with client.producer() as producer:
+        await heat(producer, topic)
+        other = asyncio.create_task(asyncio.Event().wait())
+        other.cancel()
+        for _ in range(YIELD_RECORDS):
+            await producer.enqueue(topic, b"x")
+        assert other.done()
+
+
+async def test_text_is_refused(client, topic) -> None:
+    async with client.producer() as producer:
+        await heat(producer, topic)
+        with pytest.raises(TypeError, match="must be bytes"):
+            await producer.enqueue(topic, "text")
+
+
+async def test_a_closed_producer_takes_nothing(client, topic) -> None:
+    async with client.producer() as producer:
+        await heat(producer, topic)
+    with pytest.raises(ClientClosed):
+        await producer.enqueue(topic, b"late")
+
+
+async def test_a_forked_process_takes_nothing(client, topic, monkeypatch) -> None:
+    async with client.producer() as producer:
+        await heat(producer, topic)
+        with monkeypatch.context() as patches:
+            patches.setattr(process, "forks", process.forks + 1)
+            with pytest.raises(ForkedClient):
+                await producer.enqueue(topic, b"of the child")
+
+
+@pytest.mark.parametrize("is_aborted", [False, True])
+async def test_nothing_is_taken_after_a_transaction(client, topic, is_aborted) -> None:
+    async with client.producer(transactional_id=topic) as producer:
+        with suppress(ZeroDivisionError):
+            async with producer.transaction():
+                await heat(producer, topic)
+                if is_aborted:
+                    raise ZeroDivisionError
+        with pytest.raises(InvalidRequest, match="writes in transactions"):
+            await producer.enqueue(topic, b"late")
