@@ -100,6 +100,7 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond_broker.serving": Unit("serving", 7),
         "millpond_broker.rpc": Unit("rpc", 8),
         "millpond_broker.log_cleaner": Unit("the process that cleans logs", 4),
+        "millpond_broker.allocator": _BROKER_TOP,
         "millpond_broker.config": _BROKER_TOP,
         "millpond_broker.config_address": _BROKER_TOP,
         "millpond_broker.config_paths": _BROKER_TOP,
@@ -178,6 +179,8 @@ IMPURE_MODULES: Final = frozenset(
     " multiprocessing os pathlib queue random sched secrets select selectors shutil signal socket"
     " socketserver ssl subprocess tempfile threading time urllib uuid".split()
 )
+IN_MEMORY: Final = frozenset(("io.BytesIO",))
+"""What these modules have that does no input or output."""
 IMPURE_NAMES: Final = frozenset(
     "datetime.datetime.now datetime.datetime.today datetime.datetime.utcnow datetime.date.today"
     " sys.stdin sys.stdout sys.stderr".split()
@@ -441,7 +444,7 @@ def check_sans_io(module: Module) -> list[str]:
     findings = [
         module.at(found.line, f"{found.target} has no place in a sans-IO package")
         for found in module.imports
-        if found.target.partition(".")[0] in IMPURE_MODULES
+        if found.target.partition(".")[0] in IMPURE_MODULES and found.target not in IN_MEMORY
     ]
     for node in module.nodes:
         if isinstance(node, ast.Attribute) and module.origin(node) in IMPURE_NAMES:

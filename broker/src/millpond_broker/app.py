@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from millpond.wire.errors import InvalidConfig, MillpondError
+from millpond_broker.allocator import keep_freed_memory
 from millpond_broker.cluster.own_address import watch_own_address
 from millpond_broker.config import Config, load
 from millpond_broker.config_address import Address
@@ -82,6 +83,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parent = os.getppid()
     arguments = parser.parse_args(argv)
     _raise_descriptor_limit()
+    keep_freed_memory()
     try:
         config = load(arguments.config, os.environ, {})
         configure()
