@@ -13,18 +13,10 @@ import platform
 import struct
 import sys
 import threading
-import time
 from typing import Final
-
-from millpond_broker.storage.cleaning import clean
-from millpond_broker.storage.cleaning_messages import error_line, job_in, result_line
-from millpond_broker.storage.files import OsFiles
-from millpond_broker.storage.scan import LogDamaged
 
 NICENESS: Final = 19
 """The lowest priority: the process works while others do not need the processor."""
-BYTES_PER_SECOND: Final = 64 << 20
-"""How much is read and written at most, which leaves the disk to producers and consumers."""
 SLICE_NS: Final = 100_000
 """How long the process may keep a core that another one wants: a tenth of a millisecond, the least there is.
 Since Linux 6.6, whoever runs has a turn of some milliseconds, whatever its priority, for which a broker would
@@ -32,22 +24,6 @@ wait. Since 6.12, a process can ask for shorter ones.
 """
 SET_ATTRIBUTES: Final = {"x86_64": 314, "aarch64": 274}
 """The number of the system call sched_setattr, by machine. The standard library does not have it."""
-PAUSE_SECONDS: Final = 0.0002
-"""At least, after each piece of work. Even with the lowest priority, a process on a busy core would else keep
-others waiting until its turn is over.
-"""
-
-
-class Pacer:
-    """Keeps the rate within BYTES_PER_SECOND."""
-
-    def __init__(self) -> None:
-        self._free_at = time.monotonic()
-
-    def __call__(self, size_bytes: int) -> None:
-        now = time.monotonic()
-        self._free_at = max(now, self._free_at) + size_bytes / BYTES_PER_SECOND
-        time.sleep(max(PAUSE_SECONDS, self._free_at - now))
 
 
 def _step_back() -> None:
@@ -72,16 +48,14 @@ def _end_with_broker() -> None:
 def main() -> None:
     """Do one job."""
     _step_back()
-    job = job_in(sys.stdin.buffer.readline())
+    # Importing takes a tenth of a second of a core, which must not be at the cost of others either.
+    from millpond_broker.storage.gentle_cleaning import clean_gently  # noqa: PLC0415 - see above
+
+    job = sys.stdin.buffer.readline()
     threading.Thread(target=_end_with_broker, daemon=True).start()
-    output = sys.stdout.buffer
-    try:
-        for result in clean(OsFiles(), job, Pacer()):
-            output.write(result_line(result))
-            output.flush()
-    except (LogDamaged, OSError) as error:
-        output.write(error_line(error))
-        output.flush()
+    for line in clean_gently(job):
+        sys.stdout.buffer.write(line)
+        sys.stdout.buffer.flush()
 
 
 if __name__ == "__main__":

@@ -6,9 +6,19 @@ import os
 import platform
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
+
+from millpond.wire.batch import encode_batch
+from millpond.wire.record import TopicPartition
+from millpond_broker.storage import gentle_cleaning
+from millpond_broker.storage.cleaning import CleaningReport
+from millpond_broker.storage.cleaning_messages import job_line, result_in
+from millpond_broker.storage.files import OsFiles
+from millpond_broker.storage.log import Log, LogOptions
+from millpond_broker.storage.options import CompactionOptions
 
 STEP_BACK = """
 import os
@@ -29,3 +39,40 @@ def test_it_has_the_lowest_priority_that_still_gets_on_and_short_turns() -> None
         pytest.skip("this kernel has no turns to ask for, or does not tell them")
     done = subprocess.run([sys.executable, "-c", STEP_BACK], capture_output=True, text=True, check=True)
     assert done.stdout.split() == ["19", "True", "100000"]
+
+
+def test_it_steps_back_before_it_imports_anything_large() -> None:
+    program = "import sys, millpond_broker.log_cleaner; print('millpond_broker.storage' in sys.modules)"
+    assert (
+        subprocess.run([sys.executable, "-c", program], capture_output=True, check=True).stdout == b"False\n"
+    )
+
+
+def removed_but_open(directory: Path) -> list[str]:
+    found = []
+    for descriptor in Path("/proc/self/fd").iterdir():
+        with suppress(FileNotFoundError):  # the one that listed them
+            found.append(str(descriptor.readlink()))
+    return [name for name in found if name.startswith(str(directory)) and name.endswith(" (deleted)")]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="it looks at /proc")
+def test_it_is_the_last_to_let_go_of_a_replaced_segment(tmp_path: Path, monkeypatch) -> None:
+    """Otherwise the broker's event loop would wait while the file is freed."""
+    monkeypatch.setattr(gentle_cleaning, "HELD_SECONDS_MAX", 3600.0)  # it has to notice the replacement
+    log = Log.open(
+        OsFiles(), tmp_path / "log", TopicPartition("t", 0), LogOptions(compaction=CompactionOptions())
+    )
+    for _ in range(20):
+        log.append([encode_batch([b"x" * 100_000], 1, keys=[b"k"])], 1)
+    pending = log.begin_sync()
+    pending.file.sync()
+    log.confirm(pending)
+    log.note_high_watermark(log.log_end)
+    job = log.plan_cleaning(below=20, settled_below=20, now_ms=2, unique="test", is_forced=True)
+    lines = gentle_cleaning.clean_gently(job_line(job))
+    assert log.put_cleaned(job, result_in(next(lines)))
+    assert len(removed_but_open(tmp_path)) == 1
+    assert result_in(next(lines)) == CleaningReport(20, 19, None)
+    assert not removed_but_open(tmp_path)
+    log.abandon()

@@ -1,0 +1,70 @@
+"""Cleans a log so that its broker hardly notices: slowly, and with the removal of old segments done here."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from typing import Final
+
+from millpond_broker.storage.cleaning import CleanedSegment, CleaningJob, clean
+from millpond_broker.storage.cleaning_messages import error_line, job_in, result_line
+from millpond_broker.storage.files import Files, OsFiles
+from millpond_broker.storage.scan import LogDamaged
+from millpond_broker.storage.segment import TIME_INDEX_SUFFIX, segment_path
+
+BYTES_PER_SECOND: Final = 64 << 20
+"""How much is read and written at most, which leaves the disk to producers and consumers."""
+PAUSE_SECONDS: Final = 0.0002
+"""At least, after each piece of work. Even with the lowest priority, a process on a busy core would else keep
+others waiting until its turn is over.
+"""
+HELD_BYTES_MIN: Final = 1 << 20
+"""A smaller segment is removed in no time."""
+HELD_SECONDS_MAX: Final = 5.0
+LOOK_SECONDS: Final = 0.02
+
+
+class Pacer:
+    """Keeps the rate within BYTES_PER_SECOND."""
+
+    def __init__(self) -> None:
+        self._free_at = time.monotonic()
+
+    def __call__(self, size_bytes: int) -> None:
+        now = time.monotonic()
+        self._free_at = max(now, self._free_at) + size_bytes / BYTES_PER_SECOND
+        time.sleep(max(PAUSE_SECONDS, self._free_at - now))
+
+
+def clean_gently(job_line: bytes) -> Iterator[bytes]:
+    """Do a job, and yield the lines for the broker (`cleaning_messages`)."""
+    files, job = OsFiles(), job_in(job_line)
+    try:
+        for result in clean(files, job, Pacer()):
+            if isinstance(result, CleanedSegment) and not job.is_dry:
+                yield from _holding(files, job, result)
+            else:
+                yield result_line(result)
+    except (LogDamaged, OSError) as error:
+        yield error_line(error)
+
+
+def _holding(files: Files, job: CleaningJob, cleaned: CleanedSegment) -> Iterator[bytes]:
+    """Keep the old segments open until the broker has replaced them.
+
+    The system frees a file when its last name and descriptor are gone, and whoever is last waits for that:
+    some tens of milliseconds for a whole segment. That must not be the broker's event loop.
+    """
+    with ExitStack() as stack:
+        held = [
+            stack.enter_context(closing(files.open(segment_path(job.directory, info.base_offset))))
+            for info in job.segments
+            if cleaned.base_offset <= info.base_offset < cleaned.next_offset
+            and info.size_bytes >= HELD_BYTES_MIN
+        ]
+        yield result_line(cleaned)
+        new, deadline = segment_path(job.output, cleaned.base_offset), time.monotonic() + HELD_SECONDS_MAX
+        # The last step of a replacement moves the new segment's indexes.
+        while held and files.exists(new.with_suffix(TIME_INDEX_SUFFIX)) and time.monotonic() < deadline:
+            time.sleep(LOOK_SECONDS)
