@@ -23,6 +23,8 @@ from millpond.testing import LocalCluster
 ROUNDS = 5
 ROUND_S = 1.5
 CONNECTIONS = 32
+MANY_CONNECTIONS = 256
+"""Each caller waits for its answer. Few of them measure how long a sync takes, many what a server can do."""
 MESSAGES = 1000
 """In one request with many."""
 RATE = 300
@@ -173,17 +175,24 @@ async def _measured(ours: Served, bare: Served) -> list[Row]:
     )
     for served in (ours, bare):
         await throughput(served, one)
-    found, bare_found, many_rates = [], [], []
+    cases = [(count, served) for count in (CONNECTIONS, MANY_CONNECTIONS) for served in (ours, bare)]
+    found: dict[tuple[int, Served], list[tuple[float, float]]] = {case: [] for case in cases}
+    many_rates = []
     for _ in range(ROUNDS):
-        found.append(await throughput(ours, one))
-        bare_found.append(await throughput(bare, one))
+        for count, served in cases:
+            found[count, served].append(await throughput(served, one, count))
         many_rates.append(MESSAGES * (await throughput(ours, many, connections=4))[0])
     times = await latencies(ours.port, one)
-    (rates, cpu), (bare_rates, bare_cpu) = ([*zip(*each, strict=True)] for each in (found, bare_found))
-    ratio = statistics.median(rates) / statistics.median(bare_rates)
+    medians = {case: statistics.median(rate for rate, _ in rounds) for case, rounds in found.items()}
+    best = max(medians[count, served] for count, served in cases if served is bare)
+    rows = []
+    for (count, served), rounds in found.items():
+        rates, cpu = zip(*rounds, strict=True)
+        name = "one durable message a request" if served is ours else "a bare application"
+        more = {"of_bare_at_its_best": medians[count, served] / best, "cpu_us": min(cpu)}
+        rows.append(_row(f"{name}, {count} callers", "requests/s", rates, **more))
     return [
-        _row("one durable message a request", "requests/s", rates, ratio_to_bare=ratio, cpu_us=min(cpu)),
-        _row("a bare application", "requests/s", bare_rates, cpu_us=min(bare_cpu)),
+        *rows,
         _row(f"{MESSAGES} durable messages a request", "messages/s", many_rates),
         _row(f"one message, at {RATE}/s", "ms", times, p99=times[int(0.99 * len(times))]),
     ]

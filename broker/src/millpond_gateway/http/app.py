@@ -164,8 +164,12 @@ def _endpoint(
             path = converted(request.path_params, paths[method]) if request.path_params else None
             with gateways.of(callers.token(request)) as gateway, Body(bodies) as source:
                 query, body = await _read(operation, request, source)
-                with continuing(header_of(request, b"traceparent"), header_of(request, b"tracestate")):
-                    answer = await operation.run(gateway, Call(request, path, query, body))
+                call = Call(request, path, query, body)
+                if (parent := header_of(request, b"traceparent")) is None:
+                    answer = await operation.run(gateway, call)
+                else:
+                    with continuing(parent, header_of(request, b"tracestate")):
+                        answer = await operation.run(gateway, call)
         except (MillpondError, Refusal) as error:
             return failure(error)
         except ClientDisconnect:  # half a body; there is nobody left to tell

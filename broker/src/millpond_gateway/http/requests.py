@@ -175,7 +175,7 @@ def _has_each_once(body: bytes, value: Any) -> bool:
         return False
     for name, quoted in _names(cast(Any, type(messages[0]))):
         count = body.count(quoted)
-        if count and count != sum(map(is_not, map(attrgetter(name), messages), repeat(None))):
+        if count > 1 and count != sum(map(is_not, map(attrgetter(name), messages), repeat(None))):
             return False
     return True
 
