@@ -9,7 +9,7 @@ import pytest
 
 import millpond
 from millpond._transport import process
-from millpond._transport.producer.pipeline import YIELD_RECORDS
+from millpond._transport.producer.pipeline import YIELD_PLAIN_RECORDS
 from millpond.errors import ClientClosed, ForkedClient, InvalidRequest
 from tests.integration.producer.test_sending import records_of
 
@@ -25,7 +25,7 @@ async def test_each_record_gets_its_own_offset_and_what_else_it_was_given(client
     async with client.producer(batch_bytes=1024) as producer:
         sent = [
             (b"%d" % number, given, await producer.enqueue(topic, b"%d" % number, **given))
-            for number, given in enumerate(options * 5 + [{}] * 2 * YIELD_RECORDS)
+            for number, given in enumerate(options * 5 + [{}] * 2 * YIELD_PLAIN_RECORDS)
         ]
     there = {(record.partition, record.offset): record for record in await records_of(client, topic)}
     assert len(there) == len(sent)
@@ -42,7 +42,7 @@ async def test_other_tasks_run_while_records_are_enqueued(client, topic) -> None
         await heat(producer, topic)
         other = asyncio.create_task(asyncio.Event().wait())
         other.cancel()
-        for _ in range(YIELD_RECORDS):
+        for _ in range(YIELD_PLAIN_RECORDS):
             await producer.enqueue(topic, b"x")
         assert other.done()
 

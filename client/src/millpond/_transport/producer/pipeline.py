@@ -31,7 +31,9 @@ from millpond._transport.producer.stream import ProduceStreams
 from millpond.wire.errors import ClientClosed, DeliveryFailed, InvalidRequest, OperationTimeout, caused
 
 YIELD_RECORDS: Final = 500
-"""The number of sends without a wait after which `enqueue` lets other tasks run."""
+"""The number of sends without a wait after which `enqueue` lets other tasks run: two milliseconds of work."""
+YIELD_PLAIN_RECORDS: Final = 2_500
+"""The same for records that go the short way. With fewer, each batch would leave before it is full."""
 WARN_AFTER_S: Final = 3.0
 """How long `flush` and `close` wait before they log what they wait for."""
 PRODUCER_ID_BITS: Final = 62
@@ -79,8 +81,9 @@ class Pipeline:
         self._thread = 0
         self._flushing: dict[Callable[[], None], int] = {}
         """Callbacks for when all batches up to a number are settled."""
-        self.is_yield_due: Final = cycle([False] * (YIELD_RECORDS - 1) + [True]).__next__
-        """True at every YIELD_RECORDS calls: other tasks must run, and a send with room never waits."""
+        self.is_yield_due: Final = _every(YIELD_RECORDS)
+        """Other tasks must run, and a send with room never waits."""
+        self.is_plain_yield_due: Final = _every(YIELD_PLAIN_RECORDS)
 
     def start(self) -> None:
         """Begin to send. The producer belongs to the running event loop from now on."""
@@ -276,6 +279,11 @@ class Pipeline:
             self.accumulator.tally = UnawaitedFailures()
             failed = DeliveryFailed(count=tally.count, first=tally.first())
         raise failed
+
+
+def _every(count: int) -> Callable[[], bool]:
+    """Return a function that is true once in so many calls. It runs in C, as it is called for each record."""
+    return cycle([False] * (count - 1) + [True]).__next__
 
 
 def _nothing(_: ClusterView) -> None:
