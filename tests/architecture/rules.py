@@ -100,7 +100,6 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond_broker.serving": Unit("serving", 7),
         "millpond_broker.rpc": Unit("rpc", 8),
         "millpond_broker.log_cleaner": Unit("the process that cleans logs", 4),
-        "millpond_broker.allocator": _BROKER_TOP,
         "millpond_broker.config": _BROKER_TOP,
         "millpond_broker.config_address": _BROKER_TOP,
         "millpond_broker.config_paths": _BROKER_TOP,

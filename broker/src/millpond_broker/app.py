@@ -21,8 +21,8 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from millpond.wire.allocator import keep_freed_memory
 from millpond.wire.errors import InvalidConfig, MillpondError
-from millpond_broker.allocator import keep_freed_memory
 from millpond_broker.cluster.own_address import watch_own_address
 from millpond_broker.config import Config, load
 from millpond_broker.config_address import Address

@@ -23,6 +23,7 @@ from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
 from millpond._transport.tasks import Tasks, end
 from millpond.v1 import fetch_pb2
+from millpond.wire.allocator import keep_freed_memory
 from millpond.wire.errors import ClusterUnavailable, InternalError, MillpondError
 
 FETCH: Final = fetch_pb2.DESCRIPTOR.services_by_name["FetchService"]
@@ -63,6 +64,7 @@ class Fetching:
 
     def start(self) -> None:
         """Start to fetch."""
+        keep_freed_memory()
         self._tasks.keep(self._supervise, "fetch")
 
     def moved(self) -> None:

@@ -1,4 +1,4 @@
-"""Memory that a broker has freed is used again without new pages."""
+"""Memory that a process has freed is used again without new pages."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 PROGRAM = """
 import resource
-from millpond_broker.allocator import keep_freed_memory
+from millpond.wire.allocator import keep_freed_memory
 keep_freed_memory()
 for turn in range(101):
     if turn == 1:
