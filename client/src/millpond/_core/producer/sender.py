@@ -42,8 +42,10 @@ from millpond.wire.errors import (
     UnknownTopic,
 )
 
-MESSAGE_BYTES: Final = 1 << 20
-"""A message gets no further batch once it has this size, so it exceeds it by one batch at most."""
+MESSAGE_BYTES: Final = 384 << 10
+"""A message gets no further batch once it has this size, so it exceeds it by one batch at most. If one held
+all batches that a partition may have in flight, client and broker would take turns instead of both working.
+"""
 NAGLE_MESSAGES: Final = 2
 """One that the broker processes, and one that is under way meanwhile."""
 SMALL_BYTES: Final = 16 << 10

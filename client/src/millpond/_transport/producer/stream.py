@@ -25,6 +25,7 @@ from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
 from millpond._transport.tasks import Tasks, end
 from millpond.v1 import produce_pb2
+from millpond.wire.allocator import keep_freed_memory
 from millpond.wire.errors import InternalError, MillpondError, Unauthenticated
 
 PRODUCE: Final = produce_pb2.DESCRIPTOR.services_by_name["ProduceService"]
@@ -88,6 +89,7 @@ class ProduceStreams:
 
     def start(self) -> None:
         """Begin to send."""
+        keep_freed_memory()
         self._tasks.keep(self._supervise, "produce")
         self._tasks.keep(self._watch_view, "produce-view")
 
@@ -222,10 +224,11 @@ class ProduceStreams:
                     )
                     for result in response.results
                 ]
+                # First, so that the broker gets its next batches before tasks that waited for room go on.
+                stream.wake.set()
                 with self._lock:
                     self._sender.throttled_ms += response.throttled_ms
                     self._sender.answered(stream.session, answers, self._loop.time())
-                stream.wake.set()
             if (code := await call.code()) is not grpc.StatusCode.OK:
                 failed = grpc.aio.AioRpcError(
                     code, await call.initial_metadata(), await call.trailing_metadata(), await call.details()
