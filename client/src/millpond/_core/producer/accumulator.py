@@ -42,9 +42,10 @@ BATCH_MARGIN_BYTES: Final = 256
 """Room for the batch header and framing within the largest batch that a broker accepts."""
 OPEN_S_MAX: Final = 1.0
 """How long an open batch accepts records. All records of a batch have the deadline of the first."""
-STICKY_S: Final = 0.01
+STICKY_S: Final = 0.1
 """How long records without a key stay with a partition whose batches are under way: those that come meanwhile
-leave together. Elsewhere each would cost a message, and three brokers a replicated write.
+leave together. Elsewhere each would cost a message, and three brokers a replicated write. It has to be
+many round trips, since each change of partition begins with a message of one record.
 """
 
 Partitioner = Callable[[bytes | None, bytes | None, int], int]
