@@ -15,6 +15,7 @@ KILLS ?= 100
 MINUTES ?= 5
 NEMESIS ?= all
 CHAOS_ARGS ?=
+COMPARE_ARGS ?=
 
 # Compose: found by itself, v2 before v1, or named: make up COMPOSE=docker-compose. Where containers reach the package
 # index through this machine's own network only: MILLPOND_BUILD_NETWORK=host make up
@@ -57,8 +58,6 @@ PROTOBUF_NEWEST := protobuf<8
 GRPCIO_OLDEST := grpcio==1.72.1
 GRPCIO_NEWEST := grpcio<2
 STUBS := client/src/millpond/v1
-
-INSTALL_NATS := GOBIN='$(CURDIR)/.peers' go install github.com/nats-io/nats-server/v2@v2.11.4
 
 .DELETE_ON_ERROR:
 .PHONY: help demo up down chaos test proofs pytest test-python check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim failover upgrade soak stalled bench bench-kafka bench-queues compare figures docs deploy-check kafka-check clean
@@ -143,17 +142,15 @@ bench: $(VENV)/.installed-dev ## the benchmark table; writes bench.json
 bench-kafka: $(VENV)/.installed-dev .kafka/.installed ## what a consumer group reads, beside Kafka's: needs Java 17 and Maven
 	$(BIN)/python -m tests.bench kafka
 
-bench-queues: $(VENV)/.installed-dev ## work queues beside those of RabbitMQ, Redis and NATS, whose servers have to be installed; Go builds that of NATS
-	if command -v go > /dev/null; then $(INSTALL_NATS); fi
-	$(BIN)/python $(PIP_INSTALL) 'pika>=1.3,<2' 'redis>=5.2,<8' 'nats-py>=2.9,<3'
-	PATH="$(CURDIR)/.peers:$$PATH" $(BIN)/python -m tests.bench queue-peers
+bench-queues: ## only the work queues of `make compare`, on three nodes
+	@$(MAKE) --no-print-directory compare COMPARE_ARGS='--setting "3 nodes" --works jobs handle-200 --systems millpond NATS Redis RabbitMQ'
 
-compare: $(VENV)/.installed-dev .kafka/.installed .peers/.installed ## this product beside Kafka, NATS and Redis, in turn; QUICK=1; to compare.json and compare.svg. Needs Java 17, Maven and Go
-	$(BIN)/python $(PIP_INSTALL) 'redis>=5.2,<8' 'nats-py>=2.9,<3'
-	PATH="$(CURDIR)/.peers:$$PATH" $(BIN)/python -m tests.bench.compare $(if $(QUICK),--quick)
+compare: $(VENV)/.installed-dev ## this product beside Kafka, NATS, Redis and RabbitMQ, as far as they can be had: 25 minutes, or QUICK=1; to compare.json and compare.svg
+	-@$(MAKE) --no-print-directory --keep-going .kafka/.installed .peers/.nats .peers/.servers
+	$(BIN)/python $(PIP_INSTALL) 'redis[hiredis]>=5.2,<8' 'nats-py>=2.10,<3' 'pika>=1.3,<2'
+	PATH="$(CURDIR)/.peers:$$PATH:$(CURDIR)/.peers/conda/bin" $(BIN)/python -m tests.bench.compare $(if $(QUICK),--quick) $(COMPARE_ARGS)
 
-figures: ## measure what docs/comparison.md has, and write it there: under ten minutes, on a quiet machine
-	$(MAKE) compare QUICK=1
+figures: compare ## measure what docs/comparison.md has, and write it there: half an hour, on a quiet machine
 	$(BIN)/python -m tests.bench.targets
 	$(BIN)/python -m tests.bench.compare.page
 
@@ -222,12 +219,15 @@ $(VENV)/.installed-test: $(VENV)/.created pyproject.toml
 		ln -sf ../debian/usr/bin/promtool ../debian/usr/bin/prometheus bin; }
 	@touch $@
 
-# NATS by Go, and Redis of this machine or else of conda-forge.
-.peers/.installed: Makefile
-	$(INSTALL_NATS)
-	@command -v redis-server >/dev/null || { \
-		micromamba create --yes --quiet --prefix .peers/conda --channel conda-forge redis-server && \
-		ln -sf conda/bin/redis-server .peers/redis-server; }
+.peers/.nats:
+	GOBIN='$(CURDIR)/.peers' go install github.com/nats-io/nats-server/v2@v2.11.4
+	@touch $@
+
+# Redis and RabbitMQ: this machine's own, or else those of conda-forge.
+.peers/.servers:
+	@mkdir -p .peers
+	@missing=$$(for server in redis-server rabbitmq-server; do command -v $$server >/dev/null || echo $$server; done); \
+		[ -z "$$missing" ] || micromamba create --yes --quiet --prefix '$(CURDIR)/.peers/conda' --channel conda-forge $$missing
 	@touch $@
 
 .kafka/.installed: tests/bench/kafka.xml $(VENV)/.installed-dev

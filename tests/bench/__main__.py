@@ -32,10 +32,12 @@ from millpond_broker.storage.files import OsFiles
 from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.log import Log, LogOptions
 from tests.bench import (
+    awaited,
     backup,
     compaction,
     coordinator,
     encryption,
+    footprint,
     gateway,
     groups,
     identity,
@@ -44,7 +46,6 @@ from tests.bench import (
     metadata,
     mqtt,
     path,
-    queue_peers,
     replicated,
     rights,
     rounds,
@@ -373,10 +374,11 @@ LONG_SECTIONS = {
     **kafka.LONG_SECTIONS,
     **kafka_gateway.LONG_SECTIONS,
     **workers.LONG_SECTIONS,
-    **queue_peers.LONG_SECTIONS,
     **mqtt.LONG_SECTIONS,
     **schedules.LONG_SECTIONS,
+    **awaited.LONG_SECTIONS,
     **compaction.LONG_SECTIONS,
+    **footprint.LONG_SECTIONS,
     **backup.LONG_SECTIONS,
     **transactions.LONG_SECTIONS,
 }

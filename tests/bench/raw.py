@@ -1,15 +1,17 @@
 """The yardstick for the broker's streams: grpc.aio in a process of its own, moving the same bytes.
 
-    python raw.py
+    python raw.py [FILE]
 
 A server whose `Upload` takes messages of opaque bytes and answers each with eight, as a produce stream
 does, and whose `Download` sends as many messages of a size as it is asked for. It prints its port. No
-protobuf, no disk, no checks: what remains is what the transport itself costs.
+protobuf and no checks: what remains is what the transport itself costs. Uploads are appended to the file, if
+there is one, and not synced.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
 import struct
 import sys
 
@@ -23,12 +25,15 @@ UPLOAD = "/raw.Raw/Upload"
 DOWNLOAD = "/raw.Raw/Download"
 ASK = struct.Struct("<II")
 ANSWER = b"12345678"
+FILE = os.open(sys.argv[1], os.O_WRONLY | os.O_CREAT) if __name__ == "__main__" and sys.argv[1:] else None
 
 
 async def upload(_requests: object, context: grpc.aio.ServicerContext[bytes, bytes]) -> None:
     """Bytes in, eight bytes out for each."""
     message: object = await context.read()
     while message is not grpc.aio.EOF:
+        if FILE is not None:
+            os.write(FILE, message)
         await context.write(ANSWER)
         message = await context.read()
 

@@ -32,11 +32,11 @@ def unpack(commit: str, directory: Path) -> bool:
 class UpgradedCluster(LocalCluster):
     """See the module. `code`: the directory with the source of the earlier commit."""
 
-    def __init__(self, code: Path) -> None:
-        super().__init__(brokers=3)
+    def __init__(self, code: Path, brokers: int = 3) -> None:
+        super().__init__(brokers=brokers)
         paths = [str(code / source) for source in SOURCES]
         self._old = (sys.executable, "-P", "-c", PROGRAM.format(paths=paths))
-        self._commands: list[tuple[str, ...]] = [self._old] * 3
+        self._commands: list[tuple[str, ...]] = [self._old] * brokers
 
     def _process(self, number: int) -> BrokerProcess:
         assert self._directory is not None

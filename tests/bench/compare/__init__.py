@@ -1,5 +1,6 @@
 """This product beside others, in one run: `make compare`.
 
-`servers.py` starts each system, `clients.py` has one program for each through its usual Python client, and
-`__main__.py` lets them take turns and writes the table, the picture and `compare.json`.
+`settings.py` says what is measured. `systems/` has one file for each system, with its servers and a client of
+one shape (`system.py`). `client.py` is the process that does one work with such a client, `turns.py` lets the
+systems take turns, `report.py` draws the tables, and `page.py` fills docs/comparison.md.
 """

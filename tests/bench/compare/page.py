@@ -7,62 +7,49 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from statistics import median
 from typing import Any, Final
 
 from tests.bench import targets
+from tests.bench.compare.report import figure
+from tests.bench.compare.settings import SETTINGS, WORKS
+from tests.bench.compare.systems import OURS, YARDSTICKS
 
 PAGE: Final = Path(__file__).parents[3] / "docs" / "comparison.md"
 COMPARED: Final = Path("compare.json")
-OURS: Final = "millpond"
-ROWS: Final = {
-    "await": "a record that is awaited, median and p99",
-    "each": "a call for each record",
-    "columns": "many records a call",
-    "read": "reading, in lists",
-    "read-columns": "reading, in columns",
-}
 Measured = Mapping[str, Any]
 
 
 def compared(found: Sequence[Measured], machine: Mapping[str, Any]) -> Iterator[str]:
-    """Yield the lines of the tables, one for each setting."""
-    versions = {each["system"]: each["version"] for each in found}
-    cores, model = machine["cores"], machine.get("model", "unknown")
-    yield f"Records of 100 bytes, one producer, on {cores} cores ({model}) that servers and clients share."
-    for setting in dict.fromkeys(each["setting"] for each in found):
-        its = [each for each in found if each["setting"] == setting]
-        systems = [name for name in versions if any(each["system"] == name for each in its)]
-        names = [name if name == OURS else f"{name} {versions[name]}" for name in systems]
-        yield f"\n| {setting} | {' | '.join(names)} |\n|{' --- |' * (len(names) + 1)}"
-        for work, title in ROWS.items():
-            cells = [
-                _cell([each for each in its if (each["work"], each["system"]) == (work, name)])
-                for name in systems
-            ]
-            if any(cells):
-                yield f"| {title} | {' | '.join(cells)} |"
-        costs = [
-            _costs([each for each in its if (each["work"], each["system"]) == ("each", name)])
-            for name in systems
-        ]
-        yield f"| CPU time of the servers for a million records, a call for each | {' | '.join(costs)} |"
+    """Yield the lines of a table for each setting that has all works, and of one for the other settings."""
+    versions = {each["system"]: each["version"] for each in found if each["system"] not in YARDSTICKS}
+    names = " | ".join(name if name == OURS else f"{name} {version}" for name, version in versions.items())
+    rule = f"|{' --- |' * (len(versions) + 1)}"
+    by_row = {(each["setting"], each["work"], each["system"]): each for each in found}
+
+    def line(title: str, setting: str, work: str, cell: Callable[[Measured], str]) -> str:
+        its = [by_row.get((setting, work, system)) for system in versions]
+        return f"| {title} | {' | '.join('' if each is None else cell(each) for each in its)} |"
+
+    built = "with" if machine["python_is_optimized"] else "without"
+    yield f"On {machine['cores']} cores ({machine['model']}) that servers and clients share, with Python"
+    yield f"{machine['python']}, built {built} `--enable-optimizations`."
+    whole = [setting for setting in SETTINGS if len(setting.works) == len(WORKS)]
+    for setting in map(str, whole):
+        yield f"\n| {setting} | {names} |\n{rule}"
+        yield from (line(work.title, setting, name, _figure) for name, work in WORKS.items())
+        title = "the servers' CPU time for a million records, a call for each"
+        yield line(title, setting, "each", lambda each: f"{each['server_cpu_seconds']:,.1f} s")
+        yield line("their memory then", setting, "each", lambda each: f"{each['memory_mib']:,.0f} MiB")
+    yield f"\n| a call for each record | {names} |\n{rule}"
+    yield from (line(str(setting), str(setting), "each", _figure) for setting in SETTINGS[len(whole) :])
 
 
-def _cell(found: Sequence[Measured]) -> str:
-    """The figure of one system; empty if it has no such call."""
-    if not found:
-        return ""
-    (each,) = found
-    if each["p50_ms"] is not None:
-        return f"{each['p50_ms']:.2f} ms, {each['p99_ms']:.2f} ms"
-    return f"{median(each['rates']):,.0f}/s"
-
-
-def _costs(found: Sequence[Measured]) -> str:
-    return f"{found[0]['cpu_seconds']:.1f} s" if found else ""
+def _figure(measured: Measured) -> str:
+    shown = figure(measured["work"], median(measured["rounds"]))
+    return shown if measured["p99_ms"] is None else f"{shown}, {measured['p99_ms']:,.1f} ms"
 
 
 def asked(found: Sequence[Measured]) -> Iterator[str]:

@@ -1,0 +1,81 @@
+"""What is measured: works, and the settings in which they are done."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final, Literal, NamedTuple
+
+Purpose = Literal["sent", "log", "shared", "jobs"]
+"""What a topic is for: records that are only sent, that are read again and again, by one reader or by a
+group, or that are taken from a work queue.
+"""
+MEMBERS: Final = 3
+"""Of a group, and the partitions of a topic that a group or a worker reads."""
+
+
+class Work(NamedTuple):
+    """One row of a table."""
+
+    title: str
+    call: str
+    """The method of a client that does it. Systems whose client has none are left out."""
+    purpose: Purpose
+    rate: int = 0
+    """Records a second, where they are sent at a fixed rate."""
+    instead: str | None = None
+    """The work by which systems without this call are compared."""
+
+    @property
+    def is_latency(self) -> bool:
+        """Whether its figure is a time, and not records a second."""
+        return self.call == "send" or self.rate > 0
+
+
+WORKS: Final = {
+    "await": Work("a record that is awaited", "send", "sent"),
+    "each": Work("a call for each record", "send_each", "sent"),
+    "columns": Work("many records a call", "send_many", "sent", instead="each"),
+    "read": Work("reading, in lists", "read", "log"),
+    "read-columns": Work("reading, in columns", "read_columns", "log", instead="read"),
+    "group": Work("reading, by a group of three", "join", "shared"),
+    "jobs": Work("jobs of one worker, each acknowledged", "drain", "jobs"),
+    "follow-200": Work("from a send to a reader, at 200/s", "follow", "log", rate=200),
+    "follow-2000": Work("from a send to a reader, at 2,000/s", "follow", "log", rate=2_000),
+    "handle-200": Work("from a send to a worker, at 200/s", "handle", "jobs", rate=200),
+}
+
+
+@dataclass(frozen=True)
+class Setting:
+    """What all systems have in common for some works."""
+
+    nodes: int = 1
+    sync: bool = True
+    """Whether a record is on disk before it is acknowledged. Otherwise each system is set up as its own
+    documentation recommends for throughput.
+    """
+    size: int = 100
+    producers: int = 1
+    partitions: int = 1
+    works: tuple[str, ...] = ("each", "columns")
+
+    def __str__(self) -> str:
+        when = "on disk" if self.sync else "in memory"
+        nodes = "1 node" if self.nodes == 1 else f"{self.nodes} nodes"
+        parts = [nodes, f"acknowledged {when}", f"{self.size:,} bytes"]
+        parts += [f"{self.producers} producers"] if self.producers > 1 else []
+        parts += [f"{self.partitions:,} partitions"] if self.partitions > 1 else []
+        return ", ".join(parts)
+
+
+QUICK: Final = tuple(Setting(nodes=nodes, works=("await", "each", "columns", "read")) for nodes in (1, 3))
+SETTINGS: Final = (
+    Setting(works=tuple(WORKS)),
+    Setting(nodes=3, works=tuple(WORKS)),
+    Setting(sync=False, works=("await", "each", "columns")),
+    Setting(nodes=3, sync=False, works=("await", "each", "columns")),
+    Setting(size=1024),
+    Setting(size=100 * 1024),
+    Setting(producers=16),
+    Setting(partitions=1000),
+)
