@@ -317,7 +317,7 @@ class Producer(Delivering, Generic[K, V]):
         elif key is None and headers is None and partition is None and timestamp is None:
             self._connection.check_open()  # all else that ends sending leaves no hot batch
             if (delivery := bound.put_plain(value)) is not None:
-                if self._pipeline.is_plain_yield_due():
+                if self._pipeline.is_yield_due():
                     await asyncio.sleep(0)
                 return delivery
         return await bound.enqueue(

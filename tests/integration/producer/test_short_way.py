@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from contextlib import suppress
 
 import pytest
 
 import millpond
 from millpond._transport import process
-from millpond._transport.producer.pipeline import YIELD_PLAIN_RECORDS
+from millpond._transport.producer.pipeline import YIELD_S
 from millpond.errors import ClientClosed, ForkedClient, InvalidRequest
 from tests.integration.producer.test_sending import records_of
 
 
 async def heat(producer: millpond.Producer, topic: str) -> None:
-    for _ in range(3):
-        await producer.enqueue(topic, b"first")
+    await producer.enqueue(topic, b"first")
+    producer.send_nowait(topic, b"second")  # `enqueue` may have let the tick end
     assert producer.topic(topic).hot is not None
 
 
@@ -25,7 +26,7 @@ async def test_each_record_gets_its_own_offset_and_what_else_it_was_given(client
     async with client.producer(batch_bytes=1024) as producer:
         sent = [
             (b"%d" % number, given, await producer.enqueue(topic, b"%d" % number, **given))
-            for number, given in enumerate(options * 5 + [{}] * 2 * YIELD_PLAIN_RECORDS)
+            for number, given in enumerate(options * 5 + [{}] * 5000)
         ]
     there = {(record.partition, record.offset): record for record in await records_of(client, topic)}
     assert len(there) == len(sent)
@@ -37,14 +38,21 @@ async def test_each_record_gets_its_own_offset_and_what_else_it_was_given(client
         assert record.partition == given.get("partition", record.partition)
 
 
-async def test_other_tasks_run_while_records_are_enqueued(client, topic) -> None:
+@pytest.mark.parametrize("key", [None, b"k"])
+async def test_other_tasks_run_while_a_slow_program_enqueues(client, topic, key) -> None:
     async with client.producer() as producer:
         await heat(producer, topic)
-        other = asyncio.create_task(asyncio.Event().wait())
-        other.cancel()
-        for _ in range(YIELD_PLAIN_RECORDS):
-            await producer.enqueue(topic, b"x")
+        other = asyncio.create_task(asyncio.sleep(0))
+        for _ in range(3):
+            time.sleep(YIELD_S)  # noqa: ASYNC251 - the program's own work
+            await producer.enqueue(topic, b"x", key=key)
         assert other.done()
+
+
+async def test_records_without_a_key_go_to_each_partition_in_turn(client, topic) -> None:
+    async with client.producer() as producer:
+        partitions = [(await producer.send(topic, b"x")).partition for _ in range(30)]
+    assert partitions == [(partitions[0] + number) % 3 for number in range(30)]
 
 
 async def test_text_is_refused(client, topic) -> None:

@@ -96,7 +96,7 @@ def test_records_without_a_key_stay_for_a_moment_where_a_batch_is_under_way() ->
     deliver(first)
     second = send()
     assert second.queue is first.queue
-    clock.now += STICKY_S
+    clock.now += 1.01 * STICKY_S
     assert send().queue is not first.queue, "others have their turn"
     clock.now += STICKY_S
     topic = intake(clock)

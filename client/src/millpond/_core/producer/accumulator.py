@@ -349,6 +349,7 @@ class TopicIntake:
         self._batch_bytes = accumulator.options.batch_bytes
         self._sticky: PartitionQueue | None = None
         self._sticky_since = 0.0
+        self._turn: int | None = None
         self._hot_allowed = False
         self._leaders: Sequence[int] = ()
 
@@ -479,7 +480,9 @@ class TopicIntake:
         if queue is None or (
             queue.open is None and not (queue.in_flight and now - self._sticky_since < STICKY_S)
         ):
-            number = self._leaders[self.accumulator.choose(len(self._leaders))]
+            # In turn, so that each gets its share; from a random one on, so that producers do not all meet.
+            self._turn = self.accumulator.choose(len(self._leaders)) if self._turn is None else self._turn + 1
+            number = self._leaders[self._turn % len(self._leaders)]
             queue = self._sticky = self.accumulator.queue(self.view, number)
             self._sticky_since = now
         return queue

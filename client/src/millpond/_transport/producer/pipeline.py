@@ -16,7 +16,6 @@ import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from itertools import cycle
 from typing import Any, Final
 
 from millpond._core.cluster_view import ClusterView
@@ -30,10 +29,10 @@ from millpond._transport.producer.delivery import resolve
 from millpond._transport.producer.stream import ProduceStreams
 from millpond.wire.errors import ClientClosed, DeliveryFailed, InvalidRequest, OperationTimeout, caused
 
-YIELD_RECORDS: Final = 500
-"""The number of sends without a wait after which `enqueue` lets other tasks run: two milliseconds of work."""
-YIELD_PLAIN_RECORDS: Final = 2_500
-"""The same for records that go the short way. With fewer, each batch would leave before it is full."""
+YIELD_S: Final = 0.003
+"""How long a task may send without a wait until `enqueue` lets others run. Any sooner, and batches would
+leave before they are full.
+"""
 WARN_AFTER_S: Final = 3.0
 """How long `flush` and `close` wait before they log what they wait for."""
 PRODUCER_ID_BITS: Final = 62
@@ -81,9 +80,6 @@ class Pipeline:
         self._thread = 0
         self._flushing: dict[Callable[[], None], int] = {}
         """Callbacks for when all batches up to a number are settled."""
-        self.is_yield_due: Final = _every(YIELD_RECORDS)
-        """Other tasks must run, and a send with room never waits."""
-        self.is_plain_yield_due: Final = _every(YIELD_PLAIN_RECORDS)
 
     def start(self) -> None:
         """Begin to send. The producer belongs to the running event loop from now on."""
@@ -139,6 +135,10 @@ class Pipeline:
             self.accumulator.end_tick()
             if self._producing is not None and not self.connection.closed:
                 self._producing.wake()
+
+    def is_yield_due(self) -> bool:
+        """Whether other tasks should run now: a send with room never waits, and nothing leaves meanwhile."""
+        return self._loop is not None and self._loop.time() >= self.accumulator.now + YIELD_S
 
     # --- waiting ----------------------------------------------------------------------------------------
 
@@ -279,11 +279,6 @@ class Pipeline:
             self.accumulator.tally = UnawaitedFailures()
             failed = DeliveryFailed(count=tally.count, first=tally.first())
         raise failed
-
-
-def _every(count: int) -> Callable[[], bool]:
-    """Return a function that is true once in so many calls. It runs in C, as it is called for each record."""
-    return cycle([False] * (count - 1) + [True]).__next__
 
 
 def _nothing(_: ClusterView) -> None:

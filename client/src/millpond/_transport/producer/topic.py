@@ -178,7 +178,7 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         writes = pipeline.check_writable()
         is_plain = key is None and headers is None and partition is None and timestamp is None
         if is_plain and (delivery := self.put_plain(value)) is not None:
-            if pipeline.is_plain_yield_due():
+            if pipeline.is_yield_due():
                 await asyncio.sleep(0)
             return delivery
         self.catch_up()
