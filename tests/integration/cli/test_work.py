@@ -29,6 +29,9 @@ def test_a_function_gets_each_message_until_the_command_is_ended(cli: Cli, tmp_p
         lines = sorted(working.stdout.readline() for _ in range(3))
         working.send_signal(signal.SIGTERM)
         assert working.wait(timeout=30) == 143
+        told = working.stderr.read()
+    assert b'jobs.py", line 4, in handle' in told
+    assert b"ValueError: not yet" in told
     assert lines == [b"bad 2\n", b"one 1\n", b"two 1\n"]
 
 

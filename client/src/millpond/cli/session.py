@@ -282,10 +282,12 @@ def _first(group: BaseExceptionGroup[Any]) -> BaseException:
 
 
 class _OneLineHandler(logging.Handler):
-    """Prints warnings of the client and its libraries in one line, without tracebacks."""
+    """Prints warnings of the client and its libraries in one line. Only handlers' failures get tracebacks."""
 
     def emit(self, record: logging.LogRecord) -> None:
         print("millpond: " + " ".join(record.getMessage().split()), file=sys.stderr)
+        if record.exc_info and getattr(record, "is_of_handler", False):
+            sys.stderr.write(logging.Formatter().formatException(record.exc_info) + "\n")
 
 
 def warn_on_stderr() -> None:

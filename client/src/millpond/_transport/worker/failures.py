@@ -35,7 +35,7 @@ class Failures:
         self._told[place] = now, 0
         since = f", as {more} others since the last such line" if more else ""
         what = "message %s has failed at attempt %d%s"
-        _log.warning(what, message.id, message.attempt, since, exc_info=error)
+        _log.warning(what, message.id, message.attempt, since, exc_info=error, extra={"is_of_handler": True})
 
 
 def _place(error: BaseException) -> tuple[str, str, int]:
