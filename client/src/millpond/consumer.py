@@ -323,8 +323,8 @@ class Consumer(Openable, Generic[K, V]):
         The list is empty after the timeout, and at once if `finished`. None means the client's own timeout.
         """
         self._check()
-        if max_records < 1:
-            raise ValueError(f"max_records={max_records} is not at least 1")
+        if max_records < 1 or isinstance(max_records, float):  # Kafka's `poll` takes seconds first
+            raise ValueError(f"max_records={max_records} is not a count of at least 1; seconds are timeout=")
         deadline = self._connection.deadline(timeout)
         hand = self._hand
         polled: list[Record[K, V]] = []

@@ -89,6 +89,8 @@ def test_a_consumer_reads_in_every_way(client: millpond.sync.Client, topic: str)
         consumer.seek(topic, 1, offset=2990)
         assert [record.offset for record in consumer.poll()] == list(range(2990, 3000))
         assert consumer.poll(timeout=0.01) == []
+        with pytest.raises(ValueError, match="seconds are timeout="):
+            consumer.poll(1.0)
         assert consumer.assignment == [(topic, 1)]
         assert (consumer.finished, consumer.records_skipped) == (False, 0)
         with pytest.raises(InvalidConfig):
