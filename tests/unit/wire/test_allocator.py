@@ -12,8 +12,8 @@ import pytest
 PROGRAM = """
 import resource
 from millpond.wire.allocator import keep_freed_memory
-keep_freed_memory()
 for turn in range(101):
+    keep_freed_memory()
     if turn == 1:
         before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
     batches = [b"x" * (256 << 10) for _ in range(8)]

@@ -22,7 +22,9 @@ others waiting until its turn is over.
 HELD_BYTES_MIN: Final = 1 << 20
 """A smaller segment is removed in no time."""
 HELD_SECONDS_MAX: Final = 5.0
+"""A replacement takes a few syncs. After this long, the broker may as well free the files itself."""
 LOOK_SECONDS: Final = 0.02
+"""About as long as these syncs take."""
 
 
 class Pacer:
