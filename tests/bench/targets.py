@@ -91,11 +91,11 @@ async def throughput() -> list[Target]:
         Target(
             "1,000,000 messages/s", f"{many:,.0f}", f"one broker, {how}, many records a call", many >= 1e6
         ),
-        Target("100,000/s on one node", f"{each:,.0f}", f"{how}, a call for each record", each >= 1e5),
+        Target("100,000/s on one node", f"{each:,.0f}", f"{how}, `enqueue` for each record", each >= 1e5),
         Target(
             "250,000/s replicated",
             f"{many_of_three:,.0f}",
-            f"three brokers, {how}, many records a call; {each_of_three:,.0f} with a call for each",
+            f"three brokers, {how}, many records a call; {each_of_three:,.0f} with `enqueue` for each",
             many_of_three >= 250_000,
         ),
     ]

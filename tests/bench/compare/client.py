@@ -128,7 +128,8 @@ async def ages(following: asyncio.Task[None], took: list[float], order: Order) -
 async def prepared(client: Any, order: Order) -> Callable[[], Awaitable[Found]]:
     """Do what does not count, and return the rest."""
     call, size = getattr(client, order.call), order.setting["size"]
-    column = values(COLUMN_RECORDS if order.call == "send_many" else TOGETHER, size)
+    needs_many = order.call == "send_many" or order.setting["partitions"] > 1  # keys for all partitions
+    column = values(COLUMN_RECORDS if needs_many else TOGETHER, size)
     match order.call:
         case "create":
             await call()

@@ -39,12 +39,18 @@ def compared(found: Sequence[Measured], machine: Mapping[str, Any]) -> Iterator[
     whole = [setting for setting in SETTINGS if len(setting.works) == len(WORKS)]
     for setting in map(str, whole):
         yield f"\n| {setting} | {names} |\n{rule}"
-        yield from (line(work.title, setting, name, _figure) for name, work in WORKS.items())
+        yield from (
+            line(work.title + "; median, p99" * work.is_latency, setting, name, _figure)
+            for name, work in WORKS.items()
+        )
         title = "the servers' CPU time for a million records, a call for each"
         yield line(title, setting, "each", lambda each: f"{each['server_cpu_seconds']:,.1f} s")
-        yield line("their memory then", setting, "each", lambda each: f"{each['memory_mib']:,.0f} MiB")
-    yield f"\n| a call for each record | {names} |\n{rule}"
-    yield from (line(str(setting), str(setting), "each", _figure) for setting in SETTINGS[len(whole) :])
+        yield line(
+            "the servers' memory afterwards", setting, "each", lambda each: f"{each['memory_mib']:,.0f} MiB"
+        )
+    yield f"\n| a call for each record | {names} | {OURS}, many records a call |\n{rule} --- |"
+    for setting in map(str, SETTINGS[len(whole) :]):
+        yield f"{line(setting, setting, 'each', _figure)} {_figure(by_row[setting, 'columns', OURS])} |"
 
 
 def _figure(measured: Measured) -> str:

@@ -37,11 +37,11 @@ WORKS: Final = {
     "columns": Work("many records a call", "send_many", "sent", instead="each"),
     "read": Work("reading, in lists", "read", "log"),
     "read-columns": Work("reading, in columns", "read_columns", "log", instead="read"),
-    "group": Work("reading, by a group of three", "join", "shared"),
-    "jobs": Work("jobs of one worker, each acknowledged", "drain", "jobs"),
+    "group": Work("reading, by a group of three (3 partitions)", "join", "shared"),
+    "jobs": Work("jobs of one worker, each acknowledged (3 partitions)", "drain", "jobs"),
     "follow-200": Work("from a send to a reader, at 200/s", "follow", "log", rate=200),
     "follow-2000": Work("from a send to a reader, at 2,000/s", "follow", "log", rate=2_000),
-    "handle-200": Work("from a send to a worker, at 200/s", "handle", "jobs", rate=200),
+    "handle-200": Work("from a send to a worker, at 200/s (3 partitions)", "handle", "jobs", rate=200),
 }
 
 

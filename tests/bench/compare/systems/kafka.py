@@ -76,6 +76,9 @@ class Kafka(Client):
         options |= {"acks": "all", "enable.idempotence": True, "on_delivery": self._delivered}
         options |= {"log_level": 3}  # a new cluster has no producer ids at first, which it would warn of
         self._producer = Producer(self.address | options)
+        if self.purpose == "log":
+            self._reader = self._consumer("alone", **{"enable.auto.commit": False})
+            self._reader.list_topics(timeout=30)  # connects, as the other clients have done by now
 
     def _delivered(self, error: KafkaError | None, _message: Any) -> None:
         if error is not None:
@@ -123,9 +126,8 @@ class Kafka(Client):
         return self._consumers[-1]
 
     def _alone(self) -> Consumer:
-        consumer = self._consumer("alone", **{"enable.auto.commit": False})
-        consumer.assign([TopicPartition(self.topic, 0, 0)])
-        return consumer
+        self._reader.assign([TopicPartition(self.topic, 0, 0)])
+        return self._reader
 
     async def read(self) -> AsyncIterator[list[bytes]]:
         consumer = self._alone()

@@ -97,12 +97,9 @@ class Nats(Client):
         while True:
             yield [message.data for message in await _fetch(self._subscription, TOGETHER)]
 
-    async def _worker(self) -> Any:
-        config = ConsumerConfig(max_ack_pending=2 * TOGETHER)
-        return await self._stream.pull_subscribe(self.topic, "workers", config=config)
-
     async def drain(self, count: int) -> None:
-        subscription = await self._worker()
+        config = ConsumerConfig(max_ack_pending=2 * TOGETHER)
+        subscription = await self._stream.pull_subscribe(self.topic, "workers", config=config)
         while count > 0:
             for message in await _fetch(subscription, min(count, TOGETHER)):
                 await message.ack()
@@ -116,11 +113,11 @@ class Nats(Client):
             note(message.data)
 
     async def handle(self, note: Note) -> None:
-        subscription = await self._worker()
-        while True:
-            for message in await _fetch(subscription, 1):
-                note(message.data)
-                await message.ack()
+        # Pushed, since a pull takes one job for each round trip, or else waits until it has many.
+        subscription = await self._stream.subscribe(self.topic, durable="workers", manual_ack=True)
+        async for message in subscription.messages:
+            note(message.data)
+            await message.ack()
 
 
 async def _fetch(subscription: Any, count: int) -> list[Any]:

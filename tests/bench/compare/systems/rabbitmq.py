@@ -154,7 +154,7 @@ class RabbitMQ(Client):
 
         await self._consume(take)
         await last.wait()
-        # This is answered after the acknowledgements.
+        # This is answered after the acknowledgements are taken. AMQP does not tell when they are stored.
         await answer(lambda done: self._channel.queue_declare(self.topic, passive=True, callback=done))
 
     async def follow(self, note: Note) -> None:

@@ -1,6 +1,6 @@
 """Redis with its append-only file, with redis-py and hiredis. A cluster is one leader with replicas.
 
-Readers get a record before the replicas have it. Senders, and a worker that drains a queue, wait for them.
+Readers get a record before the replicas have it. Awaited sends, and draining a queue, wait for them.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from tests.bench.compare.settings import Setting
 from tests.bench.compare.system import TOGETHER, Client, Note, Parts, Server, Skipped, System
 
 WAIT_MS: Final = 60_000
+ASK_AGAIN_MS: Final = 1
 BLOCK_MS: Final = 100
 
 
@@ -50,14 +51,20 @@ class Redis(Client):
     async def open(self, *, is_prompt: bool) -> None:
         del is_prompt
         self._client = redis.Redis("127.0.0.1", self.address["port"])
+        self._offering: redis.Connection | None = None
+        self._offered = 0
 
     async def close(self) -> None:
+        for _ in range(self._offered):
+            self._offering.read_response()
         self._client.close()
 
     def _settle(self) -> None:
         """Wait until a majority has everything."""
         if self.setting.nodes > 1 and self.setting.sync:
-            self._client.waitaof(1, 1, WAIT_MS)
+            # A replica that is asked before it has synced says nothing more for up to a second.
+            while min(self._client.waitaof(1, 1, ASK_AGAIN_MS)) < 1:
+                pass
         elif self.setting.nodes > 1:
             self._client.wait(1, WAIT_MS)
 
@@ -69,7 +76,10 @@ class Redis(Client):
         self._settle()
 
     async def offer(self, value: bytes) -> None:
-        self._client.xadd(self.topic, {"value": value})
+        if self._offering is None:
+            self._offering = redis.Connection(host="127.0.0.1", port=self.address["port"])
+        self._offering.send_command("XADD", self.topic, "*", "value", value)
+        self._offered += 1
 
     async def send_each(self, parts: Parts) -> None:
         for part in parts:
