@@ -96,10 +96,10 @@ async def setting():
 
 
 @pytest.fixture
-def clock(monkeypatch, setting):
+async def clock(monkeypatch, setting):
     """Time that passes when it is told to."""
     now = [1000.0]
-    monkeypatch.setattr(asyncio.get_event_loop(), "time", lambda: now[0])
+    monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: now[0])
     setting.group.look()
 
     def passes(seconds):
