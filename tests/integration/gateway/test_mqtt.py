@@ -297,6 +297,15 @@ def test_a_refused_filter_cannot_be_shared_either(address: str):
         assert client.subscribe("$share/group/test/nosubscribe")[0].is_failure
 
 
+class Rival(MqttClient):
+    """One of several with the same id. If the next takes over before it is answered, it is only closed."""
+
+    def expect(self, kind):
+        packet = self.read()
+        assert packet is None or isinstance(packet, kind)
+        return packet
+
+
 def test_a_session_is_whole_after_a_storm_of_connections(gateways: tuple[str, str], name: str):
     kept = {"clean": False, "session_expiry_s": 60}
     with MqttClient(gateways[0], name, **kept) as client:
@@ -304,8 +313,11 @@ def test_a_session_is_whole_after_a_storm_of_connections(gateways: tuple[str, st
     with MqttClient(gateways[0]) as publisher:
         publisher.publish(name, b"waits")
     with ThreadPoolExecutor(8) as threads:
-        for each in threads.map(lambda _: MqttClient(gateways[0], name, **kept), range(40)):
+        answers = []
+        for each in threads.map(lambda _: Rival(gateways[0], name, **kept), range(40)):
+            answers.append(each.connack)
             each.cut()
+    assert {answer.session_present for answer in answers if answer is not None} == {True}
     with MqttClient(gateways[1], name, **kept) as client:
         assert client.connack.session_present
         assert client.payloads(1) == [b"waits"]

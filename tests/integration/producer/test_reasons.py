@@ -11,6 +11,8 @@ from random import Random
 import pytest
 
 import millpond
+from millpond._core.producer import sender
+from millpond._core.retry import Backoff
 from millpond._local.ports import free_ports
 from millpond.errors import (
     BufferFull,
@@ -71,7 +73,7 @@ async def test_a_full_disk_is_the_reason_of_every_send_that_waited_for_it() -> N
 
 
 async def test_a_leader_that_cannot_be_reached_is_reported_soon_and_named_at_the_end(
-    caplog: pytest.LogCaptureFixture,
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     broker = ScriptedBroker()
     await broker.start()
@@ -87,6 +89,8 @@ async def test_a_leader_that_cannot_be_reached_is_reported_soon_and_named_at_the
             sending = asyncio.create_task(producer.send("t", b"v"))
             await until(lambda: f"{reached_not}; trying again" in caplog.messages)
             assert not sending.done(), "it is told while the client goes on trying"
+            # One more attempt. If one were under way at the time-out, its outcome would rightly be unknown.
+            monkeypatch.setattr(sender, "RETRY", Backoff(first_s=600.0, factor=2.0, max_s=600.0))
             with pytest.raises(DeliveryTimeout) as late:
                 await sending
         assert str(late.value) == f"no acknowledgement within 6 s: {reached_not}"
