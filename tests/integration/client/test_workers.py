@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 import time
+import uuid
 from collections import Counter
 
 import pytest
@@ -26,8 +27,8 @@ async def client(millpond_cluster: LocalCluster):
 
 
 async def filled(client: Client, messages: int, partitions: int = 3) -> str:
-    topic = f"jobs-{id(object())}-{messages}"
-    await client.admin.create_topic(topic, partitions=partitions, exist_ok=True)
+    topic = f"jobs-{uuid.uuid4().hex[:12]}"
+    await client.admin.create_topic(topic, partitions=partitions)
     async with client.producer() as producer:
         await producer.send_many(topic, [b"%d" % number for number in range(messages)])
     return topic
