@@ -146,7 +146,7 @@ class World:
         log = self.brokers[leader].log
         if new.is_recovering:
             for cut in old.cuts:
-                if not is_prefix(self.brokers[cut.broker_id].log, log) and self.is_current(cut.broker_id):
+                if self.is_current(cut.broker_id) and self.has_more(self.brokers[cut.broker_id].log, log):
                     raise Violation("recovered from one that has less than another")
             kept = 0
             while kept < min(len(log), len(self.acknowledged)) and log[kept] == self.acknowledged[kept]:
@@ -157,6 +157,16 @@ class World:
         elif self.is_current(leader) and not is_prefix(self.acknowledged, log):
             # One that is down, unknown to the image, leads nothing: it registers anew, and says what it lost.
             raise Violation("a leader lacks what was acknowledged")
+
+    def has_more(self, other: list[Record], log: list[Record]) -> bool:
+        """Whether `other` has records that `log` lacks. The unacknowledged tail of a deposed leader does not
+        count if `log` reaches into a later epoch: any follower would drop it (rule 4).
+        """
+        return any(
+            not log or record[0] >= log[-1][0] or record in self.acknowledged
+            for record in other
+            if record not in log
+        )
 
     def check_members(self) -> None:
         """Whoever may lead cleanly has what was acknowledged, but for what is still to be reported."""

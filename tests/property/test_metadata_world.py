@@ -11,7 +11,7 @@ from types import ModuleType
 from typing import Any, Final
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from millpond_broker.core.cluster import planner
@@ -23,6 +23,7 @@ from tests.unit.core.metadata import test_elections, test_isr_changes
 
 @settings(max_examples=40)
 @given(st.integers(0, 2**32))
+@example(1877)  # a recovery in which another replica has the unacknowledged tail of a deposed leader
 def test_no_faults_lose_what_was_acknowledged_or_leave_a_partition_without_a_leader(seed: int) -> None:
     """Rules 10 to 15, as far as they concern the image."""
     run(seed)
