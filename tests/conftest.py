@@ -18,9 +18,13 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
-# What a busy machine takes long for is not a failure.
+# What a busy machine takes long for is not a failure. Each run tries the same examples, unless EXAMPLES asks
+# for a search.
 hypothesis.settings.register_profile(
-    "millpond", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+    "millpond",
+    deadline=None,
+    suppress_health_check=[hypothesis.HealthCheck.too_slow],
+    derandomize="EXAMPLES" not in os.environ,
 )
 hypothesis.settings.load_profile("millpond")
 
