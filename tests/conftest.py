@@ -1,7 +1,9 @@
 """What must be so before any test module is imported."""
 
+import gc
 import os
 import signal
+from collections.abc import Generator
 from pathlib import Path
 
 import hypothesis
@@ -43,6 +45,20 @@ APART = ("tests/property", "tests/unit/sim")
 """Their tests share nothing, so each goes to the next free worker. Those of other files share brokers, and
 stay together.
 """
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the collected tests and their modules from the garbage collector. They stay to the end, and each
+    search through them would stop a test for a third of a second.
+    """
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

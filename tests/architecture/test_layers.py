@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from functools import lru_cache
+import gc
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -13,47 +14,49 @@ from tests.architecture.rules import Check, Module
 ROOT = Path(__file__).parents[2]
 
 
-@lru_cache(maxsize=1)
-def tree() -> tuple[Module, ...]:
+@pytest.fixture(scope="module")
+def tree() -> Iterator[tuple[Module, ...]]:
     """Every hand-written module of the project."""
     paths = sorted(
         path.relative_to(ROOT).as_posix()
         for root in rules.HAND_WRITTEN_ROOTS
         for path in (ROOT / root).rglob("*.py")
     )
-    return tuple(
+    gc.disable()  # it would search a million nodes of syntax trees again and again
+    yield tuple(
         Module(path, (ROOT / path).read_text(encoding="utf-8"))
         for path in paths
         if not rules.GENERATED.match(path)
     )
+    gc.enable()
 
 
 @pytest.mark.parametrize("check", rules.CHECKS, ids=lambda check: check.__name__)
-def test_the_source_tree_obeys_the_rules(check: Check) -> None:
-    findings = [finding for module in tree() for finding in check(module)]
+def test_the_source_tree_obeys_the_rules(check: Check, tree) -> None:
+    findings = [finding for module in tree for finding in check(module)]
     assert not findings, "\n".join(["", *findings])
 
 
-def test_the_rules_look_at_the_tree() -> None:
+def test_the_rules_look_at_the_tree(tree) -> None:
     """An empty tree would obey everything."""
-    names = {module.name for module in tree()}
+    names = {module.name for module in tree}
     assert {"millpond.wire.batch", "millpond_broker.storage.log", "millpond.cli"} <= names
 
 
-def test_every_crossing_is_in_use() -> None:
+def test_every_crossing_is_in_use(tree) -> None:
     """A crossing that nobody takes any more is a door left open."""
     taken = {
         rules.crossing_of(module.name, found.target)
-        for module in tree()
+        for module in tree
         if module.name
         for found in module.imports
     }
     assert set(rules.CROSSINGS) <= taken
 
 
-def test_the_lists_of_what_is_too_long_only_get_shorter() -> None:
+def test_the_lists_of_what_is_too_long_only_get_shorter(tree) -> None:
     """An exception that is no longer needed is taken off the list."""
-    sources = {module.path: module for module in tree()}
+    sources = {module.path: module for module in tree}
     for path, lines in rules.LONG_FILES.items():
         assert len(sources[path].source.splitlines()) > rules.FILE_LINES_MAX, path
         assert lines > rules.FILE_LINES_MAX
