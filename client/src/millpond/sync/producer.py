@@ -389,14 +389,15 @@ class BoundTopic(Generic[K, V]):
         record = inner.record(value, key, headers, timestamp)
         done = threading.Lock()
         done.acquire()
-        with self._lock:
-            writes = inner.pipeline.check_writable()
-            inner.require()
-            if not accumulator.crowded:
-                try:
+        try:  # outside the lock: Python 3.12 would not release it after an interrupt at the end of `except`
+            with self._lock:
+                writes = inner.pipeline.check_writable()
+                inner.require()
+                if not accumulator.crowded:
                     return self._put(lambda: inner.add(record[0], record[1], record[2], partition, record[3]))
-                except BufferFull:
-                    pass
+        except BufferFull:
+            pass
+        with self._lock:
             size = inner.measure(record[0], record[1], record[2])
         waiter = RoomWaiter(size, done.release, only_look=False)
         try:
