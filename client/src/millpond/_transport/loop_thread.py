@@ -27,6 +27,10 @@ LOOK_S: Final = 1.0
 """How often a waiting caller checks that the thread is still running."""
 CANCEL_S: Final = 5.0
 """How long an interrupted call may take to end in the loop's thread."""
+CALLS_END_S: Final = 1.0
+"""How long gRPC's own tasks may take to learn that their calls were cancelled. If the loop is closed before
+that, gRPC prints an error and keeps every later loop of the process alive.
+"""
 
 _guard = threading.RLock()
 _shared: LoopThread | None = None
@@ -107,6 +111,8 @@ class LoopThread:
             self._ended = True
             self._loop.run_until_complete(self._tasks.stop())
             self._loop.run_until_complete(self._loop.shutdown_asyncgens())
+            if left := asyncio.all_tasks(self._loop):
+                self._loop.run_until_complete(asyncio.wait(left, timeout=CALLS_END_S))
             self._logs.stop()
             self._loop.close()
 
