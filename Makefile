@@ -24,9 +24,9 @@ PROJECT ?= millpond
 PORT ?= 7070
 CLUSTER = --project '$(PROJECT)' --compose '$(COMPOSE)' --port $(PORT)
 
-# Most of the integration tests wait: four workers keep two cores busy. tests/conftest.py says which tests stay
+# Most of the integration tests wait: three workers keep two cores busy. tests/conftest.py says which tests stay
 # together, and which begin first.
-WORKERS ?= 4
+WORKERS ?= 3
 PYTEST = $(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadgroup --no-loadscope-reorder
 
 BIN := $(VENV)/bin
