@@ -55,7 +55,7 @@ async def test_a_partition_that_is_written_to_tells_its_high_watermark_with_the_
 
 
 async def test_followers_of_a_partition_at_rest_are_told_its_high_watermark_once(said: list[Any]) -> None:
-    """Rule 7: within a hundredth of a second, and with no batch."""
+    """Rule 7: after a moment, and with no batch."""
     async with brokers() as cluster:
         await written_to(cluster, said, 1)
         assert await cluster.settled() == 1

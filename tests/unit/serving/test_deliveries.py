@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from millpond.v1 import queues_pb2 as pb
 from millpond.wire.errors import BrokerNotReady, CorruptBatch
 from millpond.wire.record import TopicPartition
 from millpond_broker.core.queues.leases import Settlement, Verdict
@@ -16,9 +17,11 @@ from millpond_broker.core.queues.offsets import Range
 from millpond_broker.core.queues.progress import Again, Change
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 from millpond_broker.replication.partition import Bounds
+from millpond_broker.rpc import queues as rpc
 from millpond_broker.serving import deliveries as module
 from millpond_broker.serving import work
 from millpond_broker.serving.deliveries import Deliveries
+from millpond_broker.serving.gathering import AWAITED_MS, NEEDED_MS
 from millpond_broker.serving.work import WorkerOptions, WorkSession
 from millpond_broker.system import SystemClock
 
@@ -132,42 +135,28 @@ async def test_settled_messages_do_not_come_again_after_a_time_without_workers(b
     assert second.delivery.next_offset == 10
 
 
-class Instants(SystemClock):
-    """Its time of day is what a test says."""
-
-    ms = 1_000_000_013
-
-    def now_ms(self):
-        return self.ms
-
-
-async def test_outcomes_are_stored_at_instants_that_all_brokers_share(broker, monkeypatch):
-    """Steps of different partitions that reach their coordinator together cost one replicated write."""
-    slept = []
-
-    async def sleep(seconds):
-        slept.append(seconds)
-
-    delivery = broker.deliveries.of("g", TOPIC, 0)
-    delivery._clock = Instants()
-
-    def book(again=()):
-        return SimpleNamespace(is_urgent=False, book=SimpleNamespace(pending=SimpleNamespace(again=again)))
-
-    with monkeypatch.context() as patched:
-        patched.setattr(asyncio, "sleep", sleep)
-        for last, left_s in ((0, 0.027), (5000, 0.037)):
-            slept.clear()
-            await delivery._gather(book(), last)
-            assert sum(slept) == pytest.approx(left_s), "at a multiple of 40 or 50 ms"
-        for pending, is_awaited in ((book(), True), (book([5]), False)):
-            slept.clear()
-            delivery.is_awaited = is_awaited
-            await delivery._gather(pending, 0)
-            assert slept == [0.007], "at a multiple of 10 ms"
-        slept.clear()
-        await delivery._gather(SimpleNamespace(is_urgent=True), 5000)
-        assert not slept, "messages wait for it"
+@pytest.mark.parametrize(
+    ("verdict", "awaited", "hurries"),
+    [
+        (pb.VERDICT_ACK, False, set()),
+        (pb.VERDICT_ACK, None, {NEEDED_MS}),
+        (pb.VERDICT_ACK, True, {AWAITED_MS}),
+        (pb.VERDICT_NACK, False, {AWAITED_MS}),
+    ],
+)
+async def test_an_outcome_is_stored_sooner_if_something_depends_on_it(broker, verdict, awaited, hurries):
+    session = WorkSession(broker.deliveries, SystemClock())
+    session.begin(WorkerOptions("g", "w"))
+    session.start(1, TOPIC, 0)
+    session.grant(10)
+    async with asyncio.timeout(WAIT_S):
+        (leased,) = (await session.take()).leased
+        asked = set()
+        broker.deliveries.of("g", TOPIC, 0).gathering.hurry = asked.add
+        outcome = pb.Settlement(number=7, handle=1, ticket=leased.lease.ticket, end=1, verdict=verdict)
+        rpc._take(session, pb.WorkRequest(settlements=[outcome], awaited=awaited), "", "")
+        assert asked == hurries
+        assert [each.caller for each in (await session.take()).settled] == [7]
 
 
 async def test_a_new_leader_waits_until_it_knows_what_is_committed(broker, monkeypatch):

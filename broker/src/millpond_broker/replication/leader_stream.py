@@ -47,10 +47,11 @@ TURN_PUSHES: Final = 50
 
 AGAIN_SECONDS: Final = 0.2
 """The pause before a push is repeated whose data could not be read."""
-TELL_SECONDS: Final = 0.01
+TELL_SECONDS: Final = 0.05
 """How long a new high watermark waits for batches that can carry it. Separate messages were a third of all
-messages of a busy partition. The delay does no harm: few consumers read from followers, and a new leader
-determines it again."""
+messages of a busy partition. The delay does no harm: a new leader determines it again."""
+TELL_RACKS_SECONDS: Final = 0.01
+"""The same if brokers have racks, so that consumers may read from followers."""
 TELL_INTERNAL_SECONDS: Final = 0.5
 """The same for internal topics, which nobody reads from followers. A lone message of a work queue has one of
 its two writes there."""
@@ -279,12 +280,18 @@ class StreamToFollower:
 class StreamsToFollowers:
     """The current stream of each follower broker."""
 
-    def __init__(self, find: Callable[[Key], Partition | None], throttle: CatchUpThrottle) -> None:
+    def __init__(
+        self,
+        find: Callable[[Key], Partition | None],
+        throttle: CatchUpThrottle,
+        has_racks: Callable[[], bool],
+    ) -> None:
         self._find = find
         self._throttle = throttle
         # One stream for each other broker.
         self._current: dict[int, StreamToFollower] = {}
-        self._owed, self._owed_internal = _Owed(TELL_SECONDS), _Owed(TELL_INTERNAL_SECONDS)
+        self._owed = _Owed(lambda: TELL_RACKS_SECONDS if has_racks() else TELL_SECONDS)
+        self._owed_internal = _Owed(lambda: TELL_INTERNAL_SECONDS)
 
     async def serve(self, stream: PeerStream) -> None:
         """Serve a stream that another broker has opened, until it is closed."""
@@ -328,7 +335,7 @@ class StreamsToFollowers:
 class _Owed:
     """High watermarks that followers are told after so many seconds, unless they know them by then."""
 
-    def __init__(self, seconds: float) -> None:
+    def __init__(self, seconds: Callable[[], float]) -> None:
         self._seconds = seconds
         # For each partition, the first one since the last time.
         self._since: dict[Partition, int] = {}
@@ -338,7 +345,7 @@ class _Owed:
         """The high watermark of this partition has moved."""
         self._since.setdefault(partition, partition.high_watermark)
         if self._telling is None:
-            self._telling = asyncio.get_running_loop().call_later(self._seconds, self._tell)
+            self._telling = asyncio.get_running_loop().call_later(self._seconds(), self._tell)
 
     def _tell(self) -> None:
         self._telling = None

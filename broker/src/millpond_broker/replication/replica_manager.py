@@ -132,7 +132,9 @@ class Partitions:
             place_again=self._place_again,
         )
         throttle = CatchUpThrottle(options.catch_up_bytes_per_second, clock)
-        self._followers = StreamsToFollowers(self._held.get, throttle)
+        self._followers = StreamsToFollowers(
+            self._held.get, throttle, lambda: any(broker.rack for broker in self._image.brokers.values())
+        )
         self._image: MetadataImage = EMPTY
         # One stream for each broker that was ever followed.
         self._leaders: dict[int, StreamToLeader] = {}

@@ -21,6 +21,7 @@ from millpond_broker.rpc.convert import error_detail
 from millpond_broker.rpc.gate import gate, has_read, read_wait_seconds, reading_paced, topics_admitted
 from millpond_broker.serving.broker import Broker
 from millpond_broker.serving.context import current
+from millpond_broker.serving.gathering import AWAITED_MS, NEEDED_MS
 from millpond_broker.serving.queues import Queue, Wanted
 from millpond_broker.serving.work import Leased, Start, WorkerOptions, WorkMessage, WorkSession
 
@@ -217,6 +218,10 @@ def _take(session: WorkSession, request: pb.WorkRequest, client_id: str, address
         session.start(start.handle, start.topic_id, start.partition, work_start)
     for settlement in request.settlements:
         session.settle(settlement.handle, _settlement(settlement))
+    if request.awaited:
+        session.hurry(AWAITED_MS)
+    elif request.settlements and not request.HasField("awaited"):
+        session.hurry(NEEDED_MS)
     if request.revoke:
         session.revoke()
     if request.credit:

@@ -27,6 +27,7 @@ from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import Partitions
 from millpond_broker.serving.batches import Keys
 from millpond_broker.serving.dead_letters import DeadLetters, Postman
+from millpond_broker.serving.gathering import AWAITED_MS, BUSY_MESSAGES, BUSY_MS, NEEDED_MS, Gathering
 from millpond_broker.serving.moved import Moved
 from millpond_broker.serving.rates import Rates
 from millpond_broker.serving.turns import OFFER_SECONDS, Taker, Turns
@@ -34,12 +35,6 @@ from millpond_broker.system import Clock
 
 _log: Final = logging.getLogger(__name__)
 
-GATHER_MS: Final = ((1000, 50), (0, 40))
-"""For how long outcomes are gathered at most, to be stored together, if the last step had at least so many
-messages. Each step is a replicated write, and costs three brokers some milliseconds.
-"""
-LOOK_MS: Final = 10
-"""The same, if somebody waits for an outcome, or messages are to come again."""
 RETRY_SECONDS: Final = 0.1
 """After the coordinator did not answer."""
 LEASE_LOOK_SECONDS: Final = 0.05
@@ -96,8 +91,7 @@ class PartitionDelivery:
         self._wake = asyncio.Event()
         self._has_changes = asyncio.Event()
         self._is_superseded = False
-        self.is_awaited = False
-        """Somebody waits until something is stored."""
+        self.gathering: Final = Gathering(clock)
         self._has_lease = has_lease
         self._level = level
         self._settings = settings
@@ -165,7 +159,14 @@ class PartitionDelivery:
         if delivery is None or delivery.is_in_order or delivery.is_full:
             self._wake.set()
         elif delivery.book.has_changes:
-            self._has_changes.set()
+            self._store_soon(delivery)
+
+    def _store_soon(self, delivery: Delivery) -> None:
+        self._has_changes.set()
+        if delivery.is_urgent or delivery.book.pending.again:
+            self.gathering.hurry(AWAITED_MS)
+        elif delivery.is_in_order or delivery.is_full or delivery.book.pending.leased_to:
+            self.gathering.hurry(NEEDED_MS)
 
     # --- life -----------------------------------------------------------------------------------------
 
@@ -278,7 +279,7 @@ class PartitionDelivery:
                     self.is_quiet = not delivery.workers and not delivery.doubtful
                     break
                 if delivery.book.has_changes:
-                    self._has_changes.set()
+                    self._store_soon(delivery)
                 if has_letters:
                     self._postman.call()
                 if self._has_room_at <= now:
@@ -363,7 +364,10 @@ class PartitionDelivery:
             await self._has_changes.wait()
             self._has_changes.clear()
             last, settled = self.moved.settled - settled, self.moved.settled
-            await self._gather(delivery, last)
+            if last >= BUSY_MESSAGES:
+                self.gathering.hurry(BUSY_MS)
+            if not delivery.is_urgent:
+                await self.gathering.wait()
             change = delivery.changes()
             if change is not None and self._level() < RECEIPTS_LEVEL:
                 change = change._replace(expired=0, dead=())  # older brokers have no field for them
@@ -379,20 +383,6 @@ class PartitionDelivery:
                 taker, number = caller
                 taker.settled(answer._replace(caller=number))
             self._wake.set()
-
-    async def _gather(self, delivery: Delivery, last: int) -> None:
-        """Wait for more outcomes, until an instant that all partitions and brokers share: steps that reach a
-        coordinator together cost one replicated write. `last`: messages of the last step.
-        """
-        tick_ms = next(tick_ms for least, tick_ms in GATHER_MS if last >= least)
-        left_ms = tick_ms - self._clock.now_ms() % tick_ms
-        while left_ms > 0 and not delivery.is_urgent:
-            part_ms = left_ms % LOOK_MS or LOOK_MS
-            await asyncio.sleep(part_ms / 1000)
-            left_ms -= part_ms
-            if self.is_awaited or delivery.book.pending.again:
-                break
-        self.is_awaited = False
 
     async def _is_stored(self, change: Change) -> bool:
         """False: another leader has loaded, or the leadership is over."""

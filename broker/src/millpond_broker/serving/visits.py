@@ -11,6 +11,7 @@ from millpond.wire.errors import MillpondError
 from millpond_broker.core.queues.delivery import Delivery
 from millpond_broker.core.queues.leases import Answer
 from millpond_broker.serving.deliveries import PartitionDelivery
+from millpond_broker.serving.gathering import AWAITED_MS
 
 _numbers: Final = count(1)
 
@@ -46,7 +47,7 @@ class Visit:
 
     async def answers(self, count: int = 1) -> list[Answer]:
         """Wait until what was changed with `caller` is stored."""
-        self._delivery.is_awaited = True
+        self._delivery.gathering.hurry(AWAITED_MS)
         self._delivery.wake()
         while len(self._answers) < count:
             await self.move()

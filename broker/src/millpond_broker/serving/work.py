@@ -215,6 +215,11 @@ class WorkSession:
         settlement = settlement._replace(caller=(work, settlement.caller))
         delivery.settle(work.worker, settlement, self.clock.now_ms())
 
+    def hurry(self, interval_ms: int) -> None:
+        """The worker may wait until its outcomes are stored; see `Gathering.hurry`."""
+        for work in self._works.values():
+            work.delivery.gathering.hurry(interval_ms)
+
     def ping(self, number: int) -> None:
         """The worker lives, and works on what it holds."""
         self._pong = number

@@ -46,7 +46,7 @@ WORK_STATE_WAITING: WorkState
 WORK_STATE_DEAD: WorkState
 
 class WorkRequest(_message.Message):
-    __slots__ = ("worker", "start", "credit", "settlements", "ping", "done", "revoke")
+    __slots__ = ("worker", "start", "credit", "settlements", "ping", "done", "revoke", "awaited")
     WORKER_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     CREDIT_FIELD_NUMBER: _ClassVar[int]
@@ -54,6 +54,7 @@ class WorkRequest(_message.Message):
     PING_FIELD_NUMBER: _ClassVar[int]
     DONE_FIELD_NUMBER: _ClassVar[int]
     REVOKE_FIELD_NUMBER: _ClassVar[int]
+    AWAITED_FIELD_NUMBER: _ClassVar[int]
     worker: Worker
     start: _containers.RepeatedCompositeFieldContainer[WorkStart]
     credit: int
@@ -61,7 +62,8 @@ class WorkRequest(_message.Message):
     ping: int
     done: bool
     revoke: bool
-    def __init__(self, worker: _Optional[_Union[Worker, _Mapping]] = ..., start: _Optional[_Iterable[_Union[WorkStart, _Mapping]]] = ..., credit: _Optional[int] = ..., settlements: _Optional[_Iterable[_Union[Settlement, _Mapping]]] = ..., ping: _Optional[int] = ..., done: bool = ..., revoke: bool = ...) -> None: ...
+    awaited: bool
+    def __init__(self, worker: _Optional[_Union[Worker, _Mapping]] = ..., start: _Optional[_Iterable[_Union[WorkStart, _Mapping]]] = ..., credit: _Optional[int] = ..., settlements: _Optional[_Iterable[_Union[Settlement, _Mapping]]] = ..., ping: _Optional[int] = ..., done: bool = ..., revoke: bool = ..., awaited: bool = ...) -> None: ...
 
 class Worker(_message.Message):
     __slots__ = ("group", "worker_id", "concurrency", "retries", "order", "rate")

@@ -69,6 +69,30 @@ async def test_a_late_outcome_is_told_also_when_it_is_awaited_afterwards():
         await settlement
 
 
+@pytest.mark.parametrize("is_closing", [False, True])
+async def test_the_broker_is_told_once_that_somebody_waits_for_an_outcome_that_it_has(is_closing):
+    worker = Worker()
+    message = worker.lease(ticket=1)
+    message.ack()
+    assert not worker.desk.request(worker.stream, 0.0).is_awaited
+    if is_closing:
+        worker.desk.hurry()
+    else:
+        message.lease.settled(message)
+    assert worker.desk.inbox.is_woken
+    assert worker.desk.request(worker.stream, 0.0).is_awaited
+    assert not worker.desk.request(worker.stream, 0.0)
+
+
+async def test_a_worker_pings_sooner_while_it_has_messages():
+    worker = Worker()
+    assert not worker.desk.request(worker.stream, 3.5).ping
+    assert worker.desk.request(worker.stream, 4.0).ping
+    worker.lease(ticket=1)
+    assert not worker.desk.request(worker.stream, 6.5).ping
+    assert worker.desk.request(worker.stream, 7.0).ping
+
+
 async def test_an_outcome_can_be_awaited_again_after_a_time_out():
     worker = Worker()
     settlement = worker.lease(ticket=1).ack()

@@ -25,7 +25,7 @@ from millpond_broker.core.queues.waiting import Waiting
 AWAY_S: Final = 5.0
 """For a worker whose stream broke to come back, and for all of them after a fail-over."""
 SILENCE_S_MIN: Final = 10.0
-"""However short the leases of a queue are: a worker says every 3 s that it is alive."""
+"""However short the leases of a queue are: a worker says every 3 or 4 s that it is alive."""
 LEADER_LEASE_S: Final = 5.0
 """For so long after an election the leader before may still lease."""
 AHEAD_MAX: Final = 20_000

@@ -257,6 +257,13 @@ class Desk:
         self.collect(now)
         return stream.lane.request(stream, self._room(stream.lane, now), now)
 
+    def hurry(self) -> None:
+        """Have brokers store at once the outcomes that are not durable yet."""
+        for lane in self.lanes:
+            for partition in lane.partitions.values():
+                partition.is_awaited = bool(partition.leases)
+        self.inbox.wake()
+
     def _room(self, lane: Lane, now: float) -> int:
         """Messages that brokers may send for a lane: what handlers can begin soon.
 

@@ -27,6 +27,8 @@ from millpond.wire.record import TopicPartition
 
 PING_S: Final = 3.0
 """Between two pings, by which brokers know that the worker lives."""
+IDLE_PING_S: Final = 4.0
+"""The same on a stream of which it has no messages. Pings are all that idle workers cost a broker."""
 SILENT_S: Final = 8.0
 """Without an answer to a ping, after which a stream is given up."""
 HUNGRY_S: Final = 0.02
@@ -66,6 +68,8 @@ class Partition:
     """By ticket, until all outcomes are durable."""
     outcomes: list[Outcome] = field(default_factory=list)
     """To be sent."""
+    is_awaited: bool = False
+    """The broker is to be told that somebody waits for an outcome."""
     batches: list[RecordBatch[Any, Any]] = field(default_factory=list)
     """Those that came last, in order."""
     keys: dict[int, bytes | None] = field(default_factory=dict)
@@ -93,9 +97,11 @@ class Request(NamedTuple):
     ping: int = 0
     revoke: bool = False
     """Credit that the broker had does not count any more."""
+    is_awaited: bool = False
+    """Somebody waits until an outcome is durable, which this request or an earlier one has."""
 
     def __bool__(self) -> bool:
-        return bool(self.start or self.credit or self.outcomes or self.ping or self.revoke)
+        return any(self)
 
 
 class Leased(NamedTuple):
@@ -144,6 +150,11 @@ class Stream:
     asked_at: float = 0.0
     """When it got credit after it had used up all of it."""
     pinged_at: float = 0.0
+
+    @property
+    def has_messages(self) -> bool:
+        """Whether the worker has messages from this broker whose outcomes are not durable."""
+        return any(partition.leases for partition in self.partitions.values())
 
     def is_silent(self, now: float) -> bool:
         """Whether the broker has not answered in time."""
@@ -298,8 +309,10 @@ class Lane:
             )
             for each in start
         ]
-        outcomes = []
+        outcomes, is_awaited = [], False
         for partition in stream.partitions.values():
+            if partition.is_awaited:
+                partition.is_awaited, is_awaited = False, True
             if not partition.outcomes:
                 continue
             todo, partition.outcomes = partition.outcomes, []
@@ -316,10 +329,11 @@ class Lane:
             self.asked, stream.asked_at = stream, now
         stream.credit += credit
         ping = 0
-        if now - stream.pinged_at >= PING_S:
+        unpinged_s = now - stream.pinged_at
+        if unpinged_s >= IDLE_PING_S or (unpinged_s >= PING_S and stream.has_messages):
             stream.pinged_at, ping = now, self._number()
         revoke, stream.is_revoked = stream.is_revoked, False
-        return Request(starts, credit, outcomes, ping, revoke)
+        return Request(starts, credit, outcomes, ping, revoke, is_awaited)
 
     def revoke(self) -> None:
         """Brokers may send nothing more for now."""

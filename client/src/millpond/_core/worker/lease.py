@@ -143,6 +143,8 @@ class Lease:
                 if self._waiting is None:
                     self._waiting = {}
                 self._waiting[offset] = waiting
+                self.partition.is_awaited = True
+                self._inbox.wake()
         done: Awaitable[None] = waiting
         return done
 

@@ -233,6 +233,7 @@ class Taking:
                 self._changed.clear()
                 await self._changed.wait()
             left = DURABLE_S if deadline is None else max(0.0, deadline - self._loop.time())
+            self._desk.hurry()
             async with asyncio.timeout(left):
                 while not self._desk.is_settled:
                     self._changed.clear()

@@ -1,0 +1,60 @@
+"""When a partition's leader stores the outcomes of queue messages that it has gathered.
+
+Each step is a replicated write, and costs three brokers some milliseconds. So steps wait for a tick: a
+multiple of some interval on the wall clock. All partitions and brokers share these instants, and steps that
+reach a coordinator together cost one write. Until then, a worker keeps its outcomes for another leader.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from millpond_broker.system import Clock
+
+UNHURRIED_MS: Final = 120
+"""The interval if nothing depends on the step."""
+BUSY_MS: Final = 50
+"""After a step of BUSY_MESSAGES, for only so many messages of a partition may be in work."""
+BUSY_MESSAGES: Final = 1000
+NEEDED_MS: Final = 40
+"""If other messages may be held up, or a worker is too old to say whether it waits."""
+AWAITED_MS: Final = 10
+"""If somebody waits for an outcome, or messages are to come again."""
+
+
+class Gathering:
+    """The wait before each step of one partition."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._interval_ms = UNHURRIED_MS
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_due = asyncio.Event()
+
+    def hurry(self, interval_ms: int) -> None:
+        """Store the next step at a multiple of this interval, unless it is due before."""
+        if interval_ms < self._interval_ms:
+            self._interval_ms = interval_ms
+            if self._timer is not None:
+                self._set_timer()
+
+    async def wait(self) -> None:
+        """Wait until the next step is due. The one after it is not in a hurry yet."""
+        self._is_due.clear()
+        self._set_timer()
+        try:
+            await self._is_due.wait()
+        finally:
+            assert self._timer is not None, "it was set above"
+            self._timer.cancel()
+            self._timer, self._interval_ms = None, UNHURRIED_MS
+
+    def _set_timer(self) -> None:
+        loop = asyncio.get_running_loop()
+        at = loop.time() + (self._interval_ms - self._clock.now_ms() % self._interval_ms) / 1000
+        if self._timer is not None:
+            if self._timer.when() <= at:
+                return
+            self._timer.cancel()
+        self._timer = loop.call_at(at, self._is_due.set)

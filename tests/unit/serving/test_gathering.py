@@ -1,0 +1,52 @@
+"""Steps of different partitions are stored at the same instants, and sooner if somebody waits."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from millpond_broker.serving.gathering import AWAITED_MS, BUSY_MS, NEEDED_MS, Gathering
+from tests.sim.loop import SimLoop, simulated
+
+
+class LoopClock:
+    def now_ms(self):
+        return round(1000 * asyncio.get_running_loop().time())
+
+
+def due_at_ms(*hurries, steps=1):
+    """When each step is due. The first is gathered from 13 ms on; `hurries` are times and intervals."""
+
+    async def main():
+        loop, clock = asyncio.get_running_loop(), LoopClock()
+        await asyncio.sleep((1200 - clock.now_ms() % 1200) / 1000)
+        gathering, began_ms, found = Gathering(clock), clock.now_ms(), []
+        for at_ms, interval_ms in hurries:
+            loop.call_later(at_ms / 1000, gathering.hurry, interval_ms)
+        await asyncio.sleep(0.013)
+        for _ in range(steps):
+            await gathering.wait()
+            found.append(clock.now_ms() - began_ms)
+        return found
+
+    with simulated(SimLoop()) as loop:
+        return loop.run_for(main(), 10)
+
+
+@pytest.mark.parametrize(
+    ("hurries", "at_ms"),
+    [
+        ([], 120),
+        ([(1, NEEDED_MS)], 40),
+        ([(1, AWAITED_MS), (2, NEEDED_MS)], 20),
+        ([(63, AWAITED_MS)], 70),
+        ([(1, BUSY_MS), (43, NEEDED_MS)], 50),
+    ],
+)
+def test_a_step_is_due_at_the_first_instant_that_was_asked_for(hurries, at_ms):
+    assert due_at_ms(*hurries) == [at_ms]
+
+
+def test_a_hurry_counts_for_one_step():
+    assert due_at_ms((1, AWAITED_MS), steps=3) == [20, 120, 240]
