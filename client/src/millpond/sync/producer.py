@@ -389,6 +389,7 @@ class BoundTopic(Generic[K, V]):
         record = inner.record(value, key, headers, timestamp)
         done = threading.Lock()
         done.acquire()
+        writes = None
         try:  # outside the lock: Python 3.12 would not release it after an interrupt at the end of `except`
             with self._lock:
                 writes = inner.pipeline.check_writable()
