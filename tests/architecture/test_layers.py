@@ -22,12 +22,13 @@ def tree() -> Iterator[tuple[Module, ...]]:
         for root in rules.HAND_WRITTEN_ROOTS
         for path in (ROOT / root).rglob("*.py")
     )
-    gc.disable()  # it would search a million nodes of syntax trees again and again
-    yield tuple(
+    modules = tuple(
         Module(path, (ROOT / path).read_text(encoding="utf-8"))
         for path in paths
         if not rules.GENERATED.match(path)
     )
+    gc.disable()  # it would search a million nodes of syntax trees again and again
+    yield modules
     gc.enable()
 
 

@@ -159,6 +159,20 @@ async def test_an_outcome_is_stored_sooner_if_something_depends_on_it(broker, ve
         assert [each.caller for each in (await session.take()).settled] == [7]
 
 
+@pytest.mark.parametrize("what", ["is_in_order", "is_full", "leased_to", "posting"])
+async def test_a_step_that_holds_up_other_messages_is_stored_sooner(broker, what):
+    pending = SimpleNamespace(again={}, leased_to=0, posting=None)
+    state = SimpleNamespace(is_urgent=False, is_in_order=False, is_full=False)
+    state.book = SimpleNamespace(pending=pending)
+    delivery, asked = broker.deliveries.of("g", TOPIC, 0), []
+    delivery.gathering.hurry = asked.append
+    delivery._store_soon(state)
+    assert asked == []
+    setattr(state if hasattr(state, what) else pending, what, 1)
+    delivery._store_soon(state)
+    assert asked == [NEEDED_MS]
+
+
 async def test_a_new_leader_waits_until_it_knows_what_is_committed(broker, monkeypatch):
     """It could not read what was leased before."""
     monkeypatch.setattr(Leader, "epoch_start", 10)

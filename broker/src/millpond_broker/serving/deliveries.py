@@ -163,9 +163,10 @@ class PartitionDelivery:
 
     def _store_soon(self, delivery: Delivery) -> None:
         self._has_changes.set()
-        if delivery.is_urgent or delivery.book.pending.again:
+        pending = delivery.book.pending
+        if delivery.is_urgent or pending.again:
             self.gathering.hurry(AWAITED_MS)
-        elif delivery.is_in_order or delivery.is_full or delivery.book.pending.leased_to:
+        elif delivery.is_in_order or delivery.is_full or pending.leased_to or pending.posting is not None:
             self.gathering.hurry(NEEDED_MS)
 
     # --- life -----------------------------------------------------------------------------------------

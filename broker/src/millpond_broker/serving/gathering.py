@@ -18,7 +18,7 @@ BUSY_MS: Final = 50
 """After a step of BUSY_MESSAGES, for only so many messages of a partition may be in work."""
 BUSY_MESSAGES: Final = 1000
 NEEDED_MS: Final = 40
-"""If other messages may be held up, or a worker is too old to say whether it waits."""
+"""If other messages or dead letters may be held up, or a worker is too old to say whether it waits."""
 AWAITED_MS: Final = 10
 """If somebody waits for an outcome, or messages are to come again."""
 

@@ -218,7 +218,9 @@ class WorkSession:
     def hurry(self, interval_ms: int) -> None:
         """The worker may wait until its outcomes are stored; see `Gathering.hurry`."""
         for work in self._works.values():
-            work.delivery.gathering.hurry(interval_ms)
+            delivery = work.delivery.delivery
+            if delivery is not None and delivery.book.pending:
+                work.delivery.gathering.hurry(interval_ms)
 
     def ping(self, number: int) -> None:
         """The worker lives, and works on what it holds."""

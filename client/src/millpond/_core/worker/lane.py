@@ -28,7 +28,7 @@ from millpond.wire.record import TopicPartition
 PING_S: Final = 3.0
 """Between two pings, by which brokers know that the worker lives."""
 IDLE_PING_S: Final = 4.0
-"""The same on a stream of which it has no messages. Pings are all that idle workers cost a broker."""
+"""The same on a stream from which it holds no messages. Pings are all that idle workers cost a broker."""
 SILENT_S: Final = 8.0
 """Without an answer to a ping, after which a stream is given up."""
 HUNGRY_S: Final = 0.02
@@ -277,6 +277,7 @@ class Lane:
             if of is partition:
                 del stream.sent[number]
                 partition.outcomes.append(outcome)
+                partition.is_awaited = True  # it may be, and is late already
         if partition.order is not None:
             for message in partition.order.reset():  # what is not named never reached the worker
                 self._forget(message)
