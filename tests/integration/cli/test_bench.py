@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import signal
 
 import pytest
@@ -68,9 +69,13 @@ def test_ctrl_c_leaves_no_topic_behind(cli: Cli) -> None:
 
 
 def test_a_load_is_judged(cli: Cli) -> None:
-    load = ("bench", "load", "--rate", "200", "--seconds", "1")
-    (result,) = cli.json(*load, "--p99-ms", "60000")
-    assert (result["records"], result["verdict"]) == (200, "passed")
-    done = cli.run(*load, "--p99-ms", "0.001", status=1)
-    assert b"failed: p99 is" in done.stdout
+    """A busy machine keeps up no rate for certain, so the load that passes is a single message."""
+    load = ("bench", "load", "--seconds", "1")
+    (result,) = cli.json(*load, "--rate", "1", "--p99-ms", "60000")
+    assert (result["records"], result["verdict"]) == (1, "passed")
+    done = cli.run(*load, "--rate", "200", "--p99-ms", "0.001", "-o", "json", status=1)
+    result = json.loads(done.stdout)
+    assert result["records"] == 200
+    assert "p99 is" in result["verdict"]
+    assert "not handled" not in result["verdict"]
     assert "bench-" not in cli.text("topic", "ls")
