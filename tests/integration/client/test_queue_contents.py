@@ -142,7 +142,7 @@ async def test_a_message_is_followed_to_where_it_is(client: Client, millpond_top
     admin, topic = client.admin, millpond_topic
     group = await worked_on(client, topic, partitions=1)
     async with client.consumer(topic, group=f"{topic}-readers", commit="manual") as consumer:
-        await consumer.poll(1)
+        await consumer.poll(1, timeout=60)
         await consumer.commit({TopicPartition(topic, 0): 3})
     await described(client, topic, group, lambda found: found.workers == 0)
 

@@ -308,12 +308,12 @@ async def test_a_bad_record_is_raised_once_and_passed(broker: ScriptedBroker, cl
         assert consumer.position("t", 0) == 2
         assert (await anext(consumer)).value == 3
         await consumer.seek("t", 0, offset=0)
-        assert [record.value for record in await consumer.poll()] == [1]
+        assert [record.value for record in await consumer.poll(timeout=60)] == [1]
         with pytest.raises(DeserializationError):
-            await consumer.poll()
-        assert [record.value for record in await consumer.poll()] == [3]
+            await consumer.poll(timeout=60)
+        assert [record.value for record in await consumer.poll(timeout=60)] == [3]
     async with client.consumer("t", value_deserializer=int, on_bad_record="deliver") as consumer:
-        records = await consumer.poll()
+        records = await consumer.poll(timeout=60)
         assert [record.value for record in records] == [1, b"x", 3]
         assert [record.error is not None for record in records] == [False, True, False]
 

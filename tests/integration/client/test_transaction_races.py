@@ -86,7 +86,7 @@ async def test_a_transaction_is_not_committed_without_offsets_that_were_cancelle
         client.consumer(millpond_topic, group=millpond_topic) as consumer,
         producer.transaction() as transaction,
     ):
-        assert await consumer.poll()
+        assert await consumer.poll(timeout=60)
         await producer.enqueue(millpond_topic, b"made of a")
         with suppress(TimeoutError):
             async with asyncio.timeout(0):

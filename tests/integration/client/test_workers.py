@@ -300,7 +300,7 @@ async def test_run_opens_a_worker_and_tells_why_handlers_fail(client: Client, ca
     running = asyncio.create_task(worker.run(handle))
     await until(lambda: "has failed" in caplog.text)
     async with client.consumer(topic) as consumer:  # a queue does not mind other readers
-        assert len(await consumer.poll(20)) > 0
+        assert len(await consumer.poll(20, timeout=60)) > 0
     await worker.close()
     await running
     (record,) = [record for record in caplog.records if "has failed" in record.message]

@@ -160,7 +160,7 @@ async def test_a_transaction_of_nothing_but_offsets_commits_the_latest(
         producer.transaction() as transaction,
     ):
         for _ in range(3):
-            assert await consumer.poll(max_records=1)
+            assert await consumer.poll(max_records=1, timeout=60)
             await transaction.commit_offsets(consumer)
     assert [each.lag_records for each in (await client.admin.describe_group(name)).offsets] == [0, 0, 0]
 

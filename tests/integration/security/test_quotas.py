@@ -85,10 +85,10 @@ async def test_what_a_tenant_may_not_have_is_refused(cluster: Secured) -> None:
         with pytest.raises(QuotaExceeded, match="stored_bytes"):
             await fill(producer)
     async with shop.consumer("a", group="one", stop="end") as consumer:
-        assert len(await consumer.poll(max_records=1)) == 1
+        assert len(await consumer.poll(max_records=1, timeout=60)) == 1
     with pytest.raises(QuotaExceeded, match="groups"):
         async with shop.consumer("a", group="two", stop="end") as consumer:
-            await consumer.poll()
+            await consumer.poll(timeout=60)
 
 
 async def test_with_too_many_connections_a_client_cannot_connect(cluster: Secured) -> None:

@@ -97,10 +97,10 @@ async def test_a_writer_writes_and_a_reader_reads_also_companions(cluster: Secur
             await producer.send("orders", b"v")
     with pytest.raises(Forbidden):
         async with writer.consumer("orders", stop="end") as consumer:
-            await consumer.poll()
+            await consumer.poll(timeout=60)
     with pytest.raises(Forbidden):
         async with reader.consumer("orders", group="of-others", stop="end") as consumer:
-            await consumer.poll()
+            await consumer.poll(timeout=60)
 
 
 async def test_what_may_not_be_scheduled_takes_nothing_else_along(cluster: Secured) -> None:
@@ -123,7 +123,7 @@ async def test_who_loses_a_right_is_refused_on_open_streams_too(cluster: Secured
     alice = await cluster.client("alice")
     async with alice.producer() as producer, alice.consumer("orders") as consumer:
         await producer.send("orders", b"1")
-        assert [record.value for record in await consumer.poll(max_records=1)] == [b"1"]
+        assert [record.value for record in await consumer.poll(max_records=1, timeout=60)] == [b"1"]
         for operation in ("read", "write"):
             await cluster.admin.admin.remove_rule("alice", operation, "topic:orders")
         with pytest.raises(Forbidden):

@@ -84,10 +84,10 @@ def test_a_consumer_reads_in_every_way(client: millpond.sync.Client, topic: str)
     with client.producer() as producer:
         producer.send_many(topic, [b"v"] * 3000, partition=1)
     with client.consumer(topic, partitions=[1]) as consumer:
-        assert len(consumer.poll(max_records=10)) == 10
+        assert len(consumer.poll(max_records=10, timeout=60)) == 10
         assert consumer.position(topic, 1) == 10
         consumer.seek(topic, 1, offset=2990)
-        assert [record.offset for record in consumer.poll()] == list(range(2990, 3000))
+        assert [record.offset for record in consumer.poll(timeout=60)] == list(range(2990, 3000))
         assert consumer.poll(timeout=0.01) == []
         with pytest.raises(ValueError, match="seconds are timeout="):
             consumer.poll(1.0)
