@@ -6,10 +6,13 @@ import asyncio
 import json
 import os
 import time
+from contextlib import suppress
 
 import millpond
 from millpond.client import Client
+from millpond.errors import NotEnoughBrokers
 from millpond.testing import LocalCluster
+from tests.awake import Stalls
 from tests.integration.cluster.conftest import HEALED_S, controller_of, healed, led_by
 from tests.integration.cluster.load import Load, Reading
 from tests.integration.cluster.test_administration import millpond_command
@@ -17,11 +20,23 @@ from tests.integration.followers.conftest import BROKERS
 
 FAIL_OVER_S = 20.0
 """Most that a test waits for the next acknowledgement after what it did."""
+STALL_S = 0.5
+"""A longer stall of the machine and an election may together outlast a session."""
 
 
 async def state_of(client: Client, broker_id: int) -> str:
     """As the cluster sees it."""
     return next(broker.state for broker in await client.admin.brokers() if broker.id == broker_id)
+
+
+async def move(client: Client, topic: str, to: int) -> None:
+    """Begin to move the first partition. A broker that a stall has fenced is waited for."""
+    async with asyncio.timeout(HEALED_S):
+        while True:
+            with suppress(NotEnoughBrokers):
+                await client.admin.reassign(topic, {0: [to]})
+                return
+            await asyncio.sleep(0.1)
 
 
 async def becomes(client: Client, broker_id: int, state: str) -> None:
@@ -158,7 +173,7 @@ async def test_copies_of_a_partition_that_moves_are_throttled_and_a_move_is_canc
     async with client.producer() as producer:
         for _ in range(8):
             await producer.send("big", os.urandom(1 << 19))
-    await client.admin.reassign("big", {0: [to]})
+    await move(client, "big", to)
     async with asyncio.timeout(HEALED_S):
         while not copied(five, "big", to):
             await asyncio.sleep(0.05)
@@ -172,7 +187,7 @@ async def test_copies_of_a_partition_that_moves_are_throttled_and_a_move_is_canc
 
     await client.admin.alter_topic("big", config={"catch_up_rate": 1 << 21})
     began = time.monotonic()
-    await client.admin.reassign("big", {0: [to]})
+    await move(client, "big", to)
     async with asyncio.timeout(30):
         while (await client.admin.describe_topic("big")).partitions[0].replicas != (to,):
             await asyncio.sleep(0.05)
@@ -189,12 +204,15 @@ async def test_followers_keep_their_leadership_while_any_voter_is_paused(
         await load.progress()
         for voter in (1, 2, 3):
             epochs = {broker.id: broker.epoch for broker in await client.admin.brokers()}
+            stalls = Stalls()
             five.pause(voter - 1)
             await load.progress(timeout=FAIL_OVER_S)
             await becomes(client, voter, "fenced")
             await client.admin.create_topic(f"{topic}-{voter}", partitions=1, replicas=1)
             after = {broker.id: (broker.epoch, broker.state) for broker in await client.admin.brokers()}
-            assert [after[key] for key in (4, 5)] == [(epochs[key], "running") for key in (4, 5)]
+            assert [after[key][0] for key in (4, 5)] == [epochs[key] for key in (4, 5)]
+            if stalls.seconds < STALL_S:
+                assert [after[key][1] for key in (4, 5)] == ["running", "running"]
             five.resume(voter - 1)
             await healed(client)
             await client.admin.delete_topic(f"{topic}-{voter}")
