@@ -51,7 +51,9 @@ async def test_the_status_asks_every_broker_and_waits_two_seconds_for_one_that_h
         assert (await client.admin.status()).silent == {2: "no answer within 2 s"}
         assert awake() - began < 10.0
         await two.stop()
-        assert (await client.admin.status()).silent == {2: "connection refused"}
+        async with asyncio.timeout(60):  # the first call may still find the connection, which is closing
+            while (silent := (await client.admin.status()).silent) != {2: "connection refused"}:
+                assert list(silent) == [2]
 
 
 async def test_the_status_prefers_a_broker_in_contact_with_the_controller(pair: Pair) -> None:
