@@ -60,9 +60,10 @@ def _figure(measured: Measured) -> str:
 
 def asked(found: Sequence[Measured]) -> Iterator[str]:
     """Yield the lines of the table of targets."""
-    yield "| asked for | measured | how |\n| --- | --- | --- |"
+    yield "| asked for | measured | met | how |\n| --- | --- | --- | --- |"
     for each in found:
-        yield f"| {each['asked']} | {each['measured']} | {each['how']} |"
+        met = "yes" if each["is_met"] else "**no**"
+        yield f"| {each['asked']} | {each['measured']} | {met} | {each['how']} |"
 
 
 def filled(page: str, name: str, lines: Iterator[str]) -> str:
