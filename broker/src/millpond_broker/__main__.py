@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 
-from millpond_broker.app import main
-
 if __name__ == "__main__":
+    # Modules stay to the end. Searching them for garbage while they load would take a quarter of the start.
+    gc.disable()
+    from millpond_broker.app import main
+
+    gc.freeze()
+    gc.enable()
     sys.exit(main())
