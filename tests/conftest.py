@@ -4,7 +4,6 @@ import gc
 import os
 import signal
 from collections.abc import Generator
-from pathlib import Path
 
 import hypothesis
 import pytest
@@ -30,11 +29,13 @@ hypothesis.settings.register_profile(
 )
 hypothesis.settings.load_profile("millpond")
 
-ROOT = Path(__file__).parents[1]
+TOGETHER = ("tests/integration/kafka", "tests/integration/gateway", "tests/integration/cli")
+"""All files of each share a broker and gateways, so they go to one worker: only that one starts them."""
 FIRST = (
-    "tests/integration/gateway/test_clients.py",
+    *TOGETHER,
     "tests/architecture",
     "tests/property/test_brokers.py",
+    "tests/integration/followers",
     "tests/integration/cluster",
     "tests/integration",
 )
@@ -58,6 +59,7 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         gc.collect()
         gc.freeze()
+        gc.set_threshold(10_000)  # as in a broker
         gc.enable()
 
 
@@ -70,8 +72,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     )
     for item in items:
         if not any(_is_in(item, path) for path in APART):
-            item.add_marker(pytest.mark.xdist_group(str(item.path)))
+            group = next((path for path in TOGETHER if _is_in(item, path)), str(item.path))
+            item.add_marker(pytest.mark.xdist_group(group))
 
 
 def _is_in(item: pytest.Item, path: str) -> bool:
-    return item.path.is_relative_to(ROOT / path)
+    return item.nodeid.startswith((f"{path}/", f"{path}::"))

@@ -508,7 +508,7 @@ def check_exemptions(module: Module) -> list[str]:
     """A comment that silences a tool names the rule, and the reason on the same line."""
     return [
         module.at(line, "says which rule it silences, but not why (or not even which)")
-        for line, comment in module.comments.items()
+        for line, comment in (module.comments if _EXEMPTION.search(module.source) else {}).items()
         if _EXEMPTION.search(comment) and not _EXEMPTION_WITH_REASON.search(comment)
     ]
 

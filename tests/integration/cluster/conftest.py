@@ -1,4 +1,4 @@
-"""One cluster of three real brokers for all of these tests: each leaves it whole."""
+"""A cluster of three real brokers for the tests of each file. Each test leaves it whole."""
 
 from __future__ import annotations
 
@@ -17,17 +17,22 @@ HEALED_S = 40.0
 """From whatever was done to the cluster until every replica is in sync again, on a busy machine."""
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="module")
 def three() -> Iterator[LocalCluster]:
-    """Three brokers. Tests may do to them what they like, and heal them (`healed`)."""
+    """Three brokers. Tests may do to them what they like, and heal them (`healed`). They end with the file,
+    because idle clusters of several workers would take a fifth of the processor time of all later tests.
+    """
     with LocalCluster(brokers=3) as cluster:
         yield cluster
 
 
 @pytest_asyncio.fixture(autouse=True)
-async def all_run(three: LocalCluster) -> AsyncIterator[None]:
+async def all_run(request: pytest.FixtureRequest) -> AsyncIterator[None]:
     """A test that failed half-way leaves the others their brokers."""
+    three = request.getfixturevalue("three") if "three" in request.fixturenames else None
     yield
+    if three is None:
+        return
     dead = []
     for broker in range(3):
         try:

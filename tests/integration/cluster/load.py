@@ -24,6 +24,10 @@ PAUSE_S = 0.01
 """Between two records of a partition, twice as long as one takes: some are under way at any moment. Each
 costs three brokers some milliseconds of cores that others need, too.
 """
+SLOWER_MAX = 4
+"""How many times as long a pause gets on a busy machine, where records take longer. At a fixed rate, the load
+would leave no processor time to the brokers that a test restarts.
+"""
 IN_FLIGHT_MAX = 50
 """Deliveries that a writer has not looked at."""
 
@@ -91,8 +95,14 @@ class Load:
                     self.topic, value, key=b"%d" % partition, partition=partition
                 )
                 await queue.put((number, sent_at, delivery))
-                await asyncio.sleep(self.pause_s)
+                await asyncio.sleep(self._pause_s(partition))
             await queue.put(None)
+
+    def _pause_s(self, partition: int) -> float:
+        if self._value_bytes:
+            return self.pause_s  # such a load is about its bytes a second
+        took_s = min((ack.acked_at - ack.sent_at for ack in self.acked[partition][-3:]), default=0.0)
+        return min(max(self.pause_s, 2 * took_s), SLOWER_MAX * self.pause_s)
 
     async def _note(
         self, queue: asyncio.Queue[tuple[int, float, millpond.Delivery] | None], partition: int

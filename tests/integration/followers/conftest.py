@@ -1,4 +1,4 @@
-"""One cluster of five real brokers, of which three vote, for these tests: each leaves it whole."""
+"""A cluster of five real brokers, of which three vote, for each file. Each test leaves it whole."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class InRacks(LocalCluster):
         return BrokerProcess(number, home / "broker.toml", home / "log", settings=settings)
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="module")
 def five() -> Iterator[LocalCluster]:
     """Brokers 1 to 3 vote, 4 and 5 follow."""
     with InRacks(brokers=BROKERS, voters=VOTERS) as cluster:

@@ -8,6 +8,8 @@ import os
 import time
 from contextlib import suppress
 
+import pytest
+
 import millpond
 from millpond.client import Client
 from millpond.errors import NotEnoughBrokers
@@ -77,6 +79,7 @@ async def test_brokers_that_do_not_vote_do_everything_else(
     await load.audit(five.bootstrap)
 
 
+@pytest.mark.timeout(300)  # five brokers, and five more starts of one
 async def test_followers_and_voters_are_killed_in_turn_and_nothing_acknowledged_is_lost(
     five: LocalCluster, client: Client, topic: str
 ) -> None:
