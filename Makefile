@@ -30,7 +30,8 @@ WORKERS ?= 3
 PYTEST = $(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadgroup --no-loadscope-reorder
 
 BIN := $(VENV)/bin
-PIP_INSTALL := -m pip install --quiet --disable-pip-version-check
+# Python compiles the modules that are imported, which is a small part of what is installed.
+PIP_INSTALL := -m pip install --quiet --disable-pip-version-check --no-compile
 
 # Searches through many cases (simulated clusters, planted bugs, each flipped bit, each instant of a crash) and clusters
 # of several brokers under faults. They take as long as all other tests.
