@@ -76,11 +76,10 @@ class RebalanceAdmin:
         if throttle is not None and throttle < at_once:
             raise InvalidConfig(key="throttle", reason=f"{throttle} bytes a second are not enough")
         deadline = self._connection.deadline(timeout)
-        topics = {topic.name: topic for topic in await calls.describe(self._connection, (), deadline)}
-        view = self._connection.view
+        brokers, topics = await calls.describe_all(self._connection, deadline)
         racks = {
             broker.id: broker.rack
-            for broker in view.brokers.values()
+            for broker in brokers
             if broker.state == "running" and broker.id not in without
         }
         if not racks or (replicas or 0) > len(racks):

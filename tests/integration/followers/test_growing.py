@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 import millpond
+from millpond._core.cluster_view import ClusterView
 from millpond.client import Client
 from millpond.errors import InvalidRequest
 from millpond.testing import LocalCluster
@@ -161,6 +162,16 @@ async def test_a_rebalance_whose_move_is_cancelled_does_not_say_that_the_broker_
         await client.admin.cancel_moves()
         with pytest.raises(InvalidRequest, match="t-0 was cancelled"):
             await emptying
+
+
+async def test_a_rebalance_knows_of_a_stopped_broker_even_if_the_watch_is_behind(monkeypatch):
+    async with LocalCluster(brokers=2, voters=1) as cluster, cluster.client(timeout=30) as client:
+        await client.admin.create_topic("t", partitions=1, replicas=2, min_insync=1)
+        monkeypatch.setattr(ClusterView, "updated", lambda view, _update: view)
+        await cluster.aio.stop(1)
+        await becomes(client, 2, "fenced")
+        with pytest.raises(InvalidRequest, match="broker 2 has replicas and is not running"):
+            await client.admin.rebalance(dry_run=True)
 
 
 async def holders(client: Client) -> Counter[int]:

@@ -288,7 +288,8 @@ class _Restore:
 
     async def _create(self) -> None:
         connection = self._connection
-        brokers = sum(broker.state == "running" for broker in connection.view.brokers.values())
+        known, _ = await admin.brokers(connection, connection.deadline(None))
+        brokers = sum(broker.state == "running" for broker in known)
         for name, topic in self._topics.items():
             if name in connection.view.topics:
                 continue  # from an earlier run
