@@ -24,22 +24,26 @@ PROJECT ?= millpond
 PORT ?= 7070
 CLUSTER = --project '$(PROJECT)' --compose '$(COMPOSE)' --port $(PORT)
 
-# Most of the integration tests wait: three workers keep two cores busy. tests/conftest.py says which tests stay
+# Most of the integration tests wait: four workers keep two cores busy. tests/conftest.py says which tests stay
 # together, and which begin first.
-WORKERS ?= 3
+WORKERS ?= 4
 PYTEST = $(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadgroup --no-loadscope-reorder
 
 BIN := $(VENV)/bin
 # Python compiles the modules that are imported, which is a small part of what is installed.
 PIP_INSTALL := -m pip install --quiet --disable-pip-version-check --no-compile
 
-# Searches through many cases (simulated clusters, planted bugs, each flipped bit, each instant of a crash) and clusters
-# of several brokers under faults. They take as long as all other tests.
-PROOFS := tests/property tests/unit/sim tests/unit/_core/producer/test_produce_world.py \
-	tests/unit/embedded/test_crash_points.py tests/unit/storage/test_flipped_bits.py \
-	$(addprefix tests/integration/,broker/test_mutated.py broker/test_large_groups.py cli/test_up.py cluster consensus \
-	followers gateway/test_clients.py gateway/test_mqtt_loss.py gateway/test_mqtt_queue_reports.py identity/test_three_brokers.py \
-	monitoring/test_group_lag.py producer/test_trouble.py testing/test_several_brokers.py voters)
+# Proofs take longer than all other tests. Simulated ones search through many cases (clusters in virtual time, planted
+# bugs, each flipped bit, each instant of a crash), and only compute.
+SIMULATED := tests/property $(addprefix tests/unit/,sim _core/producer/test_produce_world.py embedded/test_crash_points.py \
+	storage/test_flipped_bits.py storage/test_restarting.py storage/test_truncation.py)
+# Real ones have processes under faults or floods of bad input, or run the programs of the manual.
+REAL := $(addprefix tests/integration/,broker/test_abuse.py broker/test_large_groups.py broker/test_mutated.py cli/test_up.py \
+	client/test_transaction_faults.py cluster consensus followers gateway/test_clients.py gateway/test_mqtt_loss.py \
+	gateway/test_mqtt_queue_reports.py identity/test_three_brokers.py kafka/test_faults.py kafka/test_groups.py \
+	kafka/test_transactions.py manual monitoring/test_group_lag.py peers/test_strangers.py producer/test_trouble.py \
+	streams/test_strangers.py testing/test_several_brokers.py voters)
+PROOFS := $(SIMULATED) $(REAL)
 
 # What another Python can change: event loops, threads, forks, how a program ends, TLS, and the standard library beneath
 # the rest. Decisions are the same on each, and so is what a log does with bytes, and what a broker does with a queue.
@@ -61,7 +65,7 @@ GRPCIO_NEWEST := grpcio<2
 STUBS := client/src/millpond/v1
 
 .DELETE_ON_ERROR:
-.PHONY: help demo up down chaos test proofs pytest test-python check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim failover upgrade soak stalled bench bench-kafka bench-queues compare figures docs deploy-check kafka-check clean
+.PHONY: help demo up down chaos test proofs proofs-simulated proofs-real pytest test-python check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim failover upgrade soak stalled bench bench-kafka bench-queues compare figures docs deploy-check kafka-check clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "%-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -82,8 +86,14 @@ chaos: $(VENV)/.installed-dev ## MINUTES=n of faults on three containers: SEED=n
 test: check-style ## all that check does, and all tests but the proofs
 	@$(MAKE) --no-print-directory --jobs=2 check-types check-tests
 
-proofs: $(VENV)/.installed-dev ## simulated clusters, planted bugs, crashes at every step, real clusters under faults
+proofs: $(VENV)/.installed-dev ## simulated clusters, planted bugs, crashes at every step, real clusters under faults, the manual's programs
 	$(PYTEST) $(PROOFS) $(PYTEST_ARGS)
+
+proofs-simulated: $(VENV)/.installed-dev
+	$(PYTEST) $(SIMULATED) $(PYTEST_ARGS)
+
+proofs-real: $(VENV)/.installed-dev
+	$(PYTEST) $(REAL) $(PYTEST_ARGS)
 
 pytest: $(VENV)/.installed-dev ## all tests and nothing else, for a second interpreter
 	$(PYTEST) $(PYTEST_ARGS)

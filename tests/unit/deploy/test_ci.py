@@ -18,7 +18,8 @@ def run(tmp_path):
     (tmp_path / "project" / ".ci").mkdir(parents=True)
     script = shutil.copy(SCRIPT, tmp_path / "project" / ".ci")
     (tmp_path / "bin").mkdir()
-    commands = {"make": 'echo "$1" >> "$MADE"', "docker": "exit 1", "pyenv": "exit 1", "java": "", "mvn": ""}
+    make = 'echo "$1" >> "$MADE"; [ "$1" != "$FAILING" ]'
+    commands = {"make": make, "docker": "exit 1", "pyenv": "exit 1", "java": "", "mvn": ""}
     for name, body in commands.items():
         command = tmp_path / "bin" / name
         command.write_text(f"#!/bin/sh\n{body}\n")
@@ -27,10 +28,10 @@ def run(tmp_path):
     made.touch()
     path = f"{tmp_path / 'bin'}:{os.environ['PATH']}"
 
-    def run(*parts):
+    def run(*parts, failing=""):
         done = subprocess.run(
             [script, *parts],
-            env=os.environ | {"PATH": path, "MADE": str(made)},
+            env=os.environ | {"PATH": path, "MADE": str(made), "FAILING": failing},
             capture_output=True,
             text=True,
             timeout=60,
@@ -44,10 +45,11 @@ def run(tmp_path):
 def test_without_arguments_everything_runs(run):
     status, made, _ = run()
     assert status == 0
+    made.remove("proofs-simulated")  # they run beside the later parts
     assert [target for target in made if target != "test-python" and not target.startswith(".venv-")] == [
         "test",
-        "proofs",
         "proto-check",
+        "proofs-real",
         "grpc-check",
         ".tools/.installed",
         "deploy-check",
@@ -60,6 +62,11 @@ def test_without_arguments_everything_runs(run):
 
 def test_only_the_parts_that_are_named_run(run):
     assert run("demo", "proto")[:2] == (0, ["demo", "proto-check"])
+
+
+@pytest.mark.parametrize("failing", ["proofs-real", "proofs-simulated", "demo"])
+def test_a_failure_counts_in_the_background_and_beside_it(run, failing):
+    assert run("proofs", "demo", failing=failing)[0] == 1
 
 
 def test_an_unknown_part_is_refused_before_anything_runs(run):
