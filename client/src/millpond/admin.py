@@ -17,6 +17,7 @@ from millpond._core.retry import Deadline
 from millpond._core.timestamps import milliseconds
 from millpond._transport.admin import status as surveys
 from millpond._transport.admin import topics as calls
+from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, check_partition, list_offsets
 from millpond._transport.admin.status import Trouble
 from millpond._transport.admin.topics import CompactedPartition
@@ -266,6 +267,7 @@ class Admin(
         watermark.
         """
         deadline = self._connection.deadline(timeout)
+        await catch_up(self._connection, deadline)
         topic = await self._connection.topic(name, deadline)
         numbers = _partitions(topic, None if partition is None else [partition])
         if isinstance(before, int) and not isinstance(before, bool):

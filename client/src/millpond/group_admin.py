@@ -13,6 +13,7 @@ from millpond._core.retry import Deadline
 from millpond._core.timestamps import milliseconds
 from millpond._transport.admin import groups as calls
 from millpond._transport.admin import transactions
+from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import (
     OffsetAnswer,
     OffsetQuestion,
@@ -199,6 +200,7 @@ class GroupAdmin:
         if topic.startswith("__"):
             raise InvalidRequest(reason=f"groups do not read {topic}, which is internal")
         deadline = self._connection.deadline(timeout)
+        await catch_up(self._connection, deadline)
         view = await self._connection.topic(topic, deadline)
         for partition in partitions or ():
             check_partition(view, partition)

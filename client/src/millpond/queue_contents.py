@@ -16,6 +16,7 @@ from millpond._core.retry import Deadline
 from millpond._core.timestamps import milliseconds
 from millpond._transport.admin import queues as settings
 from millpond._transport.admin import work as calls
+from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond._transport.admin.work import Listed
 from millpond.consumer import Consumer, Isolation
@@ -176,6 +177,7 @@ class QueueContents(QueueAdmin):
         and GroupNotEmpty, which names workers that have to be stopped first.
         """
         deadline = self._connection.deadline(timeout)
+        await catch_up(self._connection, deadline)
         await self._queue(topic, group, deadline)
         known = self._connection.view.topics
         keys = self._partitions((*lanes(topic, known), *dead_letters(topic, known)))

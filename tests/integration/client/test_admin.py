@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import uuid
 from collections.abc import AsyncIterator
@@ -175,3 +176,21 @@ async def test_brokers_are_described(client: Client, millpond_cluster: LocalClus
     assert list(described) == ["id", "address", "rack", "state", "controller", "epoch", "version"]
     assert broker.address == millpond_cluster.bootstrap
     assert (broker.id, broker.state, broker.controller) == (1, "running", True)
+
+
+async def test_calls_for_all_partitions_wait_for_a_view_that_is_behind():
+    async with LocalCluster() as cluster, cluster.client() as client, cluster.client() as other:
+        await client.admin.create_topic("grown", partitions=1)
+        await write(client, "grown", [b"v"])
+        async with client.consumer("grown", group="group") as consumer:
+            await anext(consumer)
+            await consumer.commit()
+        behind = client.connection.view
+        await client.admin.alter_topic("grown", partitions=2)
+        client.connection.view = behind
+        async with asyncio.TaskGroup() as tasks:
+            trimmed = tasks.create_task(client.admin.trim_topic("grown", before="end"))
+            reset = tasks.create_task(client.admin.reset_offsets("group", "grown", to="end"))
+            await other.admin.alter_topic("grown", config={"retention_ms": 60_000})  # the watch tells of it
+        assert trimmed.result().keys() == {0, 1}
+        assert len(reset.result()) == 2

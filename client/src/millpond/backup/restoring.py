@@ -20,6 +20,7 @@ from millpond._core.backup.batches import Part, nothing_in, parts_of
 from millpond._core.backup.snapshot import PartitionCopy, Piece, Snapshot, TopicCopy
 from millpond._transport.admin import topics as admin
 from millpond._transport.admin.groups import list_groups
+from millpond._transport.admin.metadata import catch_up
 from millpond._transport.backup import restoring as calls
 from millpond.backup.schemas import restore_schemas, stranger
 from millpond.backup.store import Store
@@ -236,6 +237,7 @@ class _Restore:
                 yield from self._owners(owner)
 
     async def _check(self, positions: Mapping[str, object]) -> None:
+        await catch_up(self._connection, self._connection.deadline(None))
         known = self._connection.view.topics
         there = [
             name
@@ -288,8 +290,7 @@ class _Restore:
 
     async def _create(self) -> None:
         connection = self._connection
-        known, _ = await admin.brokers(connection, connection.deadline(None))
-        brokers = sum(broker.state == "running" for broker in known)
+        brokers = sum(broker.state == "running" for broker in connection.view.brokers.values())
         for name, topic in self._topics.items():
             if name in connection.view.topics:
                 continue  # from an earlier run

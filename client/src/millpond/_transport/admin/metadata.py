@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from millpond._core.retry import Deadline
-from millpond._transport.connection import DESCRIBE_S, METADATA, Connection
+from millpond._transport.connection import DESCRIBE_S, METADATA, NOTHING, Connection
 from millpond.v1.metadata_pb2 import ClusterMetadata, DescribeRequest
 from millpond.wire.errors import ClusterUnavailable
 
@@ -74,3 +74,15 @@ async def newest(connection: Connection, request: DescribeRequest, deadline: Dea
             raise
         return ReportedMetadata(older, behind=True)
     return ReportedMetadata(found, behind=False)
+
+
+async def catch_up(connection: Connection, deadline: Deadline) -> None:
+    """Wait until the client's view is as new as a broker's metadata. Calls that delete or overwrite something
+    begin with this: the view may be seconds old, if the broker that the client watches has just died.
+    """
+    answer = (await newest(connection, NOTHING, deadline)).metadata
+    await connection.until(
+        lambda view: view.version >= answer.version or view.cluster_id != answer.cluster_id,
+        deadline,
+        "waiting for metadata",
+    )
