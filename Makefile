@@ -30,14 +30,14 @@ WORKERS ?= 4
 PYTEST = $(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadgroup --no-loadscope-reorder
 
 BIN := $(VENV)/bin
-# Python compiles the modules that are imported, which is a small part of what is installed.
+# --no-compile, because few of the installed modules are ever imported.
 PIP_INSTALL := -m pip install --quiet --disable-pip-version-check --no-compile
 
 # Proofs take longer than all other tests. Simulated ones search through many cases (clusters in virtual time, planted
 # bugs, each flipped bit, each instant of a crash), and only compute.
 SIMULATED := tests/property $(addprefix tests/unit/,sim _core/producer/test_produce_world.py embedded/test_crash_points.py \
 	storage/test_flipped_bits.py storage/test_restarting.py storage/test_truncation.py)
-# Real ones have processes under faults or floods of bad input, or run the programs of the manual.
+# Real proofs subject processes to faults or floods of bad input, or run the programs of the manual.
 REAL := $(addprefix tests/integration/,broker/test_abuse.py broker/test_large_groups.py broker/test_mutated.py cli/test_up.py \
 	client/test_transaction_faults.py cluster consensus followers gateway/test_clients.py gateway/test_mqtt_loss.py \
 	gateway/test_mqtt_queue_reports.py identity/test_three_brokers.py kafka/test_faults.py kafka/test_groups.py \
@@ -68,7 +68,7 @@ STUBS := client/src/millpond/v1
 .PHONY: help demo up down chaos test proofs proofs-simulated proofs-real pytest test-python check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim failover upgrade soak stalled bench bench-kafka bench-queues compare figures docs deploy-check kafka-check clean
 
 help: ## this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "%-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "%-17s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 demo: $(VENV)/.installed ## the product's main job on real input, and a proof of its result
 	$(BIN)/python deploy/demo
@@ -89,10 +89,10 @@ test: check-style ## all that check does, and all tests but the proofs
 proofs: $(VENV)/.installed-dev ## simulated clusters, planted bugs, crashes at every step, real clusters under faults, the manual's programs
 	$(PYTEST) $(PROOFS) $(PYTEST_ARGS)
 
-proofs-simulated: $(VENV)/.installed-dev
+proofs-simulated: $(VENV)/.installed-dev ## only the proofs that need no real brokers
 	$(PYTEST) $(SIMULATED) $(PYTEST_ARGS)
 
-proofs-real: $(VENV)/.installed-dev
+proofs-real: $(VENV)/.installed-dev ## only the others
 	$(PYTEST) $(REAL) $(PYTEST_ARGS)
 
 pytest: $(VENV)/.installed-dev ## all tests and nothing else, for a second interpreter

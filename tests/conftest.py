@@ -30,7 +30,7 @@ hypothesis.settings.register_profile(
 hypothesis.settings.load_profile("millpond")
 
 TOGETHER = ("tests/integration/kafka", "tests/integration/gateway", "tests/integration/cli")
-"""All files of each share a broker and gateways, so they go to one worker: only that one starts them."""
+"""The files in each of these directories share a broker and gateways, so they go to one worker."""
 FIRST = (
     *TOGETHER,
     "tests/architecture",
