@@ -57,7 +57,8 @@ class _Message:
     """Reasons for which an attempt may have been counted."""
     worker: str = ""
     """Whose program has it, and has said nothing that ends that."""
-    begun_at: float = 0.0
+    held_since: float = 0.0
+    """When it was leased to that worker. A worker that was cut off may get it, and begin it, much later."""
     begins: int = 0
     """Since a program was last allowed to see it again."""
     is_done: bool = False
@@ -88,6 +89,8 @@ class QueueJudge:
         self._trimmed = trimmed
         self._messages: dict[Key, dict[int, _Message]] = {}
         self._reach: dict[tuple[str, Key], _Reach] = {}
+        self._leased_at: dict[tuple[Key, int], float] = {}
+        """By partition and ticket."""
         self._dead: dict[str, None] = {}
         """Workers that died."""
         self._acknowledged_at: dict[Key, dict[int, float]] = {}
@@ -173,11 +176,12 @@ class QueueJudge:
 
     def _leased(self, worker: str, key: Key, leased: Any) -> None:
         self._world.count("messages leased")
+        self._leased_at[key, leased.ticket] = self._world.loop.time()
         for offset in range(leased.start, leased.end):
             known, told = self._message(key, offset), f"{_named(key)}-{offset} goes to {worker[:8]}"
             if known.fate:
                 self._found("settled-again", f"{told}, and was {known.fate}")
-            if known.worker and not self._was_lost(known.worker, key, known.begun_at):
+            if known.worker and not self._was_lost(known.worker, key, known.held_since):
                 self._found("two-workers", f"{told}, and {known.worker[:8]} has it in work")
             if known.lessee and self._was_lost(known.lessee, key, known.leased_at):
                 known.excuses += 1
@@ -211,7 +215,7 @@ class QueueJudge:
         """A producer was told that all messages below `end` are committed."""
         self._acknowledged_at.setdefault(key, {}).setdefault(end - 1, self._world.loop.time())
 
-    def begun(self, worker: str, key: Key, offset: int) -> None:
+    def begun(self, worker: str, key: Key, offset: int, ticket: int) -> None:
         """A worker's program has got a message."""
         known, now = self._message(key, offset), self._world.loop.time()
         told = f"{worker[:8]} begins {_named(key)}-{offset}"
@@ -220,7 +224,7 @@ class QueueJudge:
         since = self._acknowledged_at.get(key, {}).get(offset, now)
         if self.is_swift and not known.excuses and now - since > PAUSE_SECONDS:
             self._found("paused", f"{told}, {now - since:.3f} s after it was there")
-        known.worker, known.begun_at = worker, now
+        known.worker, known.held_since = worker, self._leased_at[key, ticket]
         known.begins += 1
 
     def done(self, key: Key, offset: int) -> None:

@@ -6,6 +6,7 @@ import asyncio
 from typing import Any, Final, Literal, NamedTuple
 from zlib import crc32
 
+from millpond._core.worker.ready import lease_of
 from millpond.client import Client as SdkClient
 from millpond.wire.errors import LeaseLost, MillpondError
 from millpond.worker import Message, Worker
@@ -132,8 +133,9 @@ class WorkerProcess(SdkProcess):
                 self.world.count("worker told LeaseLost")
 
     def _begin(self, message: Message[Any, Any]) -> Key:
-        key: Key = (message.lease.partition.topic_id, message.partition)  # type: ignore[attr-defined]  # a lease
-        self._judge.begun(self.worker_id, key, message.offset)
+        lease = lease_of(message)
+        key: Key = (lease.partition.topic_id, message.partition)
+        self._judge.begun(self.worker_id, key, message.offset, lease.ticket)
         return key
 
     async def _do(self, message: Message[Any, Any]) -> str:
