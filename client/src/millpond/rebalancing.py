@@ -14,6 +14,7 @@ from millpond._core.cluster_view import TopicView
 from millpond._core.rebalance import Move, is_left, limit, plan
 from millpond._core.retry import Deadline
 from millpond._transport.admin import topics as calls
+from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond._transport.connection import Connection
 from millpond.wire.errors import (
@@ -76,10 +77,12 @@ class RebalanceAdmin:
         if throttle is not None and throttle < at_once:
             raise InvalidConfig(key="throttle", reason=f"{throttle} bytes a second are not enough")
         deadline = self._connection.deadline(timeout)
-        brokers, topics = await calls.describe_all(self._connection, deadline)
+        await catch_up(self._connection, deadline)
+        topics = {topic.name: topic for topic in await calls.describe(self._connection, (), deadline)}
+        view = self._connection.view
         racks = {
             broker.id: broker.rack
-            for broker in brokers
+            for broker in view.brokers.values()
             if broker.state == "running" and broker.id not in without
         }
         if not racks or (replicas or 0) > len(racks):

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 import millpond
-from millpond._core.cluster_view import ClusterView
 from millpond.client import Client
 from millpond.errors import InvalidRequest
 from millpond.testing import LocalCluster
@@ -164,14 +163,21 @@ async def test_a_rebalance_whose_move_is_cancelled_does_not_say_that_the_broker_
             await emptying
 
 
-async def test_a_rebalance_knows_of_a_stopped_broker_even_if_the_watch_is_behind(monkeypatch):
+async def test_a_rebalance_knows_of_a_stopped_broker_even_if_the_watch_is_behind():
     async with LocalCluster(brokers=2, voters=1) as cluster, cluster.client(timeout=30) as client:
         await client.admin.create_topic("t", partitions=1, replicas=2, min_insync=1)
-        monkeypatch.setattr(ClusterView, "updated", lambda view, _update: view)
+        connection = client.connection
+        behind = connection.view
         await cluster.aio.stop(1)
-        await becomes(client, 2, "fenced")
+        await connection.until(
+            lambda view: view.brokers[2].state == "fenced", connection.deadline(None), "fencing broker 2"
+        )
+        connection.view = behind
+        planning = asyncio.create_task(client.admin.rebalance(dry_run=True))
+        async with cluster.client(timeout=30) as other:
+            await other.admin.alter_topic("t", config={"retention_ms": 60_000})  # the watch tells of it
         with pytest.raises(InvalidRequest, match="broker 2 has replicas and is not running"):
-            await client.admin.rebalance(dry_run=True)
+            await planning
 
 
 async def holders(client: Client) -> Counter[int]:

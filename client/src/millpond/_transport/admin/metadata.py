@@ -77,8 +77,8 @@ async def newest(connection: Connection, request: DescribeRequest, deadline: Dea
 
 
 async def catch_up(connection: Connection, deadline: Deadline) -> None:
-    """Wait until the client's view is as new as a broker's metadata. Calls that delete or overwrite something
-    begin with this: the view may be seconds old, if the broker that the client watches has just died.
+    """Wait until the client's view is as new as a broker's metadata. Calls that delete, move or overwrite
+    something begin with this: the view may be seconds old if the broker that the client watches has died.
     """
     answer = (await newest(connection, NOTHING, deadline)).metadata
     await connection.until(

@@ -133,17 +133,6 @@ async def describe(connection: Connection, topics: Iterable[str], deadline: Dead
     return sorted((topic_of(topic) for topic in answer.topics), key=lambda topic: topic.name)
 
 
-async def describe_all(
-    connection: Connection, deadline: Deadline
-) -> tuple[list[BrokerView], dict[str, TopicView]]:
-    """Return the brokers, and the topics by name, from one answer. The client's view may be seconds older, if
-    the broker that it watches has just died.
-    """
-    answer = await current(connection, metadata_pb2.DescribeRequest(), deadline)
-    topics = sorted((topic_of(topic) for topic in answer.topics), key=lambda topic: topic.name)
-    return sorted(broker_of(broker) for broker in answer.brokers), {topic.name: topic for topic in topics}
-
-
 async def brokers(connection: Connection, deadline: Deadline) -> tuple[list[BrokerView], int | None]:
     """Return the brokers and the controller's id from the newest answer.
 
