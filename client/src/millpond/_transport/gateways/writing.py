@@ -164,11 +164,11 @@ class BatchWriter:
                 sent = _message(stream.waiting)
                 stream.waiting_bytes -= sum(len(each.batch.batch) for each in sent)
                 acks = sent[0].acks
-                if acks != "none":
-                    stream.unanswered |= {each.batch.id: each for each in sent}
+                stream.unanswered |= {each.batch.id: each for each in sent}
                 await call.write(pb.ProduceRequest(acks=ACKS[acks], batches=[each.batch for each in sent]))
                 if acks == "none":
                     for each in sent:
+                        stream.unanswered.pop(each.batch.id, None)
                         if not each.answer.done():
                             each.answer.set_result(Written(-1))
             await call.done_writing()
