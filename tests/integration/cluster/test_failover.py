@@ -67,8 +67,11 @@ async def test_a_broker_without_a_majority_refuses_records_until_the_others_retu
         with pytest.raises(DeliveryTimeout):
             await in_flight
         stalls = Stalls()
-        with pytest.raises(DeliveryTimeout) as refused:
-            await producer.send(topic, b"%d/-3" % partition, partition=partition)
+        for _ in range(3):  # the time-out can fall between an attempt and its refusal
+            with pytest.raises(DeliveryTimeout) as refused:
+                await producer.send(topic, b"%d/-3" % partition, partition=partition)
+            if refused.value.outcome is Outcome.NOT_WRITTEN:
+                break
         if stalls.seconds < STALL_S:
             assert isinstance(refused.value.__cause__, NotEnoughReplicas | NotLeader)
             assert refused.value.outcome is Outcome.NOT_WRITTEN, "its lease is over"

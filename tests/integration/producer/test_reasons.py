@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -39,13 +40,16 @@ async def until(holds: Callable[[], bool]) -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_a_full_disk_is_the_reason_of_every_send_that_waited_for_it() -> None:
+async def test_a_full_disk_is_the_reason_of_every_send_that_waited_for_it(monkeypatch) -> None:
+    # One attempt, and time for its answer: one that is unanswered at the time-out has an unknown outcome.
+    monkeypatch.setattr(sender, "RETRY", Backoff(first_s=600.0, factor=2.0, max_s=600.0))
+    monkeypatch.setattr(sender.SenderOptions, "stall_s", sender.STALL_S)
     disk = SimFiles(Random(8))
     async with serving(Path("/data"), files=disk) as served, millpond.connect(served.address) as client:
         await client.admin.create_topic("t", partitions=1)
         disk.capacity_bytes = used_bytes(disk, Path("/")) + 10_000
         async with client.producer(
-            delivery_timeout=1.0, batch_bytes=50_000, buffer_bytes=100_000
+            delivery_timeout=2.0, batch_bytes=50_000, buffer_bytes=100_000
         ) as producer:
             with pytest.raises(DeliveryTimeout, match=r"no space left for /data/.*free some") as late:
                 await producer.send("t", b"x" * 40_000)
@@ -58,6 +62,7 @@ async def test_a_full_disk_is_the_reason_of_every_send_that_waited_for_it() -> N
                 await producer.send_many("t", [b"x" * 40_000])
             assert "no space left" in str(partial.value.failed[0])
 
+        monkeypatch.undo()
         async with client.producer(batch_bytes=50_000, buffer_bytes=100_000) as producer:
             waiting = [producer.send_nowait("t", b"x" * 40_000) for _ in range(2)]
             await until(lambda: waiting[0]._batch.last_error is not None)
@@ -73,7 +78,7 @@ async def test_a_full_disk_is_the_reason_of_every_send_that_waited_for_it() -> N
 
 
 async def test_a_leader_that_cannot_be_reached_is_reported_soon_and_named_at_the_end(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
     broker = ScriptedBroker()
     await broker.start()
@@ -89,8 +94,6 @@ async def test_a_leader_that_cannot_be_reached_is_reported_soon_and_named_at_the
             sending = asyncio.create_task(producer.send("t", b"v"))
             await until(lambda: f"{reached_not}; trying again" in caplog.messages)
             assert not sending.done(), "it is told while the client goes on trying"
-            # One more attempt. If one were under way at the time-out, its outcome would rightly be unknown.
-            monkeypatch.setattr(sender, "RETRY", Backoff(first_s=600.0, factor=2.0, max_s=600.0))
             with pytest.raises(DeliveryTimeout) as late:
                 await sending
         assert str(late.value) == f"no acknowledgement within 6 s: {reached_not}"
@@ -99,6 +102,25 @@ async def test_a_leader_that_cannot_be_reached_is_reported_soon_and_named_at_the
         assert len(caplog.messages) == 1, "once, however often it tries"
     finally:
         await broker.stop()
+
+
+async def test_nothing_is_written_to_a_leader_that_never_completes_a_connection() -> None:
+    broker = ScriptedBroker()
+    await broker.start()
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        address = f"127.0.0.1:{silent.getsockname()[1]}"
+        broker.others = [metadata_pb2.Broker(id=2, address=address, state=metadata_pb2.BROKER_STATE_RUNNING)]
+        broker.leaders = {0: 2}
+        try:
+            async with (
+                millpond.connect(broker.address) as client,
+                client.producer(delivery_timeout=4.5) as producer,
+            ):
+                with pytest.raises(DeliveryTimeout, match="the leader of t-0 could not be reached") as late:
+                    await producer.send("t", b"v")
+            assert late.value.outcome is Outcome.NOT_WRITTEN
+        finally:
+            await broker.stop()
 
 
 async def test_a_leader_that_does_not_answer_is_named() -> None:

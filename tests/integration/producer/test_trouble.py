@@ -250,6 +250,18 @@ async def test_a_broker_that_is_away_at_first_is_waited_for() -> None:
             assert caught.value.__cause__ is not None, "it says what was wrong"
 
 
+async def test_records_without_acknowledgement_wait_for_a_connection_too() -> None:
+    async with LocalCluster() as cluster, millpond.connect(cluster.bootstrap) as client:
+        await client.admin.create_topic("t", partitions=1)
+        cluster.kill(0)
+        with pytest.raises(ClusterUnavailable):
+            await client.admin.brokers(timeout=1.0)
+        async with client.producer(acks="none") as producer:
+            delivery = producer.send_nowait("t", b"v")
+            await cluster.aio.restart(0)
+            await delivery
+
+
 async def test_a_producer_that_outlives_its_cluster_is_not_taken_for_one_of_the_next(tmp_path: Path) -> None:
     """A scratch cluster started anew at the same address: what either is told is written, is there."""
     async with serving(tmp_path / "before") as served, asyncio.timeout(60):

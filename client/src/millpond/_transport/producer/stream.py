@@ -26,7 +26,7 @@ from millpond._transport.convert import error_of
 from millpond._transport.tasks import Tasks, end
 from millpond.v1 import produce_pb2
 from millpond.wire.allocator import keep_freed_memory
-from millpond.wire.errors import InternalError, MillpondError, Unauthenticated
+from millpond.wire.errors import ClusterUnavailable, InternalError, MillpondError, Unauthenticated
 
 PRODUCE: Final = produce_pb2.DESCRIPTOR.services_by_name["ProduceService"]
 
@@ -242,6 +242,8 @@ class ProduceStreams:
         """Write the sender's messages until the producer closes, then half-close the stream."""
         # The reader reports the error of a failed stream, so the writer just ends.
         with contextlib.suppress(*WRITE_ERRORS):
+            if not await self._connects(call, stream):
+                return
             while not self._closing:
                 stream.wake.clear()
                 with self._lock:
@@ -254,6 +256,23 @@ class ProduceStreams:
                     with self._lock:
                         self._sender.written(stream.session, attempts)
             await call.done_writing()
+
+    async def _connects(self, call: Any, stream: _Stream) -> bool:
+        """Wait for the stream's connection, and give the stream up if there is none in time.
+
+        No batch is taken before, because one that was taken may have been written (rule 8).
+        """
+        seconds = self._sender.options.stall_s
+        try:
+            async with asyncio.timeout(seconds):
+                await call.wait_for_connection()
+        except TimeoutError:
+            session = stream.session
+            tried = {f"broker {session.broker}": f"no connection within {seconds:g} s"}
+            session.failed = ClusterUnavailable(tried=tried)
+            self._wake.set()
+            return False
+        return True
 
     def _request(self, attempts: Sequence[Attempt]) -> produce_pb2.ProduceRequest:
         return produce_pb2.ProduceRequest(
