@@ -69,6 +69,7 @@ PAGES: Final = (
             Part("transaction.Transaction", "transaction"),
             Part("producer.Ack"),
             Part("producer.Delivery", "delivery"),
+            Part("sync.producer.Delivery", "delivery", title="Delivery of the synchronous client"),
             Part("producer.SendResult"),
             Part("schedules.Scheduled"),
         ),

@@ -23,7 +23,7 @@ V = TypeVar("V")
 
 
 class RecordBatch(Generic[K, V]):
-    """Records of one partition as columns of equal length, in offset order.
+    """Records of one `topic` and `partition` as columns of equal length, in offset order.
 
     `timestamps` are milliseconds UTC. With on_bad_record="deliver", `errors` has the errors of records that
     could not be deserialized, by index; their keys and values are the raw bytes.
@@ -55,7 +55,9 @@ class RecordBatch(Generic[K, V]):
     ) -> None:
         self.topic, self.partition = key
         self.values = values
+        """The value of each record."""
         self.offsets = offsets
+        """The offset of each record. There can be gaps, for example in a compacted topic."""
         self.timestamps = timestamps
         self.errors = errors or {}
         self.next_offset = next_offset
