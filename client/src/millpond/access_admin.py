@@ -83,7 +83,9 @@ class AccessAdmin:
         -.
         """
         if expires_in is not None and not 0 < expires_in <= LIFETIME_S_MAX:
-            raise InvalidRequest(reason=f"expires_in is more than 0 and at most {LIFETIME_S_MAX} seconds")
+            raise InvalidRequest(
+                reason=f"expires_in must be more than 0 and at most {LIFETIME_S_MAX} seconds"
+            )
         token_id = secrets.token_hex(TOKEN_ID_BYTES)
         token = make_token(token_id, secrets.token_bytes(SECRET_BYTES))
         lifetime_ms = None if expires_in is None else round(1000 * expires_in)

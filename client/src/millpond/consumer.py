@@ -139,9 +139,11 @@ class Consumer(Openable, Generic[K, V]):
         check_number(buffer_bytes, "buffer_bytes")
         check_number(trouble_timeout, "trouble_timeout")
         if buffer_bytes < 1:
-            raise InvalidConfig(key="buffer_bytes", reason=f"{buffer_bytes} is not at least 1")
+            raise InvalidConfig(key="buffer_bytes", reason=f"must be at least 1, not {buffer_bytes}")
         if not trouble_timeout > 0:
-            raise InvalidConfig(key="trouble_timeout", reason=f"{trouble_timeout} is not greater than 0")
+            raise InvalidConfig(
+                key="trouble_timeout", reason=f"must be greater than 0, not {trouble_timeout}"
+            )
         self._subscription = _subscription(topics, pattern, partitions)
         self._start = _checked_start(start)
         self._stop = stop
@@ -563,7 +565,7 @@ def _subscription(
         raise TypeError("a consumer takes topics, or pattern=")
     for topic in topics:
         if not isinstance(topic, str):
-            raise TypeError(f"topics are str, not {type(topic).__name__}; several are several arguments")
+            raise TypeError(f"topics must be str, not {type(topic).__name__}; pass each as its own argument")
     try:
         compiled = re.compile(pattern) if isinstance(pattern, str) else pattern
     except re.error as error:
@@ -572,7 +574,7 @@ def _subscription(
         raise ValueError("partitions=[] reads nothing; leave it out to read all")
     for partition in partitions or ():
         if type(partition) is not int:
-            raise TypeError(f"partitions are int, not {type(partition).__name__}")
+            raise TypeError(f"partitions must be int, not {type(partition).__name__}")
     return Subscription(
         tuple(dict.fromkeys(topics)),
         compiled,

@@ -118,9 +118,9 @@ class GroupConsumer(Consumer[K, V]):
             raise TypeError(f"group must be a str, not {type(group).__name__}")
         check_group_name(group)
         if commit not in ("auto", "manual"):
-            raise ValueError(f"commit={commit!r}; it takes 'auto' or 'manual'")
+            raise ValueError(f"commit must be 'auto' or 'manual', not {commit!r}")
         if assignor not in ASSIGNORS:
-            raise ValueError(f"assignor={assignor!r}; it takes {' or '.join(map(repr, ASSIGNORS))}")
+            raise ValueError(f"assignor must be {' or '.join(map(repr, ASSIGNORS))}, not {assignor!r}")
         if on_revoke is not None and not callable(on_revoke):
             raise TypeError(f"on_revoke must be a function, not {type(on_revoke).__name__}")
         check_times(session_timeout, commit_interval)
@@ -531,7 +531,7 @@ class GroupConsumer(Consumer[K, V]):
         cursor = self._fetcher.cursors.get(TopicPartition(error.topic, error.partition))
         if cursor is None or error.offset <= error.log_end:
             return False
-        _log.warning("%s; the group goes on at %d", error, error.log_end)
+        _log.warning("%s; the group continues at %d", error, error.log_end)
         self._fetcher.seek(cursor.key, error.log_end)
         self._share.moved(cursor)
         self._tell_all()

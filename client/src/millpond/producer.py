@@ -491,7 +491,7 @@ def _transactional(
     if transactional_id is None:
         return None
     if not isinstance(transactional_id, str) or not 0 < len(transactional_id) <= TRANSACTIONAL_ID_MAX:
-        reason = f"must be a text of 1 to {TRANSACTIONAL_ID_MAX} characters, not {transactional_id!r}"
+        reason = f"must be a str of 1 to {TRANSACTIONAL_ID_MAX} characters, not {transactional_id!r}"
         raise InvalidConfig(key="transactional_id", reason=reason)
     if not 1 <= timeout <= TRANSACTION_S_MAX:
         raise InvalidConfig(

@@ -39,7 +39,7 @@ class Backoff(tuple[float, ...]):
             ("total", total, 0.0),
         ):
             if not _is_number(value) or value < least:
-                raise InvalidConfig(key=key, reason=f"{value!r} is not a number from {least:g} on")
+                raise InvalidConfig(key=key, reason=f"{value!r} is not a number of at least {least:g}")
         delays: list[float] = []
         delay, left = min(first, maximum), total
         while delay <= left:
@@ -281,7 +281,7 @@ def _text(key: str, value: Any) -> str:
     if key in ("order", "webhook", "webhook_secret"):
         return str(value)
     if not _is_number(value) or (key == "depth" and value != int(value)):
-        raise InvalidConfig(key=key, reason=f"{value!r} is not a number that it can have")
+        raise InvalidConfig(key=key, reason=f"{value!r} is not a valid number for this setting")
     return str(int(value)) if key == "depth" else repr(float(value))
 
 

@@ -305,7 +305,7 @@ class QueueContents(QueueAdmin):
                 key="id", reason=f"{message_id!r} is not the id of a message, such as emails-0-17"
             )
         if limit is not None and limit < 1:
-            raise InvalidConfig(key="limit", reason=f"{limit} is not at least 1")
+            raise InvalidConfig(key="limit", reason=f"must be at least 1, not {limit}")
         since_ms = None if since is None else milliseconds(since, "since")
         return _Wanted(group, since_ms, reason, message_id, limit, self._connection.deadline(timeout))
 

@@ -75,7 +75,7 @@ class RebalanceAdmin:
         `without`, or if somebody cancels a move meanwhile.
         """
         if throttle is not None and throttle < at_once:
-            raise InvalidConfig(key="throttle", reason=f"{throttle} bytes a second are not enough")
+            raise InvalidConfig(key="throttle", reason=f"{throttle} bytes a second is too low")
         deadline = self._connection.deadline(timeout)
         await catch_up(self._connection, deadline)
         topics = {topic.name: topic for topic in await calls.describe(self._connection, (), deadline)}

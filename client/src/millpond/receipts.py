@@ -84,9 +84,9 @@ class Receipts:
         """
         check_group_name(group)
         if not 1 <= max_messages <= MESSAGES_MAX:
-            raise InvalidRequest(reason=f"{max_messages} messages are not between 1 and {MESSAGES_MAX}")
+            raise InvalidRequest(reason=f"max_messages must be from 1 to {MESSAGES_MAX}, not {max_messages}")
         if wait < 0 or (lease is not None and lease <= 0):
-            raise InvalidRequest(reason="wait and lease are numbers of seconds")
+            raise InvalidRequest(reason="wait and lease must be numbers of seconds")
         connection = self._connection
         deadline = connection.deadline(timeout)
         await connection.topic(topic, deadline)
@@ -182,7 +182,7 @@ class Receipts:
     ) -> list[MillpondError | None]:
         """Keep messages for `lease` from now on. Returns as `settle` does."""
         if lease <= 0:
-            raise InvalidRequest(reason="lease is a number of seconds")
+            raise InvalidRequest(reason="lease must be a number of seconds")
         parsed = list(map(Receipt.parse, receipts))
         deadline = self._connection.deadline(timeout)
         results: dict[int, MillpondError | None] = {}

@@ -195,7 +195,7 @@ class RightsAdmin:
 
 def _limit(name: str, value: object) -> int:
     if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value < 1 << 63:
-        raise InvalidConfig(key=name, reason=f"{value!r} is not a whole number from 1 on")
+        raise InvalidConfig(key=name, reason=f"{value!r} is not a whole number of at least 1")
     return value
 
 
@@ -204,7 +204,7 @@ def _rule(subject: str, operation: str, resource: str) -> calls.Rule:
     if kind not in ("topic", "group", "cluster"):
         raise InvalidRequest(reason=f"{resource!r} is not topic:NAME, group:NAME or cluster")
     if subject.partition(":")[0].lower() == "user":
-        raise InvalidRequest(reason=f"{subject!r}: the name of a principal has nothing in front")
+        raise InvalidRequest(reason=f"{subject!r}: the name of a principal takes no prefix")
     return calls.Rule(subject, operation, kind, name)
 
 

@@ -121,7 +121,7 @@ class Schedules:
         """See `Producer.schedule`."""
         when = _when(delay, at, cron, timezone)
         if id is not None and (not isinstance(id, str) or not id):
-            raise ValueError(f"id must be a text that is not empty, not {id!r}")
+            raise ValueError(f"id must be a str that is not empty, not {id!r}")
         if cron is not None and id is None:
             raise TypeError("cron= needs an id=, so that declaring a schedule again replaces it")
         deadline = self._connection.deadline(timeout)
@@ -158,5 +158,5 @@ def _when(delay: float | None, at: int | datetime | None, cron: str | None, time
     check_number(delay, "delay")
     assert delay is not None, "one of them is there"
     if not 0 <= delay < math.inf:
-        raise ValueError(f"delay must be a number of seconds from 0 on, not {delay}")
+        raise ValueError(f"delay must be a number of seconds that is at least 0, not {delay}")
     return scheduling.When(delay_ms=math.ceil(delay * 1000))

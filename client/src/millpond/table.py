@@ -155,7 +155,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         view = await self._connection.topic(self.topic, self._connection.deadline(None))
         if not view.compacted:
             raise InvalidRequest(
-                reason=f"topic {self.topic!r} would lose keys in time; set its cleanup_policy to compact"
+                reason=f"topic {self.topic!r} would lose keys over time; set its cleanup_policy to compact"
             )
 
     async def close(self, timeout: float | None = None) -> None:
@@ -209,7 +209,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         Raises the errors of `Producer.send`, and what has ended the table, if anything has.
         """
         if value is None:
-            raise TypeError("None is no value of a table; use delete()")
+            raise TypeError("a table cannot store None; use delete()")
         await self._write(key, value, timeout)
 
     async def delete(self, key: K, *, timeout: float | None = None) -> None:
@@ -218,7 +218,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
 
     async def _write(self, key: K, value: V | None, timeout: float | None) -> None:
         if key is None:
-            raise TypeError("None is no key of a table")
+            raise TypeError("a key of a table cannot be None")
         if self._error is not None:
             raise self._error
         deadline = self._connection.deadline(timeout)
@@ -307,7 +307,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
                     await self._begin_anew()
             except Exception as error:  # of any kind: those who write are told
                 if self._error is None:
-                    _log.error("table %s is not followed any more: %r", self.topic, error)
+                    _log.error("table %s is no longer updated: %r", self.topic, error)
                     self._error = error
                     self._advanced()
 

@@ -133,9 +133,9 @@ class TraceSearch:
         `tracing=`.
         """
         if status not in (None, "ok", "error"):
-            raise InvalidRequest(reason=f"the status is 'ok' or 'error', not {status!r}")
+            raise InvalidRequest(reason=f"the status must be 'ok' or 'error', not {status!r}")
         if limit < 1:
-            raise InvalidRequest(reason=f"the limit is at least 1, not {limit}")
+            raise InvalidRequest(reason=f"the limit must be at least 1, not {limit}")
         wanted = _Wanted(topic, partition, group, status)
         found = await self._traces(since, until, self._connection.deadline(timeout))
         return [trace for trace in found if wanted.takes(trace)][:limit]

@@ -89,7 +89,7 @@ class Tracing:
             raise InvalidConfig(key="sample", reason=f"{self.sample!r} is not a number from 0 to 1")
         for key in ("file_bytes", "files"):
             if not getattr(self, key) >= 1:
-                raise InvalidConfig(key=key, reason=f"{getattr(self, key)} is not at least 1")
+                raise InvalidConfig(key=key, reason=f"must be at least 1, not {getattr(self, key)}")
 
     @classmethod
     def of(cls, given: Tracing | bool | None, environment: Mapping[str, str]) -> Tracing | None:

@@ -41,7 +41,9 @@ class Transaction:
 
     async def __aenter__(self) -> Self:
         if self._writes is not None:
-            raise InvalidRequest(reason="a transaction begins once; ask the producer for another one")
+            raise InvalidRequest(
+                reason="a transaction can be used only once; ask the producer for another one"
+            )
         self._writes = await self._transactional.begin(self._transactional.deadline(self._timeout))
         return self
 

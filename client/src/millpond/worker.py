@@ -90,15 +90,15 @@ class Worker(Openable, Generic[K, V]):
             reason = f"{concurrency} is not between 1 and {CONCURRENCY_MAX}"
             raise InvalidConfig(key="concurrency", reason=reason)
         if retries is not None and not all(delay >= 0 for delay in retries):
-            raise InvalidConfig(key="retries", reason="takes numbers of seconds, none below 0")
+            raise InvalidConfig(key="retries", reason="must be numbers of seconds that are at least 0")
         _one_of("order", order, ("none", "key", "strict"))
         _one_of("start", start, ("beginning", "end"))
         _one_of("stop", stop, (None, "end"))
         for key, number in (("time_limit", time_limit), ("rate", rate)):
             if number is not None and not number > 0:
-                raise InvalidConfig(key=key, reason=f"{number} is not greater than 0")
+                raise InvalidConfig(key=key, reason=f"must be greater than 0, not {number}")
         if dead_letters and (start, stop) != ("beginning", None):
-            raise InvalidConfig(key="dead_letters", reason="goes neither with start= nor with stop=")
+            raise InvalidConfig(key="dead_letters", reason="cannot be combined with start= or stop=")
         reading = Reading(
             None if key_deserializer is None else decode_with(key_deserializer, "key_deserializer"),
             None if value_deserializer is None else decode_with(value_deserializer, "value_deserializer"),
@@ -248,11 +248,13 @@ def weights_of(priorities: str | Iterable[str] | Mapping[str, float] | None) -> 
         }
     for name, weight in given.items():
         if name not in PRIORITIES:
-            raise InvalidConfig(key="priorities", reason=f"{name!r} is none of {', '.join(PRIORITIES)}")
+            raise InvalidConfig(key="priorities", reason=f"{name!r} is not one of {', '.join(PRIORITIES)}")
         if not weight > 0:
-            raise InvalidConfig(key="priorities", reason=f"{name} has {weight}, which is not greater than 0")
+            raise InvalidConfig(
+                key="priorities", reason=f"the weight of {name} must be greater than 0, not {weight}"
+            )
     if not given:
-        raise InvalidConfig(key="priorities", reason="there has to be at least one")
+        raise InvalidConfig(key="priorities", reason="must not be empty")
     return {name: given[name] for name in PRIORITIES if name in given}
 
 

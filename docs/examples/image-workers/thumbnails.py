@@ -26,7 +26,7 @@ def reduced(picture: bytes, step: int = 4) -> bytes:
     """Every fourth pixel of every fourth row. The format is PPM, which needs no library."""
     head = re.match(rb"P6\s(\d+)\s(\d+)\s255\s", picture)
     if head is None:
-        raise ValueError("this is no PPM picture")
+        raise ValueError("this is not a PPM picture")
     width, height = int(head[1]), int(head[2])
     pixels = picture[head.end() :]
     if not 0 < 3 * width * height == len(pixels):

@@ -49,7 +49,7 @@ async def test_what_was_committed_behind_an_open_transaction_is_waited_for_or_na
             await other.send("invoices", b"acknowledged")
             monkeypatch.setattr(writing, "TRANSACTION_SECONDS_MAX", 0.0)
             (note,) = (await back_up(client, store, topics=["invoices"])).notes
-            assert "behind an open transaction in invoices-0" in note
+            assert "follow an open transaction in invoices-0" in note
 
             monkeypatch.setattr(writing, "TRANSACTION_SECONDS_MAX", 60.0)
             monkeypatch.setattr(writing._Run, "_logs", counted)

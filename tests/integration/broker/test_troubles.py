@@ -73,7 +73,7 @@ async def test_a_full_disk_is_reported_everywhere_until_there_is_space_again(
         described = await client.call("MetadataService", "Describe", metadata_pb2.DescribeRequest())
         (told,) = described.troubles
         assert told == metadata_pb2.Trouble(kind="disk_full", text=str(line["reason"]))
-        assert told.text.startswith("the disk is full and takes no records: no space left for /data/")
+        assert told.text.startswith("the disk is full, so no records are accepted: no space left for /data/")
 
         disk.capacity_bytes += FREE_BYTES_MIN
         await until(lambda: kinds(served) == [])

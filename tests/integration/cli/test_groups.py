@@ -36,7 +36,7 @@ def test_a_group_is_listed_moved_and_deleted(cli: Cli) -> None:
     assert "one of --to and --shift" in cli.refusal(*reset, status=2)
     assert cli.text("group", "delete", topic) == f"deleted group {topic}\n"
     assert cli.refusal("group", "describe", topic) == (
-        f"millpond: group {topic!r} does not exist; see which there are with: millpond group list"
+        f"millpond: group {topic!r} does not exist; list them with: millpond group list"
     )
     both = ("consume", topic, "--group", topic, "--partition", "0")
     assert "--group excludes --partition" in cli.refusal(*both, status=2)

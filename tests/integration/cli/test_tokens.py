@@ -59,7 +59,7 @@ def test_users_come_and_go_with_passwords_from_standard_input(
 ) -> None:
     assert cli.run("user", "create", "anna", stdin=b"correct horse\n").stdout == b"created anna\n"
     assert cli.json("user", "ls") == [{"name": "anna"}]
-    assert "there is a user" in cli.refusal("user", "create", "anna", stdin=b"other\n")
+    assert "already exists" in cli.refusal("user", "create", "anna", stdin=b"other\n")
     assert cli.run("user", "password", "anna", stdin=b"battery staple\n").stdout == b"changed anna\n"
     assert "no password" in cli.refusal("user", "password", "anna", status=2)
     monkeypatch.setenv("MILLPOND_USER", "anna")
@@ -70,7 +70,7 @@ def test_users_come_and_go_with_passwords_from_standard_input(
     cli.run("token", "create", "anna")
     done = cli.run("user", "delete", "anna")
     assert done.stdout == b"deleted anna\n"
-    assert b"still comes in with a token: millpond token revoke" in done.stderr
+    assert b"still has a valid token: millpond token revoke" in done.stderr
     cli.run("user", "create", "anna", stdin=b"again\n")
     assert cli.text("user", "delete", "anna", "--with-tokens") == "deleted anna\n"
     assert "anna" not in cli.text("token", "list")

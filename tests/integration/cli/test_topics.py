@@ -91,7 +91,7 @@ def test_delete_is_for_good(cli: Cli) -> None:
     name = cli.topic()
     assert cli.text("topic", "delete", name) == f"deleted topic {name}\n"
     refused = cli.refusal("topic", "delete", name)
-    assert "does not exist; see which there are with: millpond topic list" in refused
+    assert "does not exist; list them with: millpond topic list" in refused
     assert "create" not in refused
     assert cli.json("topic", "delete", cli.topic())[0]["deleted"] is True
 

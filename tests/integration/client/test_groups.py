@@ -418,7 +418,7 @@ async def test_a_committed_offset_that_the_log_has_not_reached_resumes_at_its_en
         await consumer.commit({TopicPartition("t", 0): 90})
     async with member(client) as consumer:
         reading = asyncio.create_task(take(consumer, 1))
-        await until(lambda: "goes on at 2" in caplog.text)
+        await until(lambda: "continues at 2" in caplog.text)
         broker.append(0, b"c")
         assert (await reading)[0].value == b"c"
 
@@ -462,7 +462,7 @@ async def test_options_that_make_no_sense_are_refused(client: Client) -> None:
         with pytest.raises(InvalidConfig):
             member(client, **options)
     for wrong in ({"commit": "never"}, {"assignor": "sticky"}):
-        with pytest.raises(ValueError, match="it takes"):
+        with pytest.raises(ValueError, match="must be"):
             member(client, **wrong)
     with pytest.raises(InvalidGroupName):
         GroupConsumer(client.connection, "t", group="a/b")

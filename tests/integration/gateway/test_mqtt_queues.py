@@ -364,7 +364,7 @@ async def test_others_get_a_job_that_had_not_reached_a_worker_when_it_unsubscrib
 
 REFUSED = [
     ("$queue/a/$ack/42", b"", {}, "TOPIC_NAME_INVALID", "begins with"),
-    ("$queue/dlq/a", b"", {}, "TOPIC_NAME_INVALID", "dead letters come from workers"),
+    ("$queue/dlq/a", b"", {}, "TOPIC_NAME_INVALID", "only workers can make dead letters"),
     ("$queue/" + 250 * "q", b"", {}, "TOPIC_NAME_INVALID", "too long"),
     ("$queue/a", b"", {"delay": "soon"}, "IMPLEMENTATION_SPECIFIC_ERROR", "delay is 'soon'"),
     ("$queue/a", b"", {"priority": "high!"}, "IMPLEMENTATION_SPECIFIC_ERROR", "not one of"),

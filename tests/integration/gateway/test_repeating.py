@@ -43,7 +43,7 @@ def test_a_key_stands_for_one_request(gateway: Gateway):
     to = f"/v1/topics/{gateway.topic()}/messages"
     gateway.ok("POST", to, {"value": "a"}, Idempotency_Key="k")
     for body, key, reason in (
-        ({"value": "b"}, "k", "used before, for something else"),
+        ({"value": "b"}, "k", "already used for different content"),
         ({"value": "b", "delay": 5}, "l", "at once"),
         ({"value": "b"}, "x" * 201, "1 to 200 characters"),
         ({"value": "b"}, "", "1 to 200 characters"),

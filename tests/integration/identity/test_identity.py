@@ -44,7 +44,7 @@ async def twice(message: millpond.Message[bytes, bytes]) -> bytes:
 
 async def test_nobody_comes_in_without_a_credential_and_learns_it_at_once(cluster: LocalCluster) -> None:
     begun = awake()
-    with pytest.raises(Unauthenticated, match="asks for a token"):
+    with pytest.raises(Unauthenticated, match="requires a token"):
         async with millpond.connect(cluster.bootstrap):
             pass
     assert awake() - begun < 10, "it does not wait for the end of its time"
@@ -136,7 +136,7 @@ async def test_what_a_revoked_token_had_opened_ends_within_three_seconds(cluster
 async def test_somebody_with_a_password_comes_in_until_it_is_changed(cluster: LocalCluster) -> None:
     async with cluster.client() as admin:
         await admin.admin.create_user("anna", "correct horse")
-        with pytest.raises(InvalidRequest, match="there is a user"):
+        with pytest.raises(InvalidRequest, match="already exists"):
             await admin.admin.create_user("anna", "another")
         async with millpond.connect(cluster.bootstrap, user=("anna", "correct horse")) as client:
             assert (await client.admin.identify()).kind == "password"

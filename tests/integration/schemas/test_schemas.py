@@ -107,7 +107,7 @@ async def test_schemas_reach_no_other_server_and_no_file(admin, subject, tmp_pat
 async def test_references_that_lead_nowhere_are_refused(admin, subject):
     for version in (0, 1):
         reference = SchemaReference(name="a", subject=subject, version=version)
-        with pytest.raises(InvalidSchema, match="what is not there"):
+        with pytest.raises(InvalidSchema, match="a schema that does not exist"):
             await admin.register_schema(subject, Schema(text="{}", references=(reference,)))
 
 
@@ -181,7 +181,7 @@ async def test_avro_and_protobuf(client):
             await producer.send(name, value)
         version = await client.admin.get_schema(f"{name}-value")
         async with client.producer() as producer:
-            with pytest.raises(InvalidRecord, match="does not take the value"):
+            with pytest.raises(InvalidRecord, match="does not accept the value"):
                 await producer.send(name, framed(version.id, b"\0\xff\xff"))
     assert isinstance(version.schema, Schema)
     assert json.loads(json.dumps(version.as_dict()))["kind"] == "PROTOBUF"

@@ -60,7 +60,7 @@ def test_a_span_arrives_with_its_ids_times_and_attributes(collector):
 
 def test_a_collector_that_refuses_spans_is_an_error_and_no_more(collector):
     exporter = OtlpExporter(collector[0].replace("/v1/traces", "/refused"))
-    with pytest.raises(OSError, match="does not take them"):
+    with pytest.raises(OSError, match="does not accept them"):
         exporter.write([Span(TRACE, SPAN, "", "publish", 0, 1)])
     exporter.close()
 

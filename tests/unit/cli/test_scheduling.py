@@ -29,12 +29,12 @@ def test_a_time_has_a_zone_and_a_cron_expression_a_name() -> None:
     ("options", "told"),
     [
         (("1h", "2030-01-01", None, None, None), "exclude each other"),
-        (("soon", None, None, None, None), "no delay"),
-        (("-1", None, None, None, None), "no delay"),
-        ((None, "tomorrow", None, None, None), "no time"),
-        ((None, "1797971916", None, None, None), "no time"),
+        (("soon", None, None, None, None), "not a valid delay"),
+        (("-1", None, None, None, None), "not a valid delay"),
+        ((None, "tomorrow", None, None, None), "not a time"),
+        ((None, "1797971916", None, None, None), "not a time"),
         ((None, None, "* * * * *", None, None), "needs an --id"),
-        (("1h", None, None, "UTC", None), "--timezone is that of --cron"),
+        (("1h", None, None, "UTC", None), "--timezone applies to --cron"),
         ((None, None, None, None, "a"), "need --delay"),
     ],
 )

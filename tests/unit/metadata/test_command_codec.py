@@ -154,7 +154,7 @@ def test_every_field_of_a_command_travels(command: Command) -> None:
 @pytest.mark.parametrize(
     ("data", "says"),
     [
-        (b"\xff", "no command"),
+        (b"\xff", "not a command"),
         (b"", "format 0"),
         (pb.Envelope(format=2, barrier=pb.Barrier()).SerializeToString(), "format 2"),
         (pb.Envelope(format=1).SerializeToString(), "without a command"),

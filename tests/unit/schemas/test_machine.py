@@ -77,7 +77,7 @@ def test_ids_are_never_used_again(registry):
 
 def test_what_was_deleted_is_read_by_its_id_until_that_is_permanent(registry):
     found = registry.register("a", ONE)
-    with pytest.raises(SchemaProtected, match="has to be deleted"):
+    with pytest.raises(SchemaProtected, match="must be deleted"):
         registry.ask(Delete("a", 1, permanent=True))
     registry.ask(Delete("a", 0, permanent=False))
     assert registry.ask(Read(lambda schemas: schemas.schema(found.id))) == ONE
@@ -97,7 +97,7 @@ def test_schemas_that_others_use_stay(registry):
 
 
 def test_a_schema_cannot_use_what_is_not_there_yet_and_so_never_itself(registry):
-    with pytest.raises(InvalidSchema, match="refers to what is not there"):
+    with pytest.raises(InvalidSchema, match="refers to a schema that does not exist"):
         registry.register("a", Schema("JSON", "{}", (Reference("a", "a", 1),)))
 
 
@@ -136,12 +136,12 @@ def test_modes(registry):
     registry.ask(Configure("a", None, "", force=False))
     with pytest.raises(SchemaProtected, match="not in mode IMPORT"):
         registry.register("a", TWO, id=9)
-    with pytest.raises(SchemaProtected, match="there are schemas already"):
+    with pytest.raises(SchemaProtected, match="schemas exist already"):
         registry.ask(Configure("a", None, "IMPORT", force=False))
     registry.ask(Configure("a", None, "IMPORT", force=True))
     found = registry.register("a", TWO, id=9, version=5)
     assert (found.id, found.version) == (9, 5)
-    with pytest.raises(SchemaProtected, match="another one already"):
+    with pytest.raises(SchemaProtected, match="already has a different schema"):
         registry.register("a", ONE, id=9)
     registry.ask(Configure("a", None, "", force=False))
     assert registry.register("a", Schema("JSON", "false")).id == 10

@@ -57,7 +57,7 @@ def locked(path):
             lambda issued: shutil.copy(issued.key.with_name("ca.key"), issued.key),
             r"does not belong to .*b1\.crt",
         ),
-        (lambda issued: locked(issued.key), r"tls\.key: .*has a password"),
+        (lambda issued: locked(issued.key), r"tls\.key: .*is encrypted"),
     ],
     ids=["missing", "no certificate", "no key", "another key", "password"],
 )

@@ -85,7 +85,7 @@ async def test_each_credential_names_its_principal(identity: Identity) -> None:
 
 async def test_without_a_credential_one_is_anonymous_or_refused(broker: Broker, clock: Clock) -> None:
     assert (await Identity(broker, clock, is_required=False).caller(Shown())).principal is ANONYMOUS
-    assert "asks for a token" in await refusal(Identity(broker, clock, is_required=True), Shown())
+    assert "requires a token" in await refusal(Identity(broker, clock, is_required=True), Shown())
 
 
 FOREIGN = ["Bearer", "Bearer eyJ.x.y", "Basic", "Basic ====", "Digest x", "\x00"]

@@ -394,7 +394,7 @@ class TestMemory:
 
 @pytest.mark.parametrize("timestamps", [2**63, -(2**63), [0, 2**63], [-(2**63), 0]])
 def test_a_timestamp_that_does_not_fit_is_refused_by_name(timestamps: int | list[int]) -> None:
-    with pytest.raises(InvalidRecord, match="no time that a record can have"):
+    with pytest.raises(InvalidRecord, match="out of range for a record"):
         encode_batch([b"a", b"b"], timestamps)
 
 

@@ -118,7 +118,7 @@ def test_a_body_cut_anywhere_or_with_more_behind_it_is_corrupt() -> None:
     for size in range(len(body)):
         with pytest.raises(CorruptBatch):
             decode_columns(flags, 3, body[:size])
-    with pytest.raises(CorruptBatch, match="1 bytes behind the last column"):
+    with pytest.raises(CorruptBatch, match="1 bytes after the last column"):
         decode_columns(flags, 3, body + b"\0")
 
 

@@ -72,7 +72,7 @@ def test_every_flipped_bit_of_frame_and_bare_header_is_seen() -> None:
 @pytest.mark.parametrize("size", [0, 8, PREFIX_BYTES - 1])
 def test_fewer_bytes_than_frame_and_bare_header_are_corrupt(size: int) -> None:
     data = (pack_frame(HEADER, 990, 1_000) + HEADER)[:size]
-    with pytest.raises(CorruptBatch, match=f"{size} bytes are no frame and header"):
+    with pytest.raises(CorruptBatch, match=f"{size} bytes are too few for a frame"):
         check_frame(data, 0)
 
 

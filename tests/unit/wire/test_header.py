@@ -68,7 +68,7 @@ def test_a_header_is_parsed_from_anywhere_in_any_buffer() -> None:
 
 @pytest.mark.parametrize("size", [0, 1, 60])
 def test_fewer_bytes_than_a_header_are_corrupt(size: int) -> None:
-    with pytest.raises(CorruptBatch, match=f"{size} bytes are no batch header of 61"):
+    with pytest.raises(CorruptBatch, match=f"{size} bytes are too few for a batch header of 61"):
         parse_header(SOUND.pack()[:size])
     with pytest.raises(CorruptBatch):
         parse_header(b"before" + SOUND.pack()[:size], 6)
@@ -122,7 +122,7 @@ def test_an_unknown_codec_is_unsupported(codec: int) -> None:
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
-        ({"attributes": 0}, "deny the magic"),
+        ({"attributes": 0}, "contradict the magic"),
         ({"batch_length": 48}, "shorter than a header"),
         ({"batch_length": -1}, "shorter than a header"),
         ({"record_count": -1}, "negative"),

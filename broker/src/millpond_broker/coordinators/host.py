@@ -91,7 +91,7 @@ class MachineHost:
         self._on_effects = on_effects
         self._coordinator: Coordinator | None = None
         self._waiting = 0
-        self._error: MillpondError = CoordinatorLoading(reason="it has just taken over")
+        self._error: MillpondError = CoordinatorLoading(reason="it has only just taken over")
         # Each event is used once: tasks that wait hold the one that the next change sets.
         self._moved = asyncio.Event()
         self._event_bytes = self._snapshot_bytes = 0
@@ -111,7 +111,7 @@ class MachineHost:
         """Raise why it does not serve: NotLeader, CoordinatorLoading, or what is wrong with the log."""
         if not self.is_leading:
             self.partition.leading()  # raises, unless this broker was elected again
-            raise CoordinatorLoading(reason="it has just taken over")
+            raise CoordinatorLoading(reason="it has only just taken over")
         if self._coordinator is None:
             raise copy(self._error)
         if not self._has_lease():  # another broker may lead by now
@@ -298,7 +298,7 @@ class MachineHost:
     def _write(self, batch: bytes) -> int:
         log, leader = self.partition.leading()
         if leader is not self.leader:
-            raise CoordinatorLoading(reason="it has just taken over")
+            raise CoordinatorLoading(reason="it has only just taken over")
         self.partition.produce(batch, Acks.ALL, None)
         return log.log_end
 

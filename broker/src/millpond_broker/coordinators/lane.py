@@ -122,7 +122,7 @@ class Lane:
         if message.size_bytes > self._record_bytes_max:
             return f"it is larger than the {self._record_bytes_max} bytes that its topic allows"
         if self._needs_keys and message.key is None:
-            return "it has no key, which its topic needs to compact messages"
+            return "it has no key, which its compacted topic requires"
         if message.cron:
             try:
                 self._next_run(message)
@@ -151,7 +151,7 @@ class Lane:
             self._read = {}
 
     async def _pause(self, error: Exception, failures: int) -> None:
-        self._reason = str(error) or "replicas do not answer in time"
+        self._reason = str(error) or "the replicas did not answer in time"
         event(_log, logging.DEBUG, "not_posted", log=str(self._log.partition.name), error=self._reason)
         await asyncio.sleep(PAUSE_SECONDS[min(failures, len(PAUSE_SECONDS) - 1)])
 

@@ -67,7 +67,7 @@ class MemberStream:
     def name(self) -> tuple[str, str]:
         """The group and the member. Raises InvalidRequest before the first `join`."""
         if self._coordinator is None:
-            raise InvalidRequest(reason="the stream of a member begins with join")
+            raise InvalidRequest(reason="the stream of a member must begin with a join request")
         return self._group, self._member
 
     # --- requests -------------------------------------------------------------------------------------
@@ -78,7 +78,7 @@ class MemberStream:
             self._coordinator = self._find(request.group)
             self._group, self._member = request.group, request.member
         elif self.name != (request.group, request.member):
-            raise InvalidRequest(reason="a stream belongs to one member of one group")
+            raise InvalidRequest(reason="a stream can only be used by one member of one group")
         self.ask(request_id, request)
 
     def heartbeat(self, request_id: int) -> None:

@@ -57,7 +57,7 @@ class Outbox:
         except MillpondError as error:
             return Coordinated(b"", Refused.of(error))
         except TimeoutError:  # the other broker posts it again
-            return Coordinated(b"", Refused.of(BrokerNotReady(reason="replicas do not answer in time")))
+            return Coordinated(b"", Refused.of(BrokerNotReady(reason="the replicas did not answer in time")))
         return Coordinated(b"")
 
     async def _append(self, topic_id: bytes, partition: int, batch: bytes) -> None:

@@ -117,7 +117,7 @@ class Queues:
         over, and retriable errors, after which the outcome is unknown: repeat the request.
         """
         if self._metadata.image.feature_level < QUEUES_LEVEL:
-            raise BrokerNotReady(reason="work queues begin when all brokers have been upgraded")
+            raise BrokerNotReady(reason="work queues are available once all brokers have been upgraded")
         leader = self._leader_of(request)
         if leader in (None, self._broker_id):
             return await self._serve(request)
@@ -159,4 +159,4 @@ class Queues:
             event(_log, logging.DEBUG, "not_coordinated", group=question.group, error=str(error))
             return Coordinated(b"", Refused.of(error))
         except TimeoutError:  # the leader repeats its request
-            return Coordinated(b"", Refused.of(BrokerNotReady(reason="replicas do not answer in time")))
+            return Coordinated(b"", Refused.of(BrokerNotReady(reason="the replicas did not answer in time")))

@@ -98,7 +98,7 @@ class RecordChecks:
             if newer == latest:
                 self._count(topic_id, verdict)
                 positions = positions_text(verdict.wrong, POSITIONS_CHARACTERS_MAX)
-                reason = f"topic {topic.name!r} does not take the value: {verdict.reason}"
+                reason = f"topic {topic.name!r} does not accept the value: {verdict.reason}"
                 raise InvalidRecord(reason=reason, positions=positions)
             latest = newer
 

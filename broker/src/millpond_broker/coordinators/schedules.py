@@ -173,7 +173,7 @@ class ScheduleCoordinator:
 
     def _accepted(self, messages: Sequence[NewMessage]) -> list[Message]:
         if not self._machine.has_room:
-            raise BrokerNotReady(reason="this broker has seen too many topics since it leads the partition")
+            raise BrokerNotReady(reason="this broker has seen too many topics since it became the leader")
         now_ms, limits = self._clock.now_ms(), self.host.partition.options.limits
         stored = []
         for position, new in enumerate(messages):
@@ -299,7 +299,7 @@ class Schedules:
         """As `ScheduleCoordinator.schedule`, and raises as `Coordinators.at`."""
         if not 1 <= len(messages) <= REQUEST_MESSAGES_MAX:
             count = f"{len(messages)} messages in a request"
-            raise InvalidRequest(reason=f"{count}; there may be 1 to {REQUEST_MESSAGES_MAX}")
+            raise InvalidRequest(reason=f"{count}; 1 to {REQUEST_MESSAGES_MAX} are allowed")
         return await self._at(partition).schedule(producer, messages)
 
     async def cancel(self, partition: int, topic_id: bytes, message_id: str, *, repeated: bool) -> bool:
@@ -310,7 +310,7 @@ class Schedules:
         """The first messages for a topic that this broker coordinates."""
         topic_of(self._metadata, topic_id)
         if not 1 <= limit <= LIST_MAX:
-            raise InvalidRequest(reason=f"the limit is {limit}; it may be 1 to {LIST_MAX}")
+            raise InvalidRequest(reason=f"the limit must be from 1 to {LIST_MAX}, not {limit}")
         found: list[Listed] = []
         for coordinator in self._coordinators.here():
             found += await coordinator.list(topic_id, limit)
@@ -338,7 +338,7 @@ class Schedules:
 
     def _at(self, partition: int) -> ScheduleCoordinator:
         if self._metadata.image.feature_level < SCHEDULES_LEVEL:
-            raise BrokerNotReady(reason="scheduled messages begin when all brokers have been upgraded")
+            raise BrokerNotReady(reason="messages can be scheduled once all brokers have been upgraded")
         if partition >= SCHEDULED.partitions:
             raise UnknownPartition(topic=SCHEDULED.name, partition=partition, partitions=SCHEDULED.partitions)
         return self._coordinators.at(partition)

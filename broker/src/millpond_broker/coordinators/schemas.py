@@ -113,7 +113,7 @@ class SchemaRegistry:
 
     async def _ask(self, request: Register | Delete | Configure | Read) -> Any:
         if self._metadata.image.feature_level < SCHEMAS_LEVEL:
-            raise BrokerNotReady(reason="there are schemas once all brokers have been upgraded")
+            raise BrokerNotReady(reason="schemas are available once all brokers have been upgraded")
         return await self._coordinators.at(0).host.ask(request)
 
     async def read(self, find: Callable[[Schemas], T]) -> T:

@@ -136,7 +136,7 @@ class Coordinators(Generic[H]):
         partition.leading()
         hosted = self._hosted.get(number)
         if hosted is None:
-            raise CoordinatorLoading(reason="it has just taken over")
+            raise CoordinatorLoading(reason="it has only just taken over")
         hosted.host.check_serving()
         return hosted
 
@@ -156,7 +156,7 @@ class Coordinators(Generic[H]):
                 continue
             hosted = self._hosted.get(number)
             if hosted is None:
-                raise CoordinatorLoading(reason="it has just taken over")
+                raise CoordinatorLoading(reason="it has only just taken over")
             hosted.host.check_serving()
             found.append(hosted)
         return found

@@ -358,7 +358,7 @@ class Transactions:
     def of(self, name: str) -> TransactionCoordinator:
         """The coordinator of a transactional id. Raises as `Coordinators.of`, and BrokerNotReady."""
         if self._metadata.image.feature_level < TRANSACTIONS_LEVEL:
-            raise BrokerNotReady(reason="transactions begin when all brokers have been upgraded")
+            raise BrokerNotReady(reason="transactions are available once all brokers have been upgraded")
         return self._coordinators.of(name)
 
     async def list(self) -> list[r.Listed]:
@@ -385,7 +385,7 @@ class Transactions:
         except MillpondError as error:
             return Coordinated(b"", Refused.of(error))
         except TimeoutError:  # it is asked again
-            return Coordinated(b"", Refused.of(BrokerNotReady(reason="replicas do not answer in time")))
+            return Coordinated(b"", Refused.of(BrokerNotReady(reason="the replicas did not answer in time")))
 
     async def _answer(self, message: Any) -> Any:
         match message:
@@ -431,7 +431,7 @@ class Transactions:
 
     async def _ask_one(self, number: int, inquiries: Sequence[r.Inquiry]) -> Sequence[r.Outcome]:
         if self._metadata.image.feature_level < TRANSACTIONS_LEVEL:
-            raise BrokerNotReady(reason="transactions begin when all brokers have been upgraded")
+            raise BrokerNotReady(reason="transactions are available once all brokers have been upgraded")
         topic = self._metadata.image.topics.get(TRANSACTIONS.topic_id)
         leader = self._broker_id if topic is None else topic.partitions[number].leader
         if leader is None:

@@ -495,7 +495,7 @@ def decode(data: bytes) -> Envelope:
     try:
         message.ParseFromString(data)
     except DecodeError:
-        return _undecodable("bytes that are no command")
+        return _undecodable("these bytes are not a command")
     if message.format != FORMAT:
         return _undecodable(f"a command of format {message.format}; this version has {FORMAT}")
     whole = message.ByteSize()

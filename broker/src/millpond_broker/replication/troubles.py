@@ -124,7 +124,7 @@ def _range(lost: LostRange) -> str:
     if lost.first_offset < lost.next_offset:
         return f"from offset {lost.first_offset} to {lost.next_offset}"
     # An earlier version, which keeps no inventory, may also have crashed before it created the log.
-    return "all that its missing log had, which is nothing if the topic was created just before a crash"
+    return "everything in its missing log, which is nothing if the topic was created just before a crash"
 
 
 def _too_few(partition: Partition, committed: Committed) -> Problem:

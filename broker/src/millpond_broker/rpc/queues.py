@@ -177,7 +177,7 @@ class QueueService:
 
 def _queue(request: _OfQueue) -> Queue:
     if not request.group:
-        raise InvalidRequest(reason="a queue has a group")
+        raise InvalidRequest(reason="a queue needs a group")
     return Queue(request.group, request.topic_id, request.partition)
 
 
@@ -208,7 +208,7 @@ def _take(session: WorkSession, request: pb.WorkRequest, client_id: str, address
         if order is None:
             raise InvalidRequest(reason=f"order {worker.order} is not supported")
         if not 0 <= worker.rate < math.inf:
-            raise InvalidRequest(reason=f"a rate of {worker.rate} messages a second")
+            raise InvalidRequest(reason=f"a rate of {worker.rate} messages a second is not valid")
         terms = Terms(max(1, worker.concurrency), retries_s, client_id, address, order, worker.rate)
         session.begin(WorkerOptions(worker.group, worker.worker_id, terms))
     for start in request.start:

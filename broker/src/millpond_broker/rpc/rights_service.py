@@ -78,8 +78,8 @@ class RightsService:
     async def _test(self, request: pb.TestAccessRequest) -> pb.TestAccessResponse:
         if request.operation not in tuple(Operation) or request.kind not in tuple(Kind):
             raise InvalidRequest(
-                reason=f"one can {', '.join(Operation)} a {', a '.join(Kind)}, not {request.operation!r}"
-                f" {request.kind!r}"
+                reason=f"the operation must be one of {', '.join(Operation)}, and the resource one of"
+                f" {', '.join(Kind)}; not {request.operation!r} and {request.kind!r}"
             )
         image, operation = self._broker.metadata(), Operation(request.operation)
         resource = Resource(Kind(request.kind), request.name)
@@ -95,7 +95,7 @@ class RightsService:
 
     async def _change(self, command: Command) -> pb.RightsChanged:
         if self._broker.metadata().feature_level < ACCESS_LEVEL:
-            raise BrokerNotReady(reason="there are rights once all brokers have been upgraded")
+            raise BrokerNotReady(reason="rights are available once all brokers have been upgraded")
         return pb.RightsChanged(version=await self._broker.change(command))
 
 

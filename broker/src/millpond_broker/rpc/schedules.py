@@ -37,7 +37,7 @@ class ScheduleService:
 
     async def _schedule(self, request: pb.ScheduleRequest) -> pb.ScheduleResponse:
         if request.producer_id < 0 or not 0 <= request.sequence <= SEQUENCE_MAX:
-            raise InvalidRequest(reason="a producer id and a sequence are at least 0")
+            raise InvalidRequest(reason="the producer id and the sequence must be at least 0")
         if (its := meter()) is not None:
             if seconds := its.wait_seconds(WRITE_RATE):
                 await asyncio.sleep(seconds)

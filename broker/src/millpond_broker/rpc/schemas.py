@@ -122,7 +122,9 @@ class SchemaService:
 
 def _schema(message: pb.Schema) -> Schema:
     if message.descriptor:
-        raise InvalidSchema(reason="brokers make descriptors themselves; the text can be one, in base64")
+        raise InvalidSchema(
+            reason="brokers compile descriptors themselves; to send one, give it as the text, in base64"
+        )
     references = tuple(Reference(each.name, each.subject, each.version) for each in message.references)
     return Schema(message.kind, message.text, references)
 

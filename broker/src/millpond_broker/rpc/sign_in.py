@@ -35,7 +35,7 @@ class SignInService:
         async def read() -> str:
             data: object = await context.read()
             if not isinstance(data, bytes):
-                raise InvalidRequest(reason="the client has left before it had signed in")
+                raise InvalidRequest(reason="the client left before it had signed in")
             return parse(pb.ScramMessage, data, MESSAGE_BYTES_MAX).text
 
         async def answer(text: str, client_key: bytes) -> None:

@@ -46,7 +46,9 @@ class TransactionService:
 
     async def _take(self, request: pb.TakeTransactionalIdRequest) -> pb.TakeTransactionalIdResponse:
         if not 0 < len(request.instance) <= INSTANCE_CHARACTERS_MAX:
-            raise InvalidRequest(reason=f"an instance has 1 to {INSTANCE_CHARACTERS_MAX} characters")
+            raise InvalidRequest(
+                reason=f"the name of an instance must have 1 to {INSTANCE_CHARACTERS_MAX} characters"
+            )
         transactions, name = self._transactions, request.transactional_id
         taken = await transactions.of(name).take(
             r.Take(

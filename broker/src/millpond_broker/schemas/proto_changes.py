@@ -113,9 +113,9 @@ class _Changes:
             if number in after:
                 yield from self.of_field(field, after[number], f"{path}.{after[number].name}")
             elif field.label == Field.LABEL_REQUIRED:
-                yield f"required field {path}.{field.name} is gone"
+                yield f"required field {path}.{field.name} was removed"
             elif (oneof := _oneof(old, field)) and (oneof in kept or oneof in names):
-                yield f"field {path}.{field.name} is gone from oneof {oneof}"
+                yield f"field {path}.{field.name} was removed from oneof {oneof}"
         for number, field in after.items():
             if number not in before and field.label == Field.LABEL_REQUIRED:
                 yield f"field {path}.{field.name} is new and required"

@@ -165,7 +165,7 @@ def _private_key(path: Path, data: bytes) -> PrivateKeyTypes:
     try:
         return load_pem_private_key(data, password=None)
     except TypeError:
-        reason = f"{path} has a password; store it without, readable only by the broker's user"
+        reason = f"{path} is encrypted; store it without a password, readable only by the broker's user"
     except UnsupportedAlgorithm as error:
         reason = f"{path} is of a kind that is not supported: {error}"
     except ValueError:

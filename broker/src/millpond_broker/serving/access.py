@@ -267,7 +267,7 @@ class AccessControl:
 def check_length(name: str) -> None:
     """Raise InvalidRequest for what is too long to be a name, before anything is done with it."""
     if len(name) > NAME_CHARACTERS_MAX:
-        raise InvalidRequest(reason=f"names have up to {names.NAME_CHARACTERS_MAX} characters")
+        raise InvalidRequest(reason=f"names may have up to {names.NAME_CHARACTERS_MAX} characters")
 
 
 def asked_of(image: MetadataImage, operation: Operation, topic: TopicImage) -> tuple[Operation, Resource]:

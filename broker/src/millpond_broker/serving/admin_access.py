@@ -43,10 +43,12 @@ class Credentials:
         self._check_level()
         if (known := self.access.tokens.get(token_id)) is not None:
             if (known.name, known.token_hash) != (name, token_hash):
-                raise InvalidRequest(reason=f"there is a token {token_id!r}")
+                raise InvalidRequest(reason=f"token {token_id!r} already exists")
             return self._metadata.image.version
         if lifetime_ms is not None and not 0 < lifetime_ms <= LIFETIME_MS_MAX:
-            raise InvalidRequest(reason="a token expires after more than 0 seconds and at most 100 years")
+            raise InvalidRequest(
+                reason="the lifetime of a token must be more than 0 seconds and at most 100 years"
+            )
         now_ms = self._clock.now_ms()
         expires_ms = None if lifetime_ms is None else now_ms + lifetime_ms
         return await self._propose(SetToken(token_id, name, token_hash, now_ms, expires_ms))
@@ -64,7 +66,7 @@ class Credentials:
         if exists and known is None:
             raise InvalidRequest(reason=f"there is no user {name!r}")
         if known is not None and not exists:
-            raise InvalidRequest(reason=f"there is a user {name!r}")
+            raise InvalidRequest(reason=f"user {name!r} already exists")
         return await self._propose(SetUser(name, *verifier))
 
     async def delete_user(self, name: str) -> int:
@@ -78,4 +80,4 @@ class Credentials:
 
     def _check_level(self) -> None:
         if self._metadata.image.feature_level < ACCESS_LEVEL:
-            raise BrokerNotReady(reason="there are tokens and users once all brokers have been upgraded")
+            raise BrokerNotReady(reason="tokens and users are available once all brokers have been upgraded")

@@ -141,7 +141,9 @@ class PartitionDelivery:
         for worker in list(self.delivery.interrupted):
             del self.delivery.interrupted[worker]
             if (taker := self._takers.get(worker)) is not None:
-                taker.end(BrokerNotReady(reason="an administrator has changed what the worker has"))
+                taker.end(
+                    BrokerNotReady(reason="an administrator has changed messages that this worker holds")
+                )
                 self.leave(taker)
 
     @property

@@ -167,13 +167,13 @@ class Identity:
             return Caller(ANONYMOUS)
         self._check_level()
         foreign = "the authorization is neither a token nor a name with a password"
-        missing = "this cluster asks for a token, a password or a certificate"
+        missing = "this cluster requires a token, a password or a certificate"
         return self._refuse(foreign if shown.authorization else missing, shown.address)
 
     def _check_level(self) -> None:
         """Raise BrokerNotReady before there can be tokens. A new cluster has none for a moment."""
         if self._broker.metadata().feature_level < ACCESS_LEVEL:
-            raise BrokerNotReady(reason="there are no tokens before all brokers have been upgraded")
+            raise BrokerNotReady(reason="tokens are not available until all brokers have been upgraded")
 
     def _refuse(self, reason: str, address: str, token_id: str = "") -> NoReturn:
         self.refused += 1
@@ -196,7 +196,7 @@ class Identity:
     async def _of_token(self, text: str, address: str) -> Caller:
         token_id = token_id_of(text)
         if token_id is None:
-            self._refuse("that is not a whole token", address)
+            self._refuse("the token is incomplete or malformed", address)
         self._check_level()
         tokens = self._broker.metadata().access.tokens
         if token_id not in tokens:
@@ -213,7 +213,7 @@ class Identity:
         knows.
         """
         if self._unknown >= WAITING_MAX:
-            raise BrokerNotReady(reason="too many unknown tokens are being looked for")
+            raise BrokerNotReady(reason="too many unknown tokens are being looked up")
         self._unknown += 1
         try:
             for _ in range(round(BEHIND_SECONDS / BEHIND_LOOK_SECONDS)):
@@ -252,10 +252,10 @@ class Identity:
             name, _, key = base64.b64decode(text, validate=True).decode().rpartition(":")
             client_key = bytes.fromhex(key)
         except ValueError:
-            self._refuse("that is not a name with a key", address)
+            self._refuse("expected a user name and a key", address)
         user = self._broker.metadata().access.users.get(name)
         if user is None or not is_key_of(user.verifier, client_key):
-            self._refuse("the user is unknown, or has another password by now", address)
+            self._refuse("the user is unknown, or the password has been changed", address)
         return Caller(Principal(name, "password"), Credential(name, user))
 
     async def sign_in(self, address: str, read: Read, answer: Answer) -> None:

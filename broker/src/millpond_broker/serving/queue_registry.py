@@ -154,11 +154,11 @@ class QueueRegistry:
         try:
             await asking
         except TimeoutError:
-            raise BrokerNotReady(reason="replicas do not answer in time") from None
+            raise BrokerNotReady(reason="the replicas did not answer in time") from None
         except MillpondError as error:
             if not error.retriable:
                 raise
-            raise BrokerNotReady(reason=f"the coordinator of the group is away: {error}") from None
+            raise BrokerNotReady(reason=f"the coordinator of the group is not available: {error}") from None
 
     def _topic(self, name: str) -> TopicImage:
         self._check_level()
@@ -190,7 +190,9 @@ class QueueRegistry:
         except ValueError as error:
             raise InvalidConfig(key="webhook", reason=str(error)) from None
         if not settings.webhook_secret:
-            raise InvalidConfig(key="webhook_secret", reason="is needed, to sign what the webhook is told")
+            raise InvalidConfig(
+                key="webhook_secret", reason="is required to sign the requests to the webhook"
+            )
 
 
 def _check_kept(topic: TopicImage) -> None:

@@ -215,7 +215,7 @@ class WorkQueues:
 
     def _check_level(self) -> None:
         if self._metadata.image.feature_level < RECEIPTS_LEVEL:
-            raise BrokerNotReady(reason="this begins when all brokers have been upgraded")
+            raise BrokerNotReady(reason="this is available once all brokers have been upgraded")
 
     # --- receipts -------------------------------------------------------------------------------------
 
@@ -310,7 +310,7 @@ class WorkQueues:
     ) -> Sequence[Range]:
         """Messages become part of a transaction. Return those that the caller no longer had."""
         if self._metadata.image.feature_level < TRANSACTIONS_LEVEL:
-            raise BrokerNotReady(reason="transactions begin when all brokers have been upgraded")
+            raise BrokerNotReady(reason="transactions are available once all brokers have been upgraded")
         return await self._joined.join(self._deliveries.of(*queue), transaction, held)
 
     async def _end_messages(self, marker: Marker) -> None:

@@ -56,7 +56,7 @@ def target_of(url: str) -> Target:
     except ValueError as error:
         raise ValueError(f"is no address: {error}") from None
     if parts.scheme not in PORTS or not parts.hostname or port == 0:
-        raise ValueError("is not http:// or https://, a host, and maybe a port")
+        raise ValueError("must have http:// or https://, a host and an optional port")
     if parts.username is not None:
         raise ValueError("has a name or a password; requests are signed instead")
     path = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")
@@ -88,7 +88,7 @@ async def look_up(host: str, port: int) -> Sequence[str]:
         except OSError as error:
             found = error
         except UnicodeError:
-            found = OSError(f"{host} is no name of a host")
+            found = OSError(f"{host} is not a valid host name")
         with suppress(RuntimeError):  # the loop has ended
             loop.call_soon_threadsafe(tell, found)
 
@@ -144,7 +144,7 @@ async def _status(reader: asyncio.StreamReader) -> int:
     while True:
         found = _STATUS.fullmatch(await reader.readline())
         if found is None:
-            raise ValueError("the answer is none of HTTP/1.1")
+            raise ValueError("the answer is not HTTP/1.1")
         if (status := int(found[1])) >= 200:
             return status
         while (await reader.readline()).strip():  # the head of an interim answer

@@ -154,7 +154,7 @@ class WorkSession:
     def options(self) -> WorkerOptions:
         """What the worker said of itself. Raises InvalidRequest before it did."""
         if self._options is None:
-            raise InvalidRequest(reason="the stream of a worker begins with its name")
+            raise InvalidRequest(reason="the stream of a worker must begin with its name")
         return self._options
 
     # --- requests -------------------------------------------------------------------------------------
@@ -162,7 +162,7 @@ class WorkSession:
     def begin(self, options: WorkerOptions) -> None:
         """The worker says its name. Raises InvalidRequest."""
         if self._options is not None:
-            raise InvalidRequest(reason="a worker says its name once")
+            raise InvalidRequest(reason="a worker may send its name only once")
         if not options.group or not options.worker:
             raise InvalidRequest(reason="a worker needs a group and an id")
         self._options = options

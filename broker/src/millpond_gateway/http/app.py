@@ -202,7 +202,7 @@ async def _read(operation: Operation, request: Request, source: Body) -> tuple[A
     if not operation.takes_bytes:
         return query, await parse(body, operation.body, operation.plain_body)
     if kind == FORM and body.lstrip()[:1] in (b"{", b"["):
-        what = "to send JSON, say Content-Type: application/json; for bytes, application/octet-stream"
+        what = "to send JSON, set Content-Type: application/json; for bytes, application/octet-stream"
         raise Refusal(415, "UNSUPPORTED_TYPE", what)
     if kind != "application/json":
         return query, body

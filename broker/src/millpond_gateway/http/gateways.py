@@ -96,7 +96,7 @@ class Gateways:
         if place is None:
             opening = sum(each.gateway.cluster.is_opening for each in self._places.values())
             if token is not None and opening >= OPENING_MAX:
-                raise Refusal(503, "TOO_BUSY", "too many new tokens have come at the same time")
+                raise Refusal(503, "TOO_BUSY", "too many new tokens arrived at the same time")
             try:
                 place = _Place(Gateway(self._connect(token)))
             except InvalidConfig as error:

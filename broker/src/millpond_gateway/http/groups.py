@@ -16,7 +16,7 @@ from millpond_gateway.http.values import Message, message_of
 GroupName = Annotated[str, msgspec.Meta(max_length=249, examples=["billing"])]
 Silence = Annotated[
     float,
-    msgspec.Meta(ge=1, le=1800, description="After so many seconds without a request the member leaves."),
+    msgspec.Meta(ge=1, le=1800, description="The member leaves after this many seconds without a request."),
 ]
 Done = Annotated[
     str, msgspec.Meta(description="The text that came with messages, once all of them are processed.")
@@ -37,7 +37,7 @@ class Subscribe(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     topics: Annotated[list[TopicName], msgspec.Meta(min_length=1, max_length=20)]
     start: Annotated[
         Literal["beginning", "end"],
-        msgspec.Meta(description="Where a group begins that has committed nothing."),
+        msgspec.Meta(description="Where the group begins if it has committed nothing."),
     ] = "beginning"
     timeout: Silence = SILENCE_S
 

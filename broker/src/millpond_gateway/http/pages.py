@@ -18,7 +18,7 @@ K = TypeVar("K")
 
 Next = Annotated[
     str | None,
-    msgspec.Meta(description="Ask for the next page with this as `after`. Null: there is no more."),
+    msgspec.Meta(description="Ask for the next page with this as `after`. Null on the last page."),
 ]
 After = Annotated[str | None, msgspec.Meta(description="The `next` of the page before.")]
 
@@ -56,7 +56,9 @@ def value_after(text: str, kind: type[K]) -> K:
     try:
         return value_of(text, kind)
     except ValueError:
-        raise InvalidRequest(reason="parameter 'after' must be the `next` of a page of this list") from None
+        raise InvalidRequest(
+            reason="parameter 'after' must be the `next` value of a page of this list"
+        ) from None
 
 
 def partitions_of(offsets: Offsets) -> dict[TopicPartition, int]:

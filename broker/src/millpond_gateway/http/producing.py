@@ -35,7 +35,7 @@ Value = Annotated[
 
 
 TimeToLive = Annotated[
-    float, msgspec.Meta(gt=0, le=1e9, description="Seconds after which workers do not handle it any more.")
+    float, msgspec.Meta(gt=0, le=1e9, description="Seconds after which workers no longer handle it.")
 ]
 
 
@@ -196,7 +196,7 @@ def is_for_later(message: NewMessage) -> bool:
             what = f"{name} and {times[0]} exclude each other" if times else f"{name} needs delay, at or cron"
             raise InvalidRequest(reason=what)
     if message.cron is not None and message.id is None:
-        raise InvalidRequest(reason="cron needs an id, so that the same schedule again replaces it")
+        raise InvalidRequest(reason="cron needs an id, so that sending the schedule again replaces it")
     return bool(times)
 
 

@@ -84,7 +84,7 @@ class Body(AbstractContextManager["Body"]):
         if self.size > BODY_BYTES_MAX:
             raise RecordTooLarge(size_bytes=self.size, limit_bytes=BODY_BYTES_MAX)
         if self._bodies.bytes > BODIES_BYTES_MAX:
-            raise Refusal(503, "TOO_BUSY", "too many large bodies have come at the same time")
+            raise Refusal(503, "TOO_BUSY", "too many large bodies arrived at the same time")
 
 
 def media_type(request: Request) -> str:

@@ -93,7 +93,9 @@ async def cancel(gateway: Gateway, call: Call) -> None:
     producer = await gateway.cluster.producer()
     if not await producer.cancel(call.path.topic, call.path.id):
         raise Refusal(
-            404, "UNKNOWN_MESSAGE", f"no message with the id {call.path.id!r} waits; it may be sent already"
+            404,
+            "UNKNOWN_MESSAGE",
+            f"no message with the id {call.path.id!r} is waiting; it may have been sent already",
         )
 
 

@@ -33,7 +33,7 @@ class Result(msgspec.Struct, kw_only=True, omit_defaults=True):
     offset: int | None = None
     timestamp: Annotated[
         int | None,
-        msgspec.Meta(description="Not with an Idempotency-Key, for it may have been written before."),
+        msgspec.Meta(description="Absent with an Idempotency-Key, since it may have been written before."),
     ] = None
     id: str | None = None
     at: int | None = None

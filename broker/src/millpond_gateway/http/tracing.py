@@ -33,7 +33,7 @@ class Which(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     offset: Offset | None = None
     key: Annotated[str | None, msgspec.Meta(description="The newest message with this key.")] = None
     id: Annotated[
-        str | None, msgspec.Meta(description="As workers know the message, or as it was scheduled.")
+        str | None, msgspec.Meta(description="The id that workers see, or that of a scheduled message.")
     ] = None
 
 
@@ -48,8 +48,10 @@ class Traced(msgspec.Struct, kw_only=True):
     why: str
     leader: int | None
     in_sync: list[int]
-    received: Annotated[int | None, msgspec.Meta(description="By the leader, in ms since 1970.")]
-    acknowledged_ms: Annotated[float | None, msgspec.Meta(description="From then until it was safe.")]
+    received: Annotated[int | None, msgspec.Meta(description="When the leader got it, in ms since 1970.")]
+    acknowledged_ms: Annotated[
+        float | None, msgspec.Meta(description="The time from then until it was durable.")
+    ]
     groups: list[GroupTrace]
     queues: list[QueueTrace]
     message: Message | None
@@ -62,7 +64,9 @@ async def trace(gateway: Gateway, call: Call) -> Traced:
     given = (wanted.partition is not None and wanted.offset is not None, wanted.key, wanted.id)
     is_half = (wanted.partition is None) != (wanted.offset is None)
     if topic is None or is_half or sum(map(bool, given)) != 1:
-        raise InvalidRequest(reason="a message has topic, partition and offset, topic and key, or an id")
+        raise InvalidRequest(
+            reason="name a message by topic, partition and offset, by topic and key, or by id"
+        )
     found = await (await gateway.cluster.client()).admin.trace(
         topic,
         wanted.partition,

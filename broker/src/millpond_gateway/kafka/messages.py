@@ -47,7 +47,7 @@ class Header(NamedTuple):
 def header_of(frame: bytes) -> Header:
     """Read the part of a header that is the same in all versions. Raises Malformed."""
     if len(frame) < HEADER.size:
-        raise Malformed(f"{len(frame)} bytes are no request")
+        raise Malformed(f"{len(frame)} bytes are too few for a request")
     key, version, correlation_id, length = HEADER.unpack_from(frame)
     end = HEADER.size + max(length, 0)
     if end > len(frame) or length < -1:

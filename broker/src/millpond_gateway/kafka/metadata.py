@@ -160,7 +160,7 @@ async def _find(call: Call, client: millpond.Client, name: str, *, may_create: b
         if not (may_create and call.gateway.options.creates_topics):
             raise
     await client.admin.create_topic(name, exist_ok=True, timeout=FIND_S)
-    _log.info("topic %s was made, because a client of Kafka has asked for it", name)
+    _log.info("topic %s was created because a Kafka client asked for it", name)
     return await find_topic(client, name, FIND_S)
 
 

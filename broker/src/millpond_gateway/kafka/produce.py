@@ -97,7 +97,7 @@ async def produce(call: Call) -> Any:
         # There is no answer that could tell it. Kafka's clients look for the reason when they connect again.
         for outcome in chain.from_iterable(topics):
             if isinstance(outcome, _Outcome):
-                raise Malformed(f"what it has sent without acknowledgement is refused: {outcome.text}")
+                raise Malformed(f"records that it sent with acks=0 were refused: {outcome.text}")
         return Later(_sent(chain.from_iterable(topics)))
     timeout_s = min(max(request.timeout.total_seconds(), 0.1), ANSWER_S_MAX)
     return Later(_answered(call, topics, timeout_s))

@@ -80,7 +80,7 @@ def header_of(data: bytes) -> Header:
     if len(data) > LENGTH_END + 4 and data[16] < MAGIC:
         raise UnsupportedFormat(what=f"records of magic {data[16]}; clients since Kafka 0.11 write {MAGIC}")
     if len(data) < HEADER.size:
-        raise CorruptBatch(reason=f"{len(data)} bytes are no batch of records")
+        raise CorruptBatch(reason=f"{len(data)} bytes are not a batch of records")
     header = Header._make(HEADER.unpack_from(data))
     if header.magic != MAGIC:
         raise UnsupportedFormat(what=f"records of magic {header.magic}")
@@ -89,7 +89,7 @@ def header_of(data: bytes) -> Header:
     if crc32c(memoryview(data)[CRC_END:]) != header.crc:
         raise CorruptBatch(reason="checksum")
     if header.attributes & CONTROL:
-        raise InvalidRecord(reason="clients write no control batches")
+        raise InvalidRecord(reason="clients may not write control batches")
     if header.record_count < 1 or header.record_count != header.last_offset_delta + 1:
         counts = f"{header.record_count} records, last offset delta {header.last_offset_delta}"
         raise InvalidRecord(reason=counts)

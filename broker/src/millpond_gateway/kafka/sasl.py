@@ -61,7 +61,7 @@ async def sasl_authenticate(call: Call) -> Any:
     """Take the next message of a client that signs in. After a refusal its connection ends."""
     make = call.types.SaslAuthenticateResponse
     if call.caller.sign_in is None:
-        reason = "the client has not said how it signs in"
+        reason = "the client has not chosen a mechanism to sign in"
         return make(error_code=ErrorCode.illegal_sasl_state, error_message=reason, auth_bytes=b"")
     try:
         answer = await advance(call.caller, call.caller.sign_in, call.request.auth_bytes)
@@ -108,7 +108,7 @@ async def _plain(_: Caller, _sign_in: SignIn, data: bytes) -> Step:
     """RFC 4616."""
     parts = _text(data).split("\0")
     if len(parts) != 3 or parts[0] not in ("", parts[1]):
-        raise Unauthenticated(reason="that is not a name with its password")
+        raise Unauthenticated(reason="expected a user name and a password")
     return Step(b"", _credential(parts[1], parts[2]))
 
 
@@ -119,7 +119,7 @@ async def _bearer(_: Caller, _sign_in: SignIn, data: bytes) -> Step:
         kind, _space, token = value.partition(" ")
         if key == "auth" and kind.lower() == "bearer" and token.startswith(TOKENS):
             return Step(b"", Credential(token=token))
-    raise Unauthenticated(reason="that is no token of this cluster")
+    raise Unauthenticated(reason="that is not a token of this cluster")
 
 
 async def _scram(caller: Caller, sign_in: SignIn, data: bytes) -> Step:

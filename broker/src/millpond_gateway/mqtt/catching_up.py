@@ -167,7 +167,7 @@ class CatchingUp:
         try:
             await found.run()
         except* MillpondError as errors:
-            _log.warning("reading messages again failed, and is repeated: %s", errors.exceptions[0])
+            _log.warning("reading messages again failed, and will be retried: %s", errors.exceptions[0])
             for client in list(found.group):
                 found.leave(client)
             await asyncio.sleep(AGAIN_S)

@@ -217,7 +217,7 @@ class Connection:
             except MillpondError as error:
                 self.end(refused_by_cluster(error))
             except Exception:  # a fault of ours, which must not leave the client without an answer for ever
-                _log.exception("a packet of MQTT client %r could not be dealt with", self._name)
+                _log.exception("a packet of MQTT client %r could not be handled", self._name)
                 self.end(Answer(ReasonCode.UNSPECIFIED_ERROR))
         self._backlog = None
         if not self.is_ended:

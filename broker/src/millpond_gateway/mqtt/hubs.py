@@ -197,7 +197,7 @@ class Hubs:
                 except (MillpondError, ExceptionGroup) as error:
                     reason = _first(error)
                     if not isinstance(reason, MillpondError):
-                        _log.exception("the MQTT gateway failed, and begins anew")
+                        _log.exception("the MQTT gateway failed, and is restarting")
                     elif not may_pass(reason):
                         place.refuse(reason)
                         if len(self._refused) >= REFUSED_MAX:
@@ -205,7 +205,7 @@ class Hubs:
                         self._refused[credential] = asyncio.get_running_loop().time() + REFUSED_S, reason
                         return
                     elif place.is_open or not place.is_waiting:
-                        _log.warning("clients of MQTT wait for the cluster: %s", reason)
+                        _log.warning("MQTT clients are waiting for the cluster: %s", reason)
                         place.is_waiting = True
                     place.close()
                     await asyncio.sleep(AGAIN_S)

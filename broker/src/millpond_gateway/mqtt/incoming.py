@@ -27,7 +27,7 @@ def check_connect(connect: Connect) -> None:
     if will is not None and not is_topic(will.topic):
         raise Malformed("the topic of the will is not a valid topic name", ReasonCode.TOPIC_NAME_INVALID)
     if will is not None and len(will.payload) > WILL_BYTES_MAX:
-        raise Malformed(f"a will has at most {WILL_BYTES_MAX} bytes", ReasonCode.QUOTA_EXCEEDED)
+        raise Malformed(f"a will may have at most {WILL_BYTES_MAX} bytes", ReasonCode.QUOTA_EXCEEDED)
 
 
 class Incoming:

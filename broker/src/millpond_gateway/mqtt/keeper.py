@@ -61,7 +61,7 @@ class Keeper:
             try:
                 await self._look(loop.time())
             except* MillpondError as errors:
-                what = "sessions of MQTT clients could not be looked after, which is tried again: %s"
+                what = "the upkeep of MQTT sessions failed, and will be retried: %s"
                 _log.warning(what, errors.exceptions[0])
             await asyncio.sleep(LOOK_S)
 

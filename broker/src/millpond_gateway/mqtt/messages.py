@@ -222,5 +222,5 @@ def restored(value: bytes) -> Message:
     at_ms, length = int.from_bytes(value[:8]), int.from_bytes(value[8:10])
     packets = list(Reader(_STORED_BYTES_MAX, Version.V5_0).feed(value[10 + length :]))
     if len(packets) != 1 or not isinstance(packets[0], Publish):
-        raise ValueError("this is no stored message")
+        raise ValueError("this is not a stored message")
     return Message.of(packets[0], value[10 : 10 + length].decode(), at_ms)

@@ -112,7 +112,7 @@ class Sessions:
             return StoredSession.of(value)
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             _log.warning(
-                "the session of MQTT client %r cannot be read, and begins anew: %r", client_id, error
+                "the session of MQTT client %r cannot be read, so a new one begins: %r", client_id, error
             )
             return None
 

@@ -10,7 +10,7 @@ from millpond.wire.credentials import without_secrets
 from millpond.wire.errors import InvalidConfig
 
 DEFAULT_PORT: Final = 7070
-HOW_TO_WRITE: Final = "write host:port, and commas between several"
+HOW_TO_WRITE: Final = "write host:port, and separate addresses with commas"
 
 _SCHEMES: Final = frozenset({"millpond", "grpc", "http", "tcp", "plaintext"})
 """Accepted and ignored, since the client has only one protocol. Encryption is a setting of its own."""
@@ -25,7 +25,7 @@ def addresses_of(bootstrap: str) -> tuple[str, ...]:
     """
     found = [_address_of(word.strip()) for word in bootstrap.split(",") if word.strip()]
     if not found:
-        raise InvalidConfig(key="bootstrap", reason=f"{bootstrap!r} has no address in it; {HOW_TO_WRITE}")
+        raise InvalidConfig(key="bootstrap", reason=f"{bootstrap!r} contains no address; {HOW_TO_WRITE}")
     return tuple(dict.fromkeys(found))
 
 

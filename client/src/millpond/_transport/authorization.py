@@ -38,7 +38,7 @@ def authorization_of(
     """
     if user is not None:
         if token is not None:
-            raise InvalidConfig(key="user", reason="and a token are given, but a client is only one of them")
+            raise InvalidConfig(key="user", reason="cannot be combined with a token")
         if isinstance(user, UserKey):
             return f"Scram {_encoded(*user)}"
         return _basic(*user)
@@ -48,7 +48,7 @@ def authorization_of(
     if not (text := text.strip()):
         return _of_user_in(environ)
     if token_id_of(text) is None:
-        reason = "is not a token: it has to be whole, as `millpond token create` has shown it"
+        reason = "is not a token: give all of it, as `millpond token create` printed it"
         raise InvalidConfig(key=key, reason=reason)
     return f"Bearer {text}"
 
@@ -62,7 +62,7 @@ def _of_user_in(environ: Mapping[str, str]) -> str | None:
 
 def _basic(name: str, password: str) -> str:
     if ":" in name:
-        raise InvalidConfig(key="user", reason="has a name with a colon, which no user has")
+        raise InvalidConfig(key="user", reason="has a colon, which user names may not have")
     return f"Basic {_encoded(name, password)}"
 
 

@@ -167,7 +167,7 @@ class Link:
             return ClusterUnavailable(tried={self.address: _brief(details)})
         if code is grpc.StatusCode.UNIMPLEMENTED:
             return UnsupportedFormat(
-                what=f"{self.address} does not support {what}: upgrade that broker, if it is one of millpond"
+                what=f"{self.address} does not support {what}: upgrade it, if it is a millpond broker"
             )
         if code is grpc.StatusCode.CANCELLED:
             try:

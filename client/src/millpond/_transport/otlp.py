@@ -50,7 +50,7 @@ class OtlpExporter:
         from opentelemetry.sdk.trace.export import SpanExportResult  # noqa: PLC0415 - it is installed
 
         if self._exporter.export([self._converted(span) for span in spans]) is not SpanExportResult.SUCCESS:
-            raise OSError("the collector does not take them")
+            raise OSError("the collector does not accept them")
 
     def _converted(self, span: Span) -> Any:
         from opentelemetry.sdk.trace import ReadableSpan  # noqa: PLC0415 - it is installed

@@ -67,7 +67,7 @@ def tls_files(
     """
     given = [name for name, value in (("ca", ca), ("certificate", certificate), ("key", key)) if value]
     if tls is False and given:
-        raise InvalidConfig(key="tls", reason=f"is False, but {given[0]} is given, which is for TLS")
+        raise InvalidConfig(key="tls", reason=f"is False, but {given[0]} is given, which needs TLS")
     if tls is None and not given:
         tls = _switched(environ.get(TLS_VARIABLE, ""))
     if tls is False:
@@ -77,7 +77,7 @@ def tls_files(
     paths = (ca or environ.get(CA_VARIABLE), certificate, key)
     files = TlsFiles(*(os.fspath(path) if path else None for path in paths))
     if files.key and not files.certificate:
-        raise InvalidConfig(key="key", reason="belongs to a certificate, which is not given")
+        raise InvalidConfig(key="key", reason="is given without a certificate")
     return files if tls or any(files) else None
 
 
@@ -245,7 +245,7 @@ def _why_not_trusted(host: str, error: ssl.SSLCertVerificationError) -> NotTrust
         return NotTrusted("its certificate is not valid yet: compare the clocks of both machines")
     if error.verify_code in _X509_OTHER_NAME:
         return NotTrusted(
-            f"its certificate does not have the name {host}: connect by one that it has, or renew it with it"
+            f"its certificate does not have the name {host}: connect by one of its names, or add this one"
         )
     if error.verify_code in _X509_UNKNOWN_AUTHORITY:
         return NotTrusted(

@@ -391,7 +391,7 @@ class _Run:
                 return logs
             if time.monotonic() >= until:
                 where = ", ".join(f"{key.topic}-{key.partition}" for key in sorted(held))
-                self._notes.append(f"left out: what was written behind an open transaction in {where}")
+                self._notes.append(f"left out: records that follow an open transaction in {where}")
                 return logs
             await asyncio.sleep(LOOK_SECONDS)
 
@@ -423,7 +423,7 @@ class _Run:
                 end = ends[TopicPartition(position.topic, position.partition)]
                 if position.next_offset > end:
                     self._notes.append(
-                        f"{position.topic}-{position.partition} has lost what {group} had read"
+                        f"{position.topic}-{position.partition} has lost records that {group} had read"
                     )
                     found[at] = position._replace(next_offset=end)
             if found:

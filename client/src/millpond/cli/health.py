@@ -368,7 +368,7 @@ _TOLD: Final = {
     "log_damaged": ("with a damaged log", 'see "When a disk fails" in the manual on operations'),
     "records_lost": (
         "that lost records",
-        "once you have seen to it, take note: millpond topic trim TOPIC --partition N --before OFFSET{b}",
+        "when that is dealt with, clear it: millpond topic trim TOPIC --partition N --before OFFSET{b}",
     ),
     "address_unreachable": (
         "that cannot be reached at the address that they advertise",

@@ -75,13 +75,13 @@ def _reach(given: HintContext) -> str:
 HINTS: Final[Mapping[type[errors.MillpondError], str]] = {
     errors.UnknownTopic: "create it with: millpond topic create {topic}{b}",
     errors.TopicExists: "describe it with: millpond topic describe {topic}{b}",
-    errors.UnknownGroup: "see which there are with: millpond group list{b}",
+    errors.UnknownGroup: "list them with: millpond group list{b}",
     errors.NotEnoughBrokers: "ask for fewer with --replicas",
-    errors.OffsetOutOfRange: "see what there is with: millpond topic describe {topic}{b}",
+    errors.OffsetOutOfRange: "see its offsets with: millpond topic describe {topic}{b}",
     errors.RecordTooLarge: "allow more with: millpond topic alter {topic} --config record_bytes_max=N{b}"
     " (and limits.batch_bytes_max of the brokers, if that is lower)",
     errors.OperationTimeout: "try again, or wait longer with --timeout",
-    errors.DeliveryTimeout: "see how the cluster is with: millpond cluster status{b}",
+    errors.DeliveryTimeout: "check the cluster with: millpond cluster status{b}",
     errors.Unauthenticated: "set MILLPOND_TOKEN to your token, or name its file with --token-file",
     errors.BrokerNotReady: "try again in a moment",
     errors.Forbidden: "an administrator can give the right to it with: millpond acl add",
@@ -93,16 +93,16 @@ def described(error: errors.MillpondError, command: str | None = None) -> str:
     """Return the error in one line, with what to do about it in the failed command."""
     if isinstance(error, errors.UnknownTopic) and command == "topic":
         # A command that deletes or alters a topic is not fixed by creating one: the name is probably wrong.
-        return here(f"{error}; see which there are with: millpond topic list{{b}}")
+        return here(f"{error}; list them with: millpond topic list{{b}}")
     if isinstance(error, errors.UnknownGroup) and command == "queue":
-        return here(f"{error}; see which there are with: millpond queue list{{b}}")
+        return here(f"{error}; list them with: millpond queue list{{b}}")
     if isinstance(error, errors.ClusterUnavailable):
         alike: dict[str, list[str]] = {}
         for address, reason in error.tried.items():
             alike.setdefault(reason, []).append(address)
         tried = ", ".join(f"{', '.join(addresses)} ({reason})" for reason, addresses in alike.items())
         if error.leader_of:
-            return here(f"{error}; see how the cluster is with: millpond cluster status{{b}}")
+            return here(f"{error}; check the cluster with: millpond cluster status{{b}}")
         return f"{_unreached(error.tried)}: {tried}; {_to_reach_one(error.tried)}"
     if isinstance(error, errors.DeliveryFailed | errors.PartialDelivery):
         first = error.first if isinstance(error, errors.DeliveryFailed) else next(iter(error.failed.values()))

@@ -45,7 +45,7 @@ _OPTIONS: Final = (
         "--id",
         "message_id",
         metavar="ID",
-        help="The name of a record that is sent later. It replaces the one that has it.",
+        help="The id of a record that is sent later. It replaces any with the same id.",
     ),
 )
 
@@ -82,9 +82,11 @@ def _times_of(
     if len(given) > 1:
         raise click.UsageError("--delay, --at and --cron exclude each other")
     if cron is None and timezone is not None:
-        raise click.UsageError("--timezone is that of --cron; write the one of --at behind the time")
+        raise click.UsageError("--timezone applies to --cron; for --at, write the zone after the time")
     if cron is not None and message_id is None:
-        raise click.UsageError("--cron needs an --id, so that the same command again replaces the schedule")
+        raise click.UsageError(
+            "--cron needs an --id, so that running the command again replaces the schedule"
+        )
     now = datetime.now(UTC)
     seconds = None if delay is None else seconds_of(delay)
     return Times(seconds, None if at is None else _time(at, now), cron, timezone or "UTC", message_id)
@@ -96,7 +98,7 @@ def _time(text: str, now: datetime) -> datetime:
     except ValueError:
         found = None
     if not isinstance(found, datetime):
-        raise click.BadParameter(f"{text!r} is no time; write it like 2026-11-21T08:00:00Z")
+        raise click.BadParameter(f"{text!r} is not a time; write it like 2026-11-21T08:00:00Z")
     return found
 
 

@@ -66,7 +66,9 @@ def seconds_of(text: str, what: str = "delay") -> float:
             return float(text)
         return (now - time_of(f"-{text}", now)).total_seconds()
     except ValueError:
-        raise click.BadParameter(f"{text!r} is no {what}; write it like 30s, 15m, 1h30m or 2d") from None
+        raise click.BadParameter(
+            f"{text!r} is not a valid {what}; write it like 30s, 15m, 1h30m or 2d"
+        ) from None
 
 
 def position_of(text: str, words: Iterable[str], now: datetime) -> str | int | datetime:
@@ -137,7 +139,7 @@ def headers_of(pairs: Iterable[str]) -> list[tuple[str, bytes]]:
         try:
             name.encode()
         except UnicodeEncodeError:
-            raise click.BadParameter(f"{name!r} is not UTF-8, which names of headers must be") from None
+            raise click.BadParameter(f"{name!r} is not UTF-8, which header names must be") from None
         headers.append((name, os.fsencode(value)))
     return headers
 

@@ -88,7 +88,7 @@ class Table(Mapping[bytes, bytes]):
         Only `on_change` does not wait for the table. Raises the errors of `Queue.produce`, and ClientClosed.
         """
         if value is None:
-            raise TypeError("None is no value of a table; use delete()")
+            raise TypeError("a table cannot store None; use delete()")
         self._write(key, value)
 
     def delete(self, key: bytes) -> None:
@@ -116,7 +116,7 @@ class Table(Mapping[bytes, bytes]):
                     self._look()
         except MillpondError as error:
             if not isinstance(error, ClientClosed):
-                _logger.error("the table is not followed any more: %s", str(error))  # noqa: TRY400 - a traceback would not help
+                _logger.error("the table is no longer updated: %s", str(error))  # noqa: TRY400 - a traceback would not help
             self._end(error)
 
     def _read(self) -> bool:

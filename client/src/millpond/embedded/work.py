@@ -462,7 +462,7 @@ class _Holder:
 
     def receipt(self, message: Message[Any, Any]) -> NoReturn:
         """See `Holder` of messages."""
-        raise InvalidRequest(reason=f"message {message.id} belongs to no cluster")
+        raise InvalidRequest(reason=f"message {message.id} does not come from a cluster")
 
     async def settled(self, message: Message[Any, Any]) -> None:
         """Workers of an embedded queue are synchronous."""

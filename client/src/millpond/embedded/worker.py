@@ -141,7 +141,7 @@ class Worker:
         for job, since, thread in list(self._taker.begun.values()):
             if now >= since + limit_s and job.outcome is None:
                 job.nack(reason=f"TimeoutError: the handler took longer than its time limit of {limit_s:g} s")
-                _logger.warning("%s is still at message %s, which another one gets", thread, job.id)
+                _logger.warning("%s is still at message %s, which goes to another worker", thread, job.id)
 
     # --- the end --------------------------------------------------------------------------------------
 
@@ -200,9 +200,9 @@ def check_options(concurrency: int, retries: Sequence[float] | None, time_limit:
         reason = f"{concurrency} is not between 1 and {CONCURRENCY_MAX}"
         raise InvalidConfig(key="concurrency", reason=reason)
     if retries is not None and not all(delay >= 0 for delay in retries):
-        raise InvalidConfig(key="retries", reason="takes numbers of seconds, none below 0")
+        raise InvalidConfig(key="retries", reason="must be numbers of seconds that are at least 0")
     if time_limit is not None and not time_limit > 0:
-        raise InvalidConfig(key="time_limit", reason=f"{time_limit} is not greater than 0")
+        raise InvalidConfig(key="time_limit", reason=f"must be greater than 0, not {time_limit}")
 
 
 def wait_until(taker: Taker, holds: Callable[[], object], timeout: float) -> None:

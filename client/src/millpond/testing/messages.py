@@ -33,7 +33,7 @@ class _Holder:
 
     def receipt(self, message: Message[Any, Any]) -> NoReturn:
         """There is no broker that knows it."""
-        raise InvalidRequest(reason=f"message {message.id} belongs to no cluster")
+        raise InvalidRequest(reason=f"message {message.id} does not come from a cluster")
 
     def settled(self, _message: Message[Any, Any]) -> Awaitable[None]:
         return _Done()

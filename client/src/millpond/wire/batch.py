@@ -151,7 +151,7 @@ def encode_batch(
 
 def _check_time(timestamp: int) -> None:
     if not -TIMESTAMP_MAX_MS <= timestamp <= TIMESTAMP_MAX_MS:
-        raise InvalidRecord(reason=f"timestamp {timestamp} ms is no time that a record can have")
+        raise InvalidRecord(reason=f"timestamp {timestamp} ms is out of range for a record")
 
 
 def seal(header: BatchHeader, *parts: bytes | memoryview) -> Batch:

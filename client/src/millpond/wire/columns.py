@@ -256,7 +256,7 @@ class _Reader:
 
     def finish(self) -> None:
         if self._at != len(self._body):
-            raise CorruptBatch(reason=f"{len(self._body) - self._at} bytes behind the last column")
+            raise CorruptBatch(reason=f"{len(self._body) - self._at} bytes after the last column")
 
 
 def _with_nulls(items: list[bytes], nulls: Sequence[int], what: str) -> list[bytes | None]:

@@ -95,7 +95,7 @@ def _prepared(password: str) -> str:
     )
     prepared = unicodedata.normalize("NFKC", mapped)
     if not 0 < len(prepared) <= PASSWORD_CHARACTERS_MAX:
-        raise InvalidRequest(reason=f"a password has 1 to {PASSWORD_CHARACTERS_MAX} characters")
+        raise InvalidRequest(reason=f"a password must have 1 to {PASSWORD_CHARACTERS_MAX} characters")
     if any(map(_is_prohibited, prepared)):
         raise InvalidRequest(
             reason="the password has control characters, or others that passwords cannot have"

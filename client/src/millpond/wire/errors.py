@@ -86,7 +86,7 @@ class NotEnoughBrokers(MillpondError, code=ErrorCode.NOT_ENOUGH_BROKERS, status=
 
     replicas: int
     brokers: int
-    message = "{replicas} replicas need {replicas} brokers, and the cluster has {brokers}"
+    message = "not enough brokers: {replicas} needed (one for each replica), {brokers} available"
 
 
 class OffsetOutOfRange(MillpondError, code=ErrorCode.OFFSET_OUT_OF_RANGE, status="OUT_OF_RANGE"):
@@ -308,7 +308,7 @@ class LeaseLost(MillpondError, code=ErrorCode.LEASE_LOST, status="FAILED_PRECOND
     """
 
     id: str
-    message = "this worker no longer has message {id}; another one may have got it"
+    message = "this worker no longer has message {id}; another worker may have it now"
 
 
 class QueueFull(MillpondError, code=ErrorCode.QUEUE_FULL, status="RESOURCE_EXHAUSTED", retriable=True):

@@ -46,7 +46,7 @@ def pack_frame(header_bytes: bytes, durable_end: int, base_offset: int) -> bytes
 def check_frame(data: bytes | memoryview, at: int) -> Frame:
     """Parse the frame at `at`. Raises CorruptBatch if its checksum does not match the 25 bytes after it."""
     if len(data) - at < PREFIX_BYTES:
-        raise CorruptBatch(reason=f"{len(data) - at} bytes are no frame and header")
+        raise CorruptBatch(reason=f"{len(data) - at} bytes are too few for a frame and its header")
     frame = Frame._make(_LAYOUT.unpack_from(data, at))
     if crc32c(data[at + 4 : at + PREFIX_BYTES]) != frame.crc:
         raise CorruptBatch(reason="frame checksum")

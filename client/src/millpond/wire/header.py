@@ -97,7 +97,7 @@ class BatchHeader(NamedTuple):
 def parse_header(data: bytes | memoryview, at: int = 0) -> BatchHeader:
     """Unpack the header at `at` without checking it. Raises CorruptBatch if there are fewer than 61 bytes."""
     if len(data) - at < HEADER_BYTES:
-        raise CorruptBatch(reason=f"{len(data) - at} bytes are no batch header of {HEADER_BYTES}")
+        raise CorruptBatch(reason=f"{len(data) - at} bytes are too few for a batch header of {HEADER_BYTES}")
     return BatchHeader._make(_LAYOUT.unpack_from(data, at))
 
 
@@ -117,7 +117,7 @@ def check_header(header: BatchHeader) -> None:
             what=f"record batch with unknown attribute bits {attributes & ~_KNOWN_BITS:#06x}"
         )
     if not attributes & Attributes.COLUMNS:
-        raise CorruptBatch(reason="the attributes deny the magic")
+        raise CorruptBatch(reason="the attributes contradict the magic")
     if attributes & CODEC_MASK not in _CODECS:
         raise UnsupportedFormat(what=f"record batch with unknown compression {attributes & CODEC_MASK}")
     if header.batch_length < HEADER_BYTES - LENGTH_END:

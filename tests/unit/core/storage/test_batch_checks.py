@@ -132,7 +132,7 @@ def test_an_unknown_compression_is_refused(codec: int) -> None:
 
 
 def test_attributes_that_deny_the_magic_are_refused() -> None:
-    refused(sound(attributes=0), CorruptBatch, "deny the magic")
+    refused(sound(attributes=0), CorruptBatch, "contradict the magic")
 
 
 def test_a_transactional_batch_names_its_transaction() -> None:

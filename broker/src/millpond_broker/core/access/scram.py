@@ -44,10 +44,10 @@ def client_first(text: str) -> ClientFirst:
     """Read a client's first message. Raises InvalidRequest."""
     found = _FIRST.fullmatch(text) if len(text) <= MESSAGE_CHARACTERS_MAX else None
     if found is None:
-        raise InvalidRequest(reason="that is no first message of SCRAM without channel binding")
+        raise InvalidRequest(reason="expected the first message of SCRAM, without channel binding")
     name, other = _name(found[4]), found[2]
     if other is not None and _name(other) != name:
-        raise InvalidRequest(reason="nobody can sign in for somebody else")
+        raise InvalidRequest(reason="signing in on behalf of another user is not supported")
     bare = text[found.start(3) :]
     return ClientFirst(text[: found.start(3)], name, bare, found[5])
 
@@ -80,7 +80,7 @@ class Exchange:
         """Check the client's last message. Raises Unauthenticated if that is wrong, and InvalidRequest."""
         found = _FINAL.fullmatch(text) if len(text) <= MESSAGE_CHARACTERS_MAX else None
         if found is None:
-            raise InvalidRequest(reason="that is no last message of SCRAM")
+            raise InvalidRequest(reason="expected the last message of SCRAM")
         header, proof = _decoded(found[2]), _decoded(found[4])
         if header != self._first.header.encode() or found[3] != self._nonce or len(proof) != KEY_BYTES:
             raise InvalidRequest(reason="the last message of SCRAM does not belong to the first")

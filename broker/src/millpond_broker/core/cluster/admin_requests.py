@@ -62,16 +62,16 @@ def new_topic(
         raise TopicExists(topic=name)
     TopicConfig.parse(config, level=image.feature_level)
     if not 1 <= partitions <= PARTITIONS_MAX:
-        raise InvalidRequest(reason=f"partitions: {partitions} is not within 1 to {PARTITIONS_MAX}")
+        raise InvalidRequest(reason=f"partitions must be from 1 to {PARTITIONS_MAX}, not {partitions}")
     if replicas is None:
         replicas = max(1, min(REPLICAS_DEFAULT_MAX, len(members(image))))
     if replicas < 1:
-        raise InvalidRequest(reason=f"replicas: {replicas} is less than 1")
+        raise InvalidRequest(reason=f"replicas must be at least 1, not {replicas}")
     racks = _racks(image, replicas)
     if min_insync is None:
         min_insync = replicas // 2 + 1
     if not 1 <= min_insync <= replicas:
-        raise InvalidRequest(reason=f"min_insync: {min_insync} is not within 1 to the {replicas} replicas")
+        raise InvalidRequest(reason=f"min_insync must be from 1 to the {replicas} replicas, not {min_insync}")
     return CreateTopic(
         topic_id=topic_id,
         name=name,
@@ -93,12 +93,12 @@ def new_partitions(image: MetadataImage, topic_id: bytes, partitions: int) -> Ad
     if topic.config.cleanup_policy != "delete":
         raise InvalidRequest(
             reason=f"{topic.name!r} is compacted: with more partitions, most keys would go to another one,"
-            " and what they have in the old one would stay; create a new topic, and copy the records"
+            " and their old values would stay behind; create a new topic, and copy the records"
         )
     there = len(topic.partitions)
     if not there < partitions <= PARTITIONS_MAX:
         raise InvalidRequest(
-            reason=f"partitions: {partitions} is not more than the {there} there are, up to {PARTITIONS_MAX}"
+            reason=f"partitions can only grow, from {there} to at most {PARTITIONS_MAX}, not to {partitions}"
         )
     added = assign(
         _racks(image, topic.replicas),
@@ -120,10 +120,10 @@ def new_reassignment(
     """
     _topic, old = _partition(image, topic_id, number)
     if not replicas or len(set(replicas)) != len(replicas):
-        raise InvalidRequest(reason=f"replicas: {replicas} has not each once, and at least one")
+        raise InvalidRequest(reason=f"replicas must name at least one broker, and none twice, not {replicas}")
     alive = running(image)
     if any(member not in image.brokers for member in replicas):
-        raise InvalidRequest(reason=f"replicas: of {replicas} only brokers that registered can be had")
+        raise InvalidRequest(reason=f"replicas {replicas} name a broker that is not a member of the cluster")
     added = [member for member in replicas if member not in old.replicas]
     if any(member not in alive for member in added):
         raise NotEnoughBrokers(replicas=len(replicas), brokers=sum(member in alive for member in replicas))

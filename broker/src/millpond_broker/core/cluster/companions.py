@@ -27,7 +27,7 @@ def new_companion(
     Raises the errors of `new_topic`, and InvalidRequest if it is not the name of a companion.
     """
     if name not in {owner.name + ending for ending in ENDINGS}:
-        raise InvalidRequest(reason=f"{name!r} is no companion of topic {owner.name!r}")
+        raise InvalidRequest(reason=f"{name!r} is not a companion of topic {owner.name!r}")
     return new_topic(
         image,
         topic_id=companion_id(random_id, owner.topic_id),

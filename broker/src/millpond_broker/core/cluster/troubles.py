@@ -50,12 +50,12 @@ class Trouble(NamedTuple):
 
 _SAYS: Final[Mapping[TroubleKind, str]] = MappingProxyType(
     {
-        TroubleKind.DISK_FULL: "the disk is full and takes no records",
+        TroubleKind.DISK_FULL: "the disk is full, so no records are accepted",
         TroubleKind.DISK_HANGS: "the disk does not finish writing",
         TroubleKind.LOG_FAILED: "the disk failed",
         TroubleKind.LOG_DAMAGED: "the log is damaged",
         TroubleKind.RECORDS_LOST: "records were lost",
-        TroubleKind.TOO_FEW_IN_SYNC: "too few replicas are in sync to take records with acks=all",
+        TroubleKind.TOO_FEW_IN_SYNC: "too few replicas are in sync to accept records with acks=all",
         TroubleKind.ADDRESS_UNREACHABLE: "the address given to clients does not lead to this broker",
         TroubleKind.CERTIFICATE: "the certificate needs attention",
     }

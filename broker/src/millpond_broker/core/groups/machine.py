@@ -82,7 +82,7 @@ class GroupMachine:
         if known is None and request.is_returning:
             raise UnknownMember(group=name, member=request.member)
         if known is not None and not request.is_returning:
-            raise InvalidRequest(reason=f"member id {request.member!r} is in use; every member draws its own")
+            raise InvalidRequest(reason=f"member id {request.member!r} is in use; every member needs its own")
         if known is None and len(group.members) >= MEMBERS_MAX:
             raise InvalidRequest(reason=f"group {name!r} has {MEMBERS_MAX} members, the most allowed")
         if request.previous in group.members:
@@ -201,7 +201,7 @@ class GroupMachine:
         name, kind = request
         check_group_name(name)
         if kind not in (CONSUMERS, WORKERS):
-            raise InvalidRequest(reason=f"a group is of {CONSUMERS} or of {WORKERS}, not of {kind!r}")
+            raise InvalidRequest(reason=f"the kind of a group must be {CONSUMERS} or {WORKERS}, not {kind!r}")
         group = self.state.groups.get(name)
         if group is None:
             return Decision([e.GroupCreated(name, kind, now_ms)])
@@ -339,16 +339,16 @@ def _by_topic(positions: Mapping[Partition, Position]) -> dict[str, dict[int, Po
 
 def _check_join(request: r.Join) -> None:
     if not 0 < len(request.member) <= TEXT_CHARACTERS_MAX:
-        raise InvalidRequest(reason=f"a member id has 1 to {TEXT_CHARACTERS_MAX} characters")
+        raise InvalidRequest(reason=f"a member id must have 1 to {TEXT_CHARACTERS_MAX} characters")
     if not request.topics and not request.pattern:
-        raise InvalidRequest(reason="a member subscribes to topics or to a pattern")
+        raise InvalidRequest(reason="a member must subscribe either to topics or to a pattern")
     if len(request.topics) > TOPICS_MAX:
         raise InvalidRequest(
             reason=f"{len(request.topics)} topics in one subscription; {TOPICS_MAX} are allowed"
         )
     if max(map(len, (request.pattern, request.client_id, request.address))) > TEXT_CHARACTERS_MAX:
         raise InvalidRequest(
-            reason=f"a pattern, a client id and an address have up to {TEXT_CHARACTERS_MAX} characters"
+            reason=f"a pattern, client id or address may have up to {TEXT_CHARACTERS_MAX} characters"
         )
     if request.assignor not in ASSIGNORS:
         raise InvalidRequest(reason=f"there is no assignor {request.assignor!r}, only {', '.join(ASSIGNORS)}")
@@ -362,5 +362,5 @@ def _check_positions(positions: Mapping[Partition, Position]) -> None:
     for position in positions.values():
         if position.next_offset < 0 or len(position.note) > NOTE_CHARACTERS_MAX:
             raise InvalidRequest(
-                reason=f"positions have offsets from 0 on, notes up to {NOTE_CHARACTERS_MAX} characters"
+                reason=f"offsets must be at least 0, and notes at most {NOTE_CHARACTERS_MAX} characters long"
             )

@@ -23,17 +23,19 @@ TEXT_MAX: Final = 200
 def next_run(expression: str, timezone: str, after_ms: int) -> int:
     """The first run later than this instant, both in ms since 1970. Raises InvalidRequest."""
     if len(expression) > TEXT_MAX or len(expression.split()) != 5:
-        reason = "it has five fields: minute, hour, day of the month, month, day of the week"
-        raise InvalidRequest(reason=f"{expression[:TEXT_MAX]!r} is no cron expression: {reason}")
+        reason = "it needs five fields: minute, hour, day of the month, month, day of the week"
+        raise InvalidRequest(reason=f"{expression[:TEXT_MAX]!r} is not a cron expression: {reason}")
     try:
         zone = ZoneInfo(timezone[:TEXT_MAX])
     except (ValueError, OSError, KeyError):  # the last one is an unknown name
-        raise InvalidRequest(reason=f"this broker knows no time zone {timezone[:TEXT_MAX]!r}") from None
+        raise InvalidRequest(
+            reason=f"this broker does not know the time zone {timezone[:TEXT_MAX]!r}"
+        ) from None
     after = _EPOCH + timedelta(milliseconds=after_ms)
     try:
         for run in CronSim(expression, after.astimezone(zone)):
             if run.astimezone(UTC) > after:  # not where a repeated hour would lead back
                 return (run - _EPOCH) // timedelta(milliseconds=1)
     except CronSimError as error:
-        raise InvalidRequest(reason=f"{expression!r} is no cron expression: {error}") from None
-    raise InvalidRequest(reason=f"there is no time that {expression!r} means")
+        raise InvalidRequest(reason=f"{expression!r} is not a cron expression: {error}") from None
+    raise InvalidRequest(reason=f"{expression!r} never matches any time")

@@ -45,7 +45,7 @@ def accepted(new: NewMessage, topic: TopicImage, now_ms: int, batch_bytes_max: i
     if not 0 <= new.priority < len(PRIORITIES):
         raise InvalidRequest(reason=f"priority {new.priority} is not one of 0 to {len(PRIORITIES) - 1}")
     if new.cron and not new.id:
-        raise InvalidRequest(reason="a cron expression needs an id, so that it replaces itself")
+        raise InvalidRequest(reason="a cron schedule needs an id, by which it is replaced")
     message = Message(
         _due_ms(new, now_ms),
         new.topic_id,
@@ -66,9 +66,9 @@ def accepted(new: NewMessage, topic: TopicImage, now_ms: int, batch_bytes_max: i
 
 def _check_id(chosen: str) -> None:
     if len(chosen.encode()) > ID_BYTES_MAX:
-        raise InvalidRequest(reason=f"an id has up to {ID_BYTES_MAX} bytes, not {len(chosen.encode())}")
+        raise InvalidRequest(reason=f"an id may have up to {ID_BYTES_MAX} bytes, not {len(chosen.encode())}")
     if made_id(chosen) is not None:
-        raise InvalidRequest(reason=f"id {chosen!r} looks like one that a broker has made; choose another")
+        raise InvalidRequest(reason=f"id {chosen!r} looks like one that brokers generate; choose another")
 
 
 def _due_ms(new: NewMessage, now_ms: int) -> int:
@@ -77,7 +77,7 @@ def _due_ms(new: NewMessage, now_ms: int) -> int:
         return next_run(new.cron, new.timezone, now_ms)
     if new.delay_ms is not None:
         if not 0 <= new.delay_ms <= AHEAD_MS_MAX:
-            raise InvalidRequest(reason=f"a delay of {new.delay_ms} ms is not within 0 to ten years")
+            raise InvalidRequest(reason=f"a delay of {new.delay_ms} ms is negative or more than ten years")
         return now_ms + new.delay_ms
     if new.at_ms is None:
         raise InvalidRequest(reason="a scheduled message needs a time or a delay")

@@ -140,7 +140,7 @@ class SchemaMachine:
             is_other = False
         if is_other or (known is not None and known.id != request.id):
             what = f"schema {request.id}" if is_other else f"version {version} of subject {subject!r}"
-            raise SchemaProtected(by="mode", reason=f"{what} is another one already")
+            raise SchemaProtected(by="mode", reason=f"{what} already has a different schema")
         if known is not None and not known.deleted:
             return Decision(reply=state.version(subject, version))
         return self._added(subject, version, schema, request.id)
@@ -152,7 +152,7 @@ class SchemaMachine:
         schema_id, events = chosen or state.id_of(schema), list[Event]()
         if schema_id is None or not state.has(schema_id):
             if state.size_bytes + len(schema.text) + len(schema.descriptor) > TOTAL_BYTES_MAX:
-                raise InvalidSchema(reason=f"all schemas together may have {TOTAL_BYTES_MAX} bytes")
+                raise InvalidSchema(reason=f"all schemas together may have at most {TOTAL_BYTES_MAX} bytes")
             schema_id = schema_id or state.last_id + 1
             if schema_id > ID_MAX:
                 raise InvalidSchema(reason=f"there is no id left: the last one is {ID_MAX}")
@@ -178,7 +178,9 @@ class SchemaMachine:
                 raise SchemaProtected(
                     by="version_not_deleted" if permanent else "version_deleted",
                     reason=f"version {found.version} of subject {subject!r} "
-                    + ("has to be deleted before that can be permanent" if permanent else "was deleted"),
+                    + (
+                        "must be deleted before it can be deleted permanently" if permanent else "was deleted"
+                    ),
                 )
             numbers = (found.version,)
         for user in state.using(subject, numbers):
@@ -195,7 +197,7 @@ class SchemaMachine:
         versions = self.state.subjects[subject]
         live = tuple(sorted(number for number, version in versions.items() if not version.deleted))
         if permanent and live:
-            reason = f"subject {subject!r} has to be deleted before that can be permanent"
+            reason = f"subject {subject!r} must be deleted before it can be deleted permanently"
             raise SchemaProtected(by="subject_not_deleted", reason=reason)
         if not permanent and not live:
             raise SchemaProtected(by="subject_deleted", reason=f"subject {subject!r} was deleted")
@@ -212,7 +214,7 @@ class SchemaMachine:
             (request.mode, MODES, "mode"),
         ):
             if value and value not in known:
-                raise InvalidRequest(reason=f"{what} {value!r} is none of {', '.join(known)}")
+                raise InvalidRequest(reason=f"{what} {value!r} is not one of {', '.join(known)}")
         before = state.settings.get(subject, Settings())
         settings = Settings(
             before.compatibility if request.compatibility is None else request.compatibility,
@@ -220,7 +222,7 @@ class SchemaMachine:
         )
         is_import = request.mode == "IMPORT" and state.mode(subject) != "IMPORT"
         if is_import and not request.force and (state.versions(subject) if subject else state.subjects):
-            reason = "there are schemas already, whose ids others may have; force it if that is all right"
+            reason = "schemas exist already, and imported ids may clash with theirs; use force to go ahead"
             raise SchemaProtected(by="mode", reason=reason)
         events = [] if settings == before else [e.SettingsChanged(subject, *settings)]
         return Decision(events, reply=settings)
@@ -229,14 +231,14 @@ class SchemaMachine:
 def check_subject(subject: str) -> None:
     """Raise InvalidSchema for a name that no subject can have."""
     if not 0 < len(subject) <= NAME_CHARACTERS_MAX or not subject.isprintable():
-        reason = f"the name of a subject is 1 to {NAME_CHARACTERS_MAX} printable characters"
+        reason = f"the name of a subject must have 1 to {NAME_CHARACTERS_MAX} printable characters"
         raise InvalidSchema(reason=reason)
 
 
 def check_schema(schema: Schema) -> None:
     """Raise InvalidSchema for one that is too large, or of an unknown kind."""
     if schema.kind not in KINDS:
-        raise InvalidSchema(reason=f"kind {schema.kind!r} is none of {', '.join(KINDS)}")
+        raise InvalidSchema(reason=f"kind {schema.kind!r} is not one of {', '.join(KINDS)}")
     if not schema.text.strip():
         raise InvalidSchema(reason="it is empty")
     for text in (schema.text, schema.descriptor):
@@ -245,4 +247,4 @@ def check_schema(schema: Schema) -> None:
     if len(schema.references) > REFERENCES_MAX:
         raise InvalidSchema(reason=f"it names more than {REFERENCES_MAX} other schemas")
     if any(not 0 < len(each.name) <= NAME_CHARACTERS_MAX for each in schema.references):
-        raise InvalidSchema(reason=f"a reference has a name of 1 to {NAME_CHARACTERS_MAX} characters")
+        raise InvalidSchema(reason=f"the name of a reference must have 1 to {NAME_CHARACTERS_MAX} characters")

@@ -263,7 +263,9 @@ class Schemas:
             try:
                 used = self.version(subject, number, deleted=not is_new).schema
             except UnknownSchema as error:
-                raise InvalidSchema(reason=f"{name!r} refers to what is not there: {error}") from None
+                raise InvalidSchema(
+                    reason=f"{name!r} refers to a schema that does not exist: {error}"
+                ) from None
             if used.kind != schema.kind:
                 raise InvalidSchema(reason=f"{name!r} refers to a schema of kind {used.kind}")
             if is_ready:

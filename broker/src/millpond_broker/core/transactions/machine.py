@@ -96,9 +96,9 @@ class TransactionMachine:
 
     def _end(self, request: r.End, now_ms: int) -> Decision:
         if sum(len(part.partitions) for part in request.written) > PARTITIONS_MAX:
-            raise InvalidRequest(reason=f"a transaction has up to {PARTITIONS_MAX} partitions")
+            raise InvalidRequest(reason=f"a transaction may have up to {PARTITIONS_MAX} partitions")
         if len(request.groups) > GROUPS_MAX:
-            raise InvalidRequest(reason=f"a transaction has up to {GROUPS_MAX} groups")
+            raise InvalidRequest(reason=f"a transaction may have up to {GROUPS_MAX} groups")
         holder = self.state.holders.get(request.name)
         if holder is None:
             raise ProducerFenced(producer_id=request.transaction.producer_id, epoch=request.transaction.epoch)
@@ -155,7 +155,7 @@ class TransactionMachine:
                 if transaction == holder.transaction:
                     reason = f"it was not committed within {holder.timeout_ms / 1000:g} s"
                     if inquiry.is_abandoned:
-                        reason = f"its consumer was lost by group {inquiry.group!r}"
+                        reason = f"its consumer is no longer a member of group {inquiry.group!r}"
                     ended[transaction] = _aborted(name, holder, reason)
                     events += s.ended(ended[transaction], _after(transaction, new_producer_id), now_ms)
                 elif transaction > holder.transaction:
@@ -262,9 +262,9 @@ def _told(told: r.Told) -> Sequence[Event]:
 
 def _check_take(request: r.Take) -> None:
     if not 0 < len(request.name) <= NAME_CHARACTERS_MAX:
-        raise InvalidRequest(reason=f"a transactional id has 1 to {NAME_CHARACTERS_MAX} characters")
+        raise InvalidRequest(reason=f"a transactional id must have 1 to {NAME_CHARACTERS_MAX} characters")
     if not TIMEOUT_MS_MIN <= request.timeout_ms <= TIMEOUT_MS_MAX:
         raise InvalidRequest(
-            reason=f"a transaction times out after {TIMEOUT_MS_MIN} to {TIMEOUT_MS_MAX} ms,"
+            reason=f"the timeout of a transaction must be {TIMEOUT_MS_MIN} to {TIMEOUT_MS_MAX} ms,"
             f" not {request.timeout_ms}"
         )

@@ -82,13 +82,13 @@ class Proposals:
     def covered(self, through_index: int) -> None:
         """A snapshot has replaced the entries up to this index, so their outcomes are unknown."""
         for index in [index for index in self._appended if index <= through_index]:
-            self._settle_unknown(self._appended.pop(index), "a snapshot stands for its entry")
+            self._settle_unknown(self._appended.pop(index), "a snapshot has replaced its entry")
 
     def lost_leadership(self) -> None:
         """The outcomes of appended proposals are unknown, because the next leader may commit them or not."""
         appended, self._appended = self._appended, {}
         for proposal in appended.values():
-            self._settle_unknown(proposal, "this voter leads no more")
+            self._settle_unknown(proposal, "this voter is no longer the leader")
         while self._queue:
             self._settle(self._queue.popleft(), NotApplied("this voter does not lead"))
 

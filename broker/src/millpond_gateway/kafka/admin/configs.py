@@ -169,7 +169,7 @@ async def _change(call: Call, topic: TopicView, operations: list[tuple[int, str,
     wanted = from_kafka(given)
     min_insync = min_insync if wanted.min_insync is None else wanted.min_insync
     if min_insync is not None and not 1 <= min_insync <= topic.replicas:
-        raise InvalidConfig(key=MIN_INSYNC, reason=f"is not within 1 to the {topic.replicas} replicas")
+        raise InvalidConfig(key=MIN_INSYNC, reason=f"must be from 1 to the {topic.replicas} replicas")
     if call.request.validate_only or not (wanted.config or unset or min_insync):
         return
     client = await call.caller.cluster.client()
@@ -183,7 +183,7 @@ def _with_words(topic: TopicView, operation: int, name: str, value: str) -> str:
     shown = {setting.name: setting for setting in to_kafka(topic.config, topic.min_insync, topic.replicas)}
     found = shown.get(name)
     if operation not in (APPEND, SUBTRACT) or found is None or found.type is not Type.LIST:
-        raise InvalidConfig(key=name, reason="is no list to which something could be added")
+        raise InvalidConfig(key=name, reason="is not a list, so nothing can be added to it")
     words, changed = dict.fromkeys(found.value.split(",")), value.split(",")
     if operation == APPEND:
         return ",".join(words | dict.fromkeys(changed))

@@ -118,7 +118,7 @@ def _percent(value: str) -> str:
     except ValueError:
         raise ValueError(f"{value!r} is not a number") from None
     if not 0 <= ratio <= 1:
-        raise ValueError(f"{value} is not within 0 to 1")
+        raise ValueError(f"{value} is not between 0 and 1")
     return str(min(max(round(ratio * 100), 1), 99))
 
 

@@ -92,14 +92,14 @@ async def _create(call: Call, topic: Any) -> Any:
         reason = "the cluster chooses the brokers for replicas; give their number only"
         raise Refused(ErrorCode.invalid_replica_assignment, reason)
     if topic.num_partitions != DEFAULT and topic.num_partitions < 1:
-        raise Refused(ErrorCode.invalid_partitions, "a topic has at least 1 partition")
+        raise Refused(ErrorCode.invalid_partitions, "a topic needs at least 1 partition")
     if topic.replication_factor != DEFAULT and topic.replication_factor < 1:
-        raise Refused(ErrorCode.invalid_replication_factor, "a partition has at least 1 replica")
+        raise Refused(ErrorCode.invalid_replication_factor, "a partition needs at least 1 replica")
     settings = from_kafka((config.name, config.value) for config in topic.configs)
     client = await call.caller.cluster.client()
     if call.request.validate_only:
         if topic.name in view_of(client).topics:
-            raise Refused(ErrorCode.topic_already_exists, "there is such a topic")
+            raise Refused(ErrorCode.topic_already_exists, "the topic already exists")
         fields = {"num_partitions": topic.num_partitions, "replication_factor": topic.replication_factor}
         return call.types.CreatableTopicResult(
             name=topic.name, topic_id=None, topic_config_error_code=0, configs=(), **fields, **FINE

@@ -50,7 +50,7 @@ class Catalog:
             try:
                 self._table = await self._open()
             except Forbidden as error:
-                _log.warning("queues bind no topics, and begin with the cluster's own settings: %s", error)
+                _log.warning("queues have no bindings, and use the cluster's default settings: %s", error)
             except MillpondError:
                 await asyncio.sleep(AGAIN_S)
                 continue
@@ -97,7 +97,7 @@ class Catalog:
                 async with asyncio.timeout(READ_S):
                     await self._read.wait()
             except TimeoutError:
-                raise Unavailable("the cluster has not told yet which queues there are") from None
+                raise Unavailable("the list of queues has not arrived from the cluster yet") from None
 
     # --- queues ---------------------------------------------------------------------------------------
 
@@ -123,7 +123,7 @@ class Catalog:
             await self._table.set(topic, Stored(**msgspec.structs.asdict(settings)))
             self._arrange()
         elif settings.binds:
-            raise InvalidRequest(reason=f"topic {TOPIC} has the bindings, and may not be used")
+            raise InvalidRequest(reason=f"topic {TOPIC} stores the bindings, and may not be used")
 
     # --- bindings -------------------------------------------------------------------------------------
 

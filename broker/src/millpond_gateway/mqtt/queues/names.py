@@ -98,7 +98,7 @@ def address_of(topic: str) -> Address:
         return Address(Verb.CREATE)
     queue, _, verb = rest.rpartition("/")
     if rest == topic or verb not in (Verb.CONFIG, Verb.STATS):
-        raise BadName(f"{topic!r} is none of {ADMIN}create, {ADMIN}NAME/config and {ADMIN}NAME/stats")
+        raise BadName(f"{topic!r} is not one of {ADMIN}create, {ADMIN}NAME/config and {ADMIN}NAME/stats")
     return Address(Verb(verb), _checked(queue))
 
 
@@ -115,11 +115,11 @@ def _checked(queue: str) -> str:
     if not queue:
         raise BadName("the name of the queue is missing")
     if "+" in queue or "#" in queue:
-        raise BadName("names of queues have no wildcards; subscribe to each queue")
+        raise BadName("queue names may not have wildcards; subscribe to each queue")
     if queue.startswith("$") or "/$" in queue:
-        raise BadName("names of queues have no level that begins with $")
+        raise BadName("queue names may not have a level that begins with $")
     if queue.startswith(DEAD):
-        raise BadName("names of queues do not begin with dlq/")
+        raise BadName("queue names may not begin with dlq/")
     return queue
 
 

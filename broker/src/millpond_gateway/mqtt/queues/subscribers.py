@@ -241,10 +241,10 @@ def _terms_of(client: Client, subscription: Subscription, address: Address, prop
     """Raises BadProperty for what cannot work."""
     settle = properties.user_property("settle")
     if settle not in (None, "ack", "puback"):
-        raise BadProperty(f"settle is {settle!r}, and neither ack nor puback")
+        raise BadProperty(f"settle must be ack or puback, not {settle!r}")
     by_puback = not client.is_v5 or settle == "puback"
     if by_puback and subscription.qos == 0:
-        raise BadProperty("nothing acknowledges packets with QoS 0, so that nothing would settle them")
+        raise BadProperty("packets with QoS 0 are not acknowledged, so they would never be settled")
     limit = properties.user_property("time-limit")
     limit_s = LIMIT_S if limit is None else seconds_of("time-limit", limit)
     if not limit_s:

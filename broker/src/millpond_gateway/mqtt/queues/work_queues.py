@@ -75,7 +75,7 @@ class WorkQueues:
         try:
             address = address_of(publish.topic)
             if address.group is not None:
-                raise BadName("nothing is published to a shared subscription")
+                raise BadName("messages cannot be published to a shared subscription")
             if address.verb is Verb.MESSAGES:
                 return await self._send(client, address, publish)
             if address.verb in (Verb.CREATE, Verb.CONFIG):
@@ -118,7 +118,7 @@ class WorkQueues:
 
     async def _send(self, client: Client, address: Address, publish: Publish) -> Answer:
         if address.is_dead:
-            raise BadName("dead letters come from workers")
+            raise BadName("only workers can make dead letters")
         with self._storing.room_for(publish) as has_room:
             if has_room:
                 try:

@@ -141,7 +141,7 @@ def decode(data: bytes) -> Snapshot:
         raise CorruptBatch(reason="it does not begin as a snapshot does")
     if int(words[1]) > FORMAT:
         raise UnsupportedFormat(
-            what=f"the backup has format {words[1]}; this version reads {FORMAT}: use that of a later one"
+            what=f"the backup has format {words[1]}; this version reads {FORMAT}: use a newer millpond"
         )
     if words[2:] != [str(len(body)), f"{crc32c(body):08x}"]:
         raise CorruptBatch(reason="its checksum is wrong")

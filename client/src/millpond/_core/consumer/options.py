@@ -20,4 +20,4 @@ def check_times(session_timeout: float, commit_interval: float) -> None:
         reason = f"{session_timeout} is not between {SESSION_S_MIN:g} and {SESSION_S_MAX:g} seconds"
         raise InvalidConfig(key="session_timeout", reason=reason)
     if not commit_interval > 0:
-        raise InvalidConfig(key="commit_interval", reason=f"{commit_interval} is not greater than 0")
+        raise InvalidConfig(key="commit_interval", reason=f"must be greater than 0, not {commit_interval}")

@@ -32,7 +32,7 @@ class IdempotencyKey:
 
     def __init__(self, text: str, sequence: int = 0) -> None:
         if not isinstance(text, str) or not 0 < len(text) <= KEY_CHARACTERS_MAX:
-            raise ValueError(f"idempotency_key must be a text of 1 to {KEY_CHARACTERS_MAX} characters")
+            raise ValueError(f"idempotency_key must be a str of 1 to {KEY_CHARACTERS_MAX} characters")
         self.text: Final = text
         self.sequence: Final = sequence
         digest = hashlib.sha256(text.encode("utf-8", "surrogatepass")).digest()
@@ -87,6 +87,6 @@ class KeyedQueue(PartitionQueue):
     def refused(self, batch: PendingBatch, error: MillpondError) -> bool:
         """Record that the broker refused an attempt."""
         if isinstance(error, OutOfOrderSequence):
-            what = f"the idempotency key {self._key.text!r} was used before, for something else"
+            what = f"the idempotency key {self._key.text!r} was already used for different content"
             error = InvalidRequest(reason=what)
         return super().refused(batch, error)

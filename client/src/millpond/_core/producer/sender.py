@@ -382,7 +382,7 @@ class Sender:
         has_name = self.identity is not None and self.identity is not queue.retired
         if self.transaction is not None and has_name:
             return False
-        reason = "something else in its transaction was not written"
+        reason = "another record of its transaction was not written"
         self._end(queue, lambda _: InvalidRequest(reason=reason))
         return True
 

@@ -78,9 +78,7 @@ async def read_metadata(connection: Connection, deadline: Deadline) -> Stored:
             accept=lambda answer: answer.version >= connection.view.version,
         )
     except UnsupportedFormat:
-        raise UnsupportedFormat(
-            what="these brokers are of a version without backups: upgrade them first"
-        ) from None
+        raise UnsupportedFormat(what="these brokers are too old for backups; upgrade them first") from None
     await connection.newer_than(found.version - 1, deadline)
     topics = {
         each.request.name: StoredTopic(

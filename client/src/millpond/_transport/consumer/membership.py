@@ -238,7 +238,7 @@ class Membership:
             self._told_blocked_at = self._loop.time()
             _log.warning(
                 "the event loop did not run for %.1f s, and the consumer could not tell group %r that it is "
-                "alive; unless the process was suspended, run what takes long in a thread, for example with "
+                "alive; unless the process was suspended, run slow work in a thread, for example with "
                 "asyncio.to_thread",
                 late_s,
                 self._member.group,

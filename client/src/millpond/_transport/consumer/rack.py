@@ -15,7 +15,7 @@ def rack_of(read_from: str, rack: str | None) -> str:
     if read_from == "leader":
         return ""
     if read_from != "nearest":
-        raise ValueError(f"read_from={read_from!r}; it takes 'leader' or 'nearest'")
+        raise ValueError(f"read_from must be 'leader' or 'nearest', not {read_from!r}")
     rack = rack or os.environ.get(RACK_VARIABLE, "")
     if not rack:
         reason = f"read_from='nearest' needs to know where this client is: rack=…, or {RACK_VARIABLE}"

@@ -111,7 +111,7 @@ class Pipeline:
             reason = "this producer writes in transactions: async with producer.transaction()"
             raise InvalidRequest(reason=reason)
         if begun_in not in (None, writes):
-            raise InvalidRequest(reason="the transaction in which this call has begun has ended")
+            raise InvalidRequest(reason="the transaction in which this call began has ended")
         return writes
 
     def deadline(self, timeout: float | None) -> Deadline:

@@ -198,7 +198,7 @@ class Transactional:
                 # another producer has the id.
                 if self._fenced is not None:
                     raise self._fence(writes.error)
-                reason = "the cluster had ended it already, for instance after its time-out"
+                reason = "the cluster had already ended it, for instance after its timeout"
             if writes.is_in_doubt:
                 what = "committing a transaction"
                 raise OperationTimeout(what=what, timeout=deadline.timeout, reason=reason) from writes.error
@@ -267,7 +267,7 @@ class Transactional:
         )
         for receipt in (each for some in lost for each in some):
             name = f"{writes.messages[receipt]}-{receipt.partition}-{receipt.offset}"
-            reason = f"message {name} is no longer the caller's, and may come again"
+            reason = f"message {name} is no longer leased to the caller, and may be delivered again"
             raise TransactionAborted(transactional_id=self.id, reason=reason)
 
     async def abort(self, writes: TransactionWrites) -> None:
@@ -288,7 +288,7 @@ class Transactional:
         try:
             await self._end(request, self._connection.deadline(ABORT_S))
         except MillpondError as failed:
-            _log.debug("%r could not tell that its transaction is aborted: %s", self.id, failed)
+            _log.debug("%r could not report that its transaction is aborted: %s", self.id, failed)
         else:
             writes.is_in_doubt = False
 

@@ -33,7 +33,7 @@ class Failures:
         if len(self._told) >= PLACES_MAX:
             self._told.clear()
         self._told[place] = now, 0
-        since = f", as {more} others since the last such line" if more else ""
+        since = f", like {more} others since the last such line" if more else ""
         what = "message %s has failed at attempt %d%s"
         _log.warning(what, message.id, message.attempt, since, exc_info=error, extra={"is_of_handler": True})
 

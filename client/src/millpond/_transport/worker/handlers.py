@@ -274,7 +274,7 @@ class TaskHandlers(Handlers):
         def give_up() -> None:
             if slot.message is message and message.outcome is None:
                 self._fail(message, _overtime(limit_s))
-                _log.warning("a handler goes on with message %s although it was cancelled", message.id)
+                _log.warning("a handler continues with message %s although it was cancelled", message.id)
 
         self._loop.call_later(STUBBORN_S, give_up)
 
@@ -294,7 +294,7 @@ class TaskHandlers(Handlers):
                 if slot.message is not None:
                     slot.message.release()
                     _log.warning(
-                        "a handler goes on with message %s although it was cancelled", slot.message.id
+                        "a handler continues with message %s although it was cancelled", slot.message.id
                     )
             if not self.slots:
                 await self._tasks.stop()

@@ -54,7 +54,7 @@ class Replies:
         if message.expires_at is not None:
             left_s = min(REPLY_S, message.expires_at - asyncio.get_running_loop().time())
         if left_s <= 0:
-            _log.info("nobody waits for the reply to request %s any more", message.id)
+            _log.info("nobody is waiting for the reply to request %s any more", message.id)
             return
         topic, _, partition = message.headers[REPLY_TO].decode(errors="replace").rpartition("/")
         if topic != REPLIES:  # or whoever may ask could have this worker write anywhere

@@ -102,7 +102,7 @@ def _tell(pulse: Pulse, blocked_s: float) -> bool:
     if place is not None:
         _log.warning(
             "the event loop has been blocked for %.0f s by %s, and %s can neither get nor settle messages; "
-            "run what takes long in a thread, with asyncio.to_thread, or make the handler a plain function",
+            "run slow work in a thread, with asyncio.to_thread, or make the handler a plain function",
             blocked_s,
             place,
             pulse.what,

@@ -207,7 +207,7 @@ async def latency(client: Client, load: BenchOptions) -> dict[str, Any]:
     type=click.FloatRange(min=0, min_open=True),
     default=250,
     show_default=True,
-    help="Within which 99 of 100 messages have to be handled.",
+    help="The time within which 99 of 100 messages must be handled.",
 )
 @common
 def load(common: CommonOptions, *, rate: float, seconds: float, size: int, p99_ms: float) -> None:

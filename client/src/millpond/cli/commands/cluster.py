@@ -215,13 +215,16 @@ def drain(common: CommonOptions, broker: int) -> None:
     "--without",
     type=click.IntRange(min=1),
     multiple=True,
-    help="A broker that is to hold nothing. Can be repeated.",
+    help="A broker to move all replicas away from. Can be repeated.",
 )
 @click.option(
     "--replicas", type=click.IntRange(min=1), help="Replicas of each partition.  [default: as many as it has]"
 )
 @click.option(
-    "--throttle", type=click.FloatRange(0, min_open=True), metavar="MIB", help="Copy so many MiB a second."
+    "--throttle",
+    type=click.FloatRange(0, min_open=True),
+    metavar="MIB",
+    help="Copy at most this many MiB a second.",
 )
 @click.option(
     "--at-once",

@@ -44,7 +44,7 @@ def _fields(_context: click.Context, _parameter: click.Parameter, text: str | No
 @click.option(
     "--group",
     metavar="GROUP",
-    help="Share the topic with the other members of this group, and continue where it has got to.",
+    help="Share the topic with the other members of this group, and continue from its offsets.",
 )
 @click.option(
     "--partition",

@@ -36,7 +36,7 @@ DELIVERY_S: Final = 5.0
     "names",
     metavar="NAME",
     multiple=True,
-    help="A further name as which this machine reaches it, such as that of a proxy. Others are refused.",
+    help="Another host name that requests may use, such as that of a proxy. Others are refused.",
 )
 @click.option(
     "--http-certificate",
@@ -44,7 +44,9 @@ DELIVERY_S: Final = 5.0
     help="A certificate, to serve HTTPS. It is read again when it changes.",
 )
 @click.option(
-    "--http-key", type=click.Path(exists=True, dir_okay=False), help="Its key, unless the same file has it."
+    "--http-key",
+    type=click.Path(exists=True, dir_okay=False),
+    help="Its private key, unless it is in the same file.",
 )
 @click.option("--mqtt", metavar="HOST:PORT", help="Where to serve MQTT, also over WebSockets.")
 @click.option(
@@ -57,7 +59,7 @@ DELIVERY_S: Final = 5.0
     "--mqtt-key",
     "mqtt_key_file",
     type=click.Path(exists=True, dir_okay=False),
-    help="Its key, unless the same file has it.",
+    help="Its private key, unless it is in the same file.",
 )
 @click.option(
     "--mqtt-keep-alive",
@@ -66,7 +68,7 @@ DELIVERY_S: Final = 5.0
     type=click.IntRange(1, 65_535),
     default=60,
     show_default=True,
-    help="The longest keep-alive of clients of version 5. Those that ask for more are told.",
+    help="The longest keep-alive of clients of version 5. Those that ask for more are given this one.",
 )
 @click.option(
     "--mqtt-refuse",
@@ -87,7 +89,7 @@ DELIVERY_S: Final = 5.0
     is_flag=True,
     help="Make the topics that MQTT needs when the first client comes, and not at the start.",
 )
-@click.option("--kafka", metavar="HOST:PORT", help="Where to serve clients of Kafka.")
+@click.option("--kafka", metavar="HOST:PORT", help="Where to serve Kafka clients.")
 @click.option(
     "--kafka-advertise",
     "kafka_advertised",
@@ -104,7 +106,7 @@ DELIVERY_S: Final = 5.0
     "--kafka-key",
     "kafka_key_file",
     type=click.Path(exists=True, dir_okay=False),
-    help="Its key, unless the same file has it.",
+    help="Its private key, unless it is in the same file.",
 )
 @click.option(
     "--kafka-create/--no-kafka-create",

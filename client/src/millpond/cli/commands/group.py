@@ -103,7 +103,7 @@ def _where_and_why(held_up: HeldUp) -> str:
 
 @command.command("reset-offsets", epilog=TIMES)
 @click.argument("group")
-@click.option("--topic", required=True, help="The topic in which the group is to go on elsewhere.")
+@click.option("--topic", required=True, help="The topic whose offsets are reset.")
 @click.option(
     "--partition", type=click.IntRange(min=0), multiple=True, help="Only this partition.  [default: all]"
 )
@@ -111,9 +111,9 @@ def _where_and_why(held_up: HeldUp) -> str:
     "--to",
     callback=position("beginning", "end"),
     metavar="beginning|end|OFFSET|TIME",
-    help="Where the group goes on.",
+    help="Where the group continues.",
 )
-@click.option("--shift", type=int, metavar="N", help="Go on N records later, or with -N earlier.")
+@click.option("--shift", type=int, metavar="N", help="Continue N records later, or with -N earlier.")
 @click.option("--dry-run", is_flag=True, help="Print the new offsets and change nothing.")
 @common
 def reset_offsets(

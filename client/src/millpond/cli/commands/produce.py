@@ -61,7 +61,7 @@ SETTLE_SECONDS: Final = 5.0
     "--ttl",
     type=click.FloatRange(min=0, min_open=True),
     metavar="SECONDS",
-    help="After this time workers do not handle a record any more.  [default: no limit]",
+    help="Workers no longer handle a record after this time.  [default: no limit]",
 )
 @scheduling
 @click.option(

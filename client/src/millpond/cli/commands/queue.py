@@ -83,18 +83,18 @@ _CHANGES: Final = _all(
 _SETTINGS: Final = _all(
     click.option("--retries", callback=_delays, metavar="SECONDS,…", help="Waits before further attempts."),
     click.option("--rate", type=float, metavar="N", help="At most N messages a second for the whole group."),
-    click.option("--lease", type=float, metavar="SECONDS", help="After which a silent worker has failed."),
-    click.option("--ttl", type=float, metavar="SECONDS", help="After which a message is dropped."),
+    click.option("--lease", type=float, metavar="SECONDS", help="How long a worker may be silent."),
+    click.option("--ttl", type=float, metavar="SECONDS", help="How long a message may wait."),
     click.option("--depth", type=int, metavar="N", help="With N unsettled messages, sends are refused."),
     click.option("--order", type=click.Choice(("none", "key", "strict")), help="What workers keep in order."),
     click.option(
         "--dead-letter/--no-dead-letter", default=None, help="Whether to keep what has failed for good."
     ),
-    click.option("--webhook", metavar="URL", help="Told of messages that have failed for good."),
+    click.option("--webhook", metavar="URL", help="Is called for messages that have failed for good."),
     click.option(
         "--webhook-secret",
         metavar="SECRET",
-        help="By which the webhook knows who tells it.  [default: a new one, which is printed]",
+        help="The secret that signs calls of the webhook.  [default: a new one, which is printed]",
     ),
 )
 
@@ -163,7 +163,7 @@ def describe(common: CommonOptions, topic: str, group: str | None) -> None:
             common.print_object(each.as_dict())
         return
     if not found:
-        print(f"{topic} has no queue: no worker has come yet")
+        print(f"{topic} has no queue: no worker has connected yet")
         return
     columns = "GROUP READY LEASED WAITING DEAD EXPIRED OLDEST-SECONDS WORKERS PAUSED".split()
     print_table(
@@ -210,7 +210,7 @@ def _delays_shown(delays: Iterable[float]) -> str:
 @click.argument("topic")
 @_OF_GROUP
 @_SETTINGS
-@click.option("--unset", multiple=True, metavar="SETTING", help="Bring back its default. Can be repeated.")
+@click.option("--unset", multiple=True, metavar="SETTING", help="Reset it to its default. Can be repeated.")
 @common
 def alter(
     common: CommonOptions, topic: str, *, group: str | None, unset: tuple[str, ...], **settings: Any
@@ -336,7 +336,9 @@ def redrive(
 @command.command("purge", epilog=TIMES)
 @click.argument("topic")
 @_OF_GROUP
-@click.option("--state", type=click.Choice(STATES), help="Only messages like that.  [default: all but dead]")
+@click.option(
+    "--state", type=click.Choice(STATES), help="Only messages in this state.  [default: all but dead]"
+)
 @_FILTERS
 @_CHANGES
 @common
@@ -423,7 +425,7 @@ def _with_queue(
             return await work(client, group)
         groups = [each.group for each in await client.admin.list_queues(topic)]
         if not groups:
-            raise click.ClickException(f"no worker has come to {topic} yet, so that it has no queue")
+            raise click.ClickException(f"{topic} has no queue, because no worker has connected yet")
         if len(groups) > 1:
             raise click.ClickException(
                 f"{topic} has several queues: add --group {' or --group '.join(groups)}"
@@ -471,7 +473,7 @@ def _print_settings(
 
 def _print_secret(secret: str | None) -> None:
     if secret is not None:
-        print(f"\nThe webhook needs this secret to check what it is told. It is not shown again:\n{secret}")
+        print(f"\nThe webhook needs this secret to verify requests. It is not shown again:\n{secret}")
 
 
 def _print_count(common: CommonOptions, topic: str, what: str, count: int, *, dry_run: bool) -> None:

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 )
 @click.option("--list", "is_list", is_flag=True, help="Only list the snapshots. No cluster is needed.")
 @click.option(
-    "--dry-run", is_flag=True, help="Only check that everything can be read, and say what is in its way."
+    "--dry-run", is_flag=True, help="Only check that everything can be read, and report any conflicts."
 )
 @patient
 def command(

@@ -200,7 +200,7 @@ def show(common: CommonOptions, subject: str, version: int | None) -> None:
 @command.command("delete")
 @click.argument("subject")
 @click.option("--version", type=click.IntRange(min=1), help="Only this one.")
-@click.option("--permanent", is_flag=True, help="Delete for good what was deleted before.")
+@click.option("--permanent", is_flag=True, help="Permanently remove versions that were deleted before.")
 @common
 def delete(common: CommonOptions, subject: str, *, version: int | None, permanent: bool) -> None:
     """Delete the versions of SUBJECT.
@@ -231,7 +231,7 @@ def delete(common: CommonOptions, subject: str, *, version: int | None, permanen
     help="How compatible new versions have to be.",
 )
 @click.option("--mode", type=click.Choice(MODES, case_sensitive=False), help="What may be changed.")
-@click.option("--unset", is_flag=True, help="Take away the settings of SUBJECT: those of all subjects count.")
+@click.option("--unset", is_flag=True, help="Remove the settings of SUBJECT, so that the global ones apply.")
 @common
 def config(
     common: CommonOptions, subject: str | None, *, compatibility: str | None, mode: str | None, unset: bool
@@ -246,7 +246,7 @@ def config(
       millpond schema config --mode readonly
     """
     if unset and (compatibility or mode):
-        raise click.UsageError("--unset takes settings away; --compatibility and --mode set them")
+        raise click.UsageError("--unset removes settings; --compatibility and --mode set them")
     change: dict[str, Any] = {"compatibility": compatibility, "mode": mode}
     if unset:
         change = dict.fromkeys(change, "")

@@ -42,7 +42,7 @@ def _when(name: str, text: str) -> Callable[[Callable[..., Any]], Callable[..., 
 @click.option("--topic", metavar="TOPIC", help="Only traces of messages of this topic.")
 @click.option("--partition", type=click.IntRange(min=0), help="Only those of this partition.")
 @click.option("--group", metavar="GROUP", help="Only those that this group got.")
-@click.option("--status", type=click.Choice(("ok", "error")), help="Only those that went well, or failed.")
+@click.option("--status", type=click.Choice(("ok", "error")), help="Only those that succeeded, or failed.")
 @_when("--since", "Only those that began since then.  [default: -1h]")
 @_when("--until", "Only those that began before.")
 @click.option("--limit", type=click.IntRange(min=1), default=50, show_default=True, help="How many.")

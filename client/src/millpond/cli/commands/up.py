@@ -69,7 +69,7 @@ class _Directory(click.Path):
     show_default=True,
     help="The first broker's port for clients. Its ports for other brokers and for HTTP are the next two;"
     " each further broker adds 10. The gateway has the first port + 5 for HTTP, + 6 for MQTT, and + 7 for"
-    " clients of Kafka. 0 chooses free ports.",
+    " Kafka clients. 0 chooses free ports.",
 )
 @click.option(
     "--gateway/--no-gateway",

@@ -101,10 +101,10 @@ def _address(
     "--http",
     metavar="[HOST:]PORT",
     callback=_address,
-    help="Answer there whether the worker gets on: 200, or 503 with the reason. With one process, /metrics is"
+    help="Serve the worker's health there: 200, or 503 with the reason. With one process, /metrics is"
     " for Prometheus.  [default host: 127.0.0.1]",
 )
-@click.option("--json", "is_json", is_flag=True, help="Values are JSON: message.value is what they mean.")
+@click.option("--json", "is_json", is_flag=True, help="Decode values as JSON into message.value.")
 @click.option(
     "--follow/--no-follow",
     default=True,
