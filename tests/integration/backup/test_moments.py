@@ -9,7 +9,7 @@ import pytest_asyncio
 
 import millpond
 from millpond.backup import back_up, opened, restore, writing
-from millpond.errors import InvalidRequest, OperationTimeout
+from millpond.errors import InvalidRequest, OperationTimeout, TopicExists
 from tests.integration.broker.serving import serving
 
 
@@ -87,3 +87,23 @@ async def test_a_restore_that_was_interrupted_while_it_opened_topics_is_complete
         assert [await values(client, topic) for topic in topics] == 3 * [[b"record"]]
         with pytest.raises(InvalidRequest, match="exist already: a, b, c; delete them"):
             await restore(client, store)
+
+
+async def test_a_restore_finds_a_topic_that_is_newer_than_its_view_before_it_makes_others(client, tmp_path):
+    topics = ["first", "second"]
+    async with opened(str(tmp_path), is_new=True) as store:
+        for topic in topics:
+            await client.admin.create_topic(topic, partitions=1)
+        await back_up(client, store, topics=topics)
+        for topic in topics:
+            await client.admin.delete_topic(topic)
+        behind = client.connection.view
+        await client.admin.create_topic("second", partitions=1)
+        client.connection.view = behind
+        restoring = asyncio.create_task(restore(client, store))
+        with pytest.raises(TimeoutError):  # it waits for the view
+            await asyncio.wait_for(asyncio.shield(restoring), 0.5)
+        await client.admin.alter_topic("second", config={"retention_ms": 60_000})  # the watch tells of it
+        with pytest.raises(TopicExists, match="second"):
+            await restoring
+    assert "first" not in client.connection.view.topics
