@@ -116,8 +116,11 @@ async def test_nothing_is_written_to_a_leader_that_never_completes_a_connection(
                 millpond.connect(broker.address) as client,
                 client.producer(delivery_timeout=4.5) as producer,
             ):
-                with pytest.raises(DeliveryTimeout, match="the leader of t-0 could not be reached") as late:
-                    await producer.send("t", b"v")
+                delivery = await producer.enqueue("t", b"v")
+                with pytest.raises(OperationTimeout, match="the leader of t-0"):
+                    await producer.flush(timeout=0.1)
+                with pytest.raises(DeliveryTimeout, match="the leader of t-0") as late:
+                    await delivery
             assert late.value.outcome is Outcome.NOT_WRITTEN
         finally:
             await broker.stop()

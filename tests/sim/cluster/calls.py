@@ -162,6 +162,12 @@ class Call:
             self._opening.result()  # a fault of this simulator's is told
         return self._end
 
+    async def wait_for_connection(self) -> None:
+        """Raises AioRpcError if the call failed."""
+        await self._opened()
+        if self._status is not None and self._status.code is not grpc.StatusCode.OK:
+            raise _failed(self._status)
+
     async def read(self) -> Any:
         """The next message, or EOF. Raises AioRpcError for a status other than OK."""
         try:

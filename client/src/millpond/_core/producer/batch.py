@@ -185,11 +185,14 @@ class PendingBatch:
 
     @property
     def awaited(self) -> str:
-        """Names the broker that has not answered yet; empty if the batch is not in flight."""
+        """Names the broker that the batch waits for; empty if its partition has no leader."""
         queue = self.queue
-        if self.state is not BatchState.SENT or queue.broker is None:
+        if queue.broker is None:
             return ""
-        return f"broker {queue.broker}, the leader of {queue.topic}-{queue.partition}, has not answered"
+        leader = f"broker {queue.broker}, the leader of {queue.topic}-{queue.partition}"
+        if self.state is BatchState.SENT:
+            return f"{leader}, has not answered"
+        return f"still waiting to send to {leader}"
 
     def late(self, timeout: float, outcome: Outcome = Outcome.UNKNOWN) -> DeliveryTimeout:
         """The error for a caller that waited for this batch for `timeout` seconds."""

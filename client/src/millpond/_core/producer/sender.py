@@ -529,7 +529,7 @@ class Sender:
         return None if batch is None else batch.trouble
 
     def awaited(self) -> str:
-        """Names the broker that has not answered the oldest batch; empty if that is not in flight."""
+        """Names the broker that the oldest batch waits for; empty if there is none."""
         batch = next(iter(self.accumulator.unsettled.values()), None)
         return "" if batch is None else batch.awaited
 

@@ -268,9 +268,10 @@ class ProduceStreams:
                 await call.wait_for_connection()
         except TimeoutError:
             session = stream.session
-            tried = {f"broker {session.broker}": f"no connection within {seconds:g} s"}
+            tried = {f"broker {session.broker}": f"no connection within {seconds:.3g} s"}
             session.failed = ClusterUnavailable(tried=tried)
-            self._wake.set()
+            if not stream.stalled.done():
+                stream.stalled.set_result(None)
             return False
         return True
 
