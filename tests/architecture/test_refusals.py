@@ -24,21 +24,30 @@ for name, module in sys.modules.items():
 FACTS = {error.__name__: list(getattr(error, "__dataclass_fields__", ())) for error in ERRORS.values()}
 
 
+def slot(value):
+    """How a value appears in a text, without saying which one it is: `{}`, `{!r}` or `{:g}`."""
+    shown = ast.FormattedValue(ast.Name("_"), value.conversion, value.format_spec)
+    return ast.unparse(shown).replace("_", "", 1)
+
+
 def frozen_in(node):
-    """The texts and errors in this code, without docstrings and assertions. `{}` stands for a value."""
+    """The texts and errors in this code, without docstrings and assertions."""
     match node:
         case ast.Assert() | ast.Expr(value=ast.Constant()):
             return
         case ast.Constant(value=str(text)) if " " in text:
             yield repr(text)
         case ast.JoinedStr(values=parts):
-            yield repr("".join(part.value if isinstance(part, ast.Constant) else "{}" for part in parts))
+            yield repr(
+                "".join(part.value if isinstance(part, ast.Constant) else slot(part) for part in parts)
+            )
             for part in parts:
                 if isinstance(part, ast.FormattedValue):
                     yield from frozen_in(part.value)
             return
-        case ast.Call(func=ast.Name(id=name)) if name in FACTS:
+        case ast.Call(func=ast.Name(id=name), keywords=given) if name in FACTS:
             yield f"{name}({', '.join(FACTS[name])})"
+            yield from (repr(each.value.value) for each in given if isinstance(each.value, ast.Constant))
     for child in ast.iter_child_nodes(node):
         yield from frozen_in(child)
 

@@ -89,8 +89,15 @@ async def test_a_restore_that_was_interrupted_while_it_opened_topics_is_complete
             await restore(client, store)
 
 
-async def test_a_restore_finds_a_topic_that_is_newer_than_its_view_before_it_makes_others(client, tmp_path):
-    topics = ["first", "second"]
+async def test_a_restore_finds_a_topic_that_is_newer_than_its_view_before_it_makes_others(
+    client, tmp_path, monkeypatch
+):
+    topics, until, waits = ["first", "second"], client.connection.until, asyncio.Event()
+
+    async def noticed(*arguments):
+        waits.set()
+        return await until(*arguments)
+
     async with opened(str(tmp_path), is_new=True) as store:
         for topic in topics:
             await client.admin.create_topic(topic, partitions=1)
@@ -100,9 +107,9 @@ async def test_a_restore_finds_a_topic_that_is_newer_than_its_view_before_it_mak
         behind = client.connection.view
         await client.admin.create_topic("second", partitions=1)
         client.connection.view = behind
+        monkeypatch.setattr(client.connection, "until", noticed)
         restoring = asyncio.create_task(restore(client, store))
-        with pytest.raises(TimeoutError):  # it waits for the view
-            await asyncio.wait_for(asyncio.shield(restoring), 0.5)
+        await asyncio.wait_for(waits.wait(), 60)
         await client.admin.alter_topic("second", config={"retention_ms": 60_000})  # the watch tells of it
         with pytest.raises(TopicExists, match="second"):
             await restoring
