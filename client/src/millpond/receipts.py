@@ -86,7 +86,7 @@ class Receipts:
         if not 1 <= max_messages <= MESSAGES_MAX:
             raise InvalidRequest(reason=f"max_messages must be from 1 to {MESSAGES_MAX}, not {max_messages}")
         if wait < 0 or (lease is not None and lease <= 0):
-            raise InvalidRequest(reason="wait and lease must be numbers of seconds")
+            raise InvalidRequest(reason="wait must be at least 0, and lease greater than 0")
         connection = self._connection
         deadline = connection.deadline(timeout)
         await connection.topic(topic, deadline)
@@ -182,7 +182,7 @@ class Receipts:
     ) -> list[MillpondError | None]:
         """Keep messages for `lease` from now on. Returns as `settle` does."""
         if lease <= 0:
-            raise InvalidRequest(reason="lease must be a number of seconds")
+            raise InvalidRequest(reason=f"lease must be greater than 0, not {lease}")
         parsed = list(map(Receipt.parse, receipts))
         deadline = self._connection.deadline(timeout)
         results: dict[int, MillpondError | None] = {}

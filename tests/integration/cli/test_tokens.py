@@ -70,7 +70,7 @@ def test_users_come_and_go_with_passwords_from_standard_input(
     cli.run("token", "create", "anna")
     done = cli.run("user", "delete", "anna")
     assert done.stdout == b"deleted anna\n"
-    assert b"still has a valid token: millpond token revoke" in done.stderr
+    assert b"still has tokens: millpond token revoke" in done.stderr
     cli.run("user", "create", "anna", stdin=b"again\n")
     assert cli.text("user", "delete", "anna", "--with-tokens") == "deleted anna\n"
     assert "anna" not in cli.text("token", "list")

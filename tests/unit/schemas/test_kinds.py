@@ -108,7 +108,7 @@ def integers(**others: Any) -> dict[str, Any]:
             'syntax = "proto2"; message A { required string x = 1; }',
             "A.x is required",
         ),
-        ("PROTOBUF", proto("message A {}"), proto("message B {}"), "A is gone"),
+        ("PROTOBUF", proto("message A {}"), proto("message B {}"), "A is missing"),
         ("PROTOBUF", proto("message A {}"), proto("message A {}", "b"), "package"),
     ],
 )

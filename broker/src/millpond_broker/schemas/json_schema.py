@@ -85,10 +85,10 @@ def compare(reader: Whole, writer: Whole) -> Sequence[str]:
     looks = [LOOKS_MAX]
     found = []
     for path in _narrower(new, old, registries, "#", looks):
-        found.append(f"{path} no longer accepts every value that was allowed")
+        found.append(f"{path} does not accept every value of the writer's schema")
         if len(found) == REASONS_MAX:
             break
-    return found or ["# no longer accepts every value that was allowed"]
+    return found or ["# does not accept every value of the writer's schema"]
 
 
 def _spelled_out(old: Any, new: Any) -> Any:

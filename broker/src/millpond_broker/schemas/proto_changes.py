@@ -100,7 +100,7 @@ class _Changes:
             if message.options.map_entry:
                 continue
             if message.name not in present:
-                yield f"message {name} is gone"
+                yield f"message {name} is missing"
             else:
                 yield from self.of_message(message, present[message.name], name)
 
@@ -113,9 +113,9 @@ class _Changes:
             if number in after:
                 yield from self.of_field(field, after[number], f"{path}.{after[number].name}")
             elif field.label == Field.LABEL_REQUIRED:
-                yield f"required field {path}.{field.name} was removed"
+                yield f"required field {path}.{field.name} is missing"
             elif (oneof := _oneof(old, field)) and (oneof in kept or oneof in names):
-                yield f"field {path}.{field.name} was removed from oneof {oneof}"
+                yield f"field {path}.{field.name} is missing from oneof {oneof}"
         for number, field in after.items():
             if number not in before and field.label == Field.LABEL_REQUIRED:
                 yield f"field {path}.{field.name} is new and required"

@@ -54,7 +54,7 @@ def target_of(url: str) -> Target:
         parts = urlsplit(url)
         port = parts.port
     except ValueError as error:
-        raise ValueError(f"is no address: {error}") from None
+        raise ValueError(f"is not a valid address: {error}") from None
     if parts.scheme not in PORTS or not parts.hostname or port == 0:
         raise ValueError("must have http:// or https://, a host and an optional port")
     if parts.username is not None:

@@ -50,7 +50,7 @@ class Traced(msgspec.Struct, kw_only=True):
     in_sync: list[int]
     received: Annotated[int | None, msgspec.Meta(description="When the leader got it, in ms since 1970.")]
     acknowledged_ms: Annotated[
-        float | None, msgspec.Meta(description="The time from then until it was durable.")
+        float | None, msgspec.Meta(description="The time from then until it was acknowledged.")
     ]
     groups: list[GroupTrace]
     queues: list[QueueTrace]

@@ -133,7 +133,7 @@ async def _each(
 ) -> Settled | Response:
     """Change what has a receipt. A text that is none keeps nobody else's message from being settled."""
     numbers = [number for number, receipt in enumerate(receipts) if is_receipt(receipt)]
-    errors: list[MillpondError | None] = [InvalidRequest(reason="this is no receipt")] * len(receipts)
+    errors: list[MillpondError | None] = [InvalidRequest(reason="this is not a receipt")] * len(receipts)
     for number, error in zip(numbers, await change(numbers), strict=True):
         errors[number] = error
     return _settled(errors)

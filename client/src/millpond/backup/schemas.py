@@ -38,7 +38,7 @@ async def stranger(admin: Admin, stored: Mapping[str, Any], topics: Collection[s
         if each["id"] in there:
             found, _ = await admin.get_schema_by_id(each["id"])
             if (found.kind, found.text) != (each["kind"], each["schema"]):
-                return f"id {each['id']}, which messages of {each['subject']} use, is another schema here"
+                return f"schema id {each['id']} of {each['subject']} belongs to a different schema here"
     return None
 
 

@@ -141,7 +141,11 @@ class Worker:
         for job, since, thread in list(self._taker.begun.values()):
             if now >= since + limit_s and job.outcome is None:
                 job.nack(reason=f"TimeoutError: the handler took longer than its time limit of {limit_s:g} s")
-                _logger.warning("%s is still at message %s, which goes to another worker", thread, job.id)
+                _logger.warning(
+                    "%s is still at message %s after its time limit, so the attempt has failed",
+                    thread,
+                    job.id,
+                )
 
     # --- the end --------------------------------------------------------------------------------------
 

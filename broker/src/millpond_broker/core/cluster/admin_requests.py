@@ -71,7 +71,9 @@ def new_topic(
     if min_insync is None:
         min_insync = replicas // 2 + 1
     if not 1 <= min_insync <= replicas:
-        raise InvalidRequest(reason=f"min_insync must be from 1 to the {replicas} replicas, not {min_insync}")
+        raise InvalidRequest(
+            reason=f"min_insync must be from 1 to the number of replicas ({replicas}), not {min_insync}"
+        )
     return CreateTopic(
         topic_id=topic_id,
         name=name,

@@ -341,7 +341,7 @@ def _check_join(request: r.Join) -> None:
     if not 0 < len(request.member) <= TEXT_CHARACTERS_MAX:
         raise InvalidRequest(reason=f"a member id must have 1 to {TEXT_CHARACTERS_MAX} characters")
     if not request.topics and not request.pattern:
-        raise InvalidRequest(reason="a member must subscribe either to topics or to a pattern")
+        raise InvalidRequest(reason="a member must subscribe to at least one topic or a pattern")
     if len(request.topics) > TOPICS_MAX:
         raise InvalidRequest(
             reason=f"{len(request.topics)} topics in one subscription; {TOPICS_MAX} are allowed"

@@ -139,7 +139,7 @@ class SchemaMachine:
         except UnknownSchema:
             is_other = False
         if is_other or (known is not None and known.id != request.id):
-            what = f"schema {request.id}" if is_other else f"version {version} of subject {subject!r}"
+            what = f"id {request.id}" if is_other else f"version {version} of subject {subject!r}"
             raise SchemaProtected(by="mode", reason=f"{what} already has a different schema")
         if known is not None and not known.deleted:
             return Decision(reply=state.version(subject, version))

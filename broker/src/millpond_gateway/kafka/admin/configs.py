@@ -169,7 +169,9 @@ async def _change(call: Call, topic: TopicView, operations: list[tuple[int, str,
     wanted = from_kafka(given)
     min_insync = min_insync if wanted.min_insync is None else wanted.min_insync
     if min_insync is not None and not 1 <= min_insync <= topic.replicas:
-        raise InvalidConfig(key=MIN_INSYNC, reason=f"must be from 1 to the {topic.replicas} replicas")
+        raise InvalidConfig(
+            key=MIN_INSYNC, reason=f"must be from 1 to the number of replicas ({topic.replicas})"
+        )
     if call.request.validate_only or not (wanted.config or unset or min_insync):
         return
     client = await call.caller.cluster.client()

@@ -123,7 +123,9 @@ class Catalog:
             await self._table.set(topic, Stored(**msgspec.structs.asdict(settings)))
             self._arrange()
         elif settings.binds:
-            raise InvalidRequest(reason=f"topic {TOPIC} stores the bindings, and may not be used")
+            raise InvalidRequest(
+                reason=f"this client has no right to use topic {TOPIC}, which stores the bindings"
+            )
 
     # --- bindings -------------------------------------------------------------------------------------
 

@@ -84,7 +84,9 @@ _SETTINGS: Final = _all(
     click.option("--retries", callback=_delays, metavar="SECONDS,…", help="Waits before further attempts."),
     click.option("--rate", type=float, metavar="N", help="At most N messages a second for the whole group."),
     click.option("--lease", type=float, metavar="SECONDS", help="How long a worker may be silent."),
-    click.option("--ttl", type=float, metavar="SECONDS", help="How long a message may wait."),
+    click.option(
+        "--ttl", type=float, metavar="SECONDS", help="Drop messages that are not handled in this time."
+    ),
     click.option("--depth", type=int, metavar="N", help="With N unsettled messages, sends are refused."),
     click.option("--order", type=click.Choice(("none", "key", "strict")), help="What workers keep in order."),
     click.option(

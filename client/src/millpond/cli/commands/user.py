@@ -117,7 +117,7 @@ def delete(common: CommonOptions, name: str, *, with_tokens: bool) -> None:
     tokens, rules = with_client(common, work)
     _tell(common, name, "deleted")
     if tokens:
-        say(here(f"millpond: {name} still has a valid token: millpond token revoke {' '.join(tokens)}{{b}}"))
+        say(here(f"millpond: {name} still has tokens: millpond token revoke {' '.join(tokens)}{{b}}"))
     if rules:
         say(here(f"millpond: {counted(rules, 'rule')} for {name} stayed: millpond acl list{{b}}"))
 
