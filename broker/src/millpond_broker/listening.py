@@ -16,7 +16,7 @@ from typing import Final
 from millpond.wire.errors import InvalidConfig
 
 _ABSENT: Final = frozenset((errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT))
-"""The machine does not have the address, or does not support IPv6. This is no conflict: a host name may also
+"""The machine does not have the address, or does not support IPv6. Not a conflict: a host name may also
 resolve to addresses of other machines."""
 _EVERYWHERE: Final = ("::", "0.0.0.0")  # noqa: S104 - the addresses that gRPC binds for a wildcard
 _PORT_TRIES_MAX: Final = 16

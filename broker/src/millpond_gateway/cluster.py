@@ -35,7 +35,7 @@ class Cluster:
         token: str | None = None,
         user: tuple[str, str] | None = None,
     ) -> None:
-        """Raises InvalidConfig for what is no token, and no name of a user."""
+        """Raises InvalidConfig for what is neither a token nor a user name."""
         millpond.connect(bootstrap, token=token, user=user)  # only looks at the arguments
         self._bootstrap = bootstrap
         self._token = token

@@ -76,7 +76,7 @@ async def run(
     """Serve HTTP at `http`, host:port, `schemas`, `mqtt` and `kafka`, each unless it is None, until SIGTERM
     or Ctrl-C. `ready` gets the address of each, with the real port.
 
-    delivery_s: messages that the cluster does not take within so many seconds are refused.
+    delivery_s: messages that the cluster does not take within this many seconds are refused.
     names: hosts as which it is reached, beside localhost.
     certificate, key: files, to serve HTTPS.
     schemas: host:port where the schema registry is served by itself, at the paths that Confluent's has.

@@ -82,7 +82,7 @@ class _Waits:
         return getattr(self._loop, name)
 
     def call_later(self, seconds: float, handler: Callable[[], None]) -> Self:
-        """Call it after so many seconds, unless this is cancelled. There is one wait at a time."""
+        """Call it after this many seconds, unless this is cancelled. There is one wait at a time."""
         self._handler, self._due = handler, self._loop.time() + seconds
         if self._timer is None:
             self._timer = self._loop.call_at(self._due, self._look)

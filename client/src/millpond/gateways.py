@@ -193,7 +193,7 @@ async def set_offsets(
 def transaction_delegate(
     client: Client, transactional_id: str, timeout_ms: int, before: TransactionName | None = None
 ) -> TransactionDelegate:
-    """Return what begins and ends the transactions of a producer that is no client of this package.
+    """Return what begins and ends the transactions of a producer that is not a client of this package.
 
     before: the first name that an earlier delegate of the same producer was given, in whose place it goes on.
     """

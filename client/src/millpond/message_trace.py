@@ -45,7 +45,7 @@ times as far.
 """
 LOOK_MAX: Final = 1_000_000
 CLOCKS_APART_MS: Final = 60_000
-"""By which the clock of a producer may be ahead of that of a broker."""
+"""How far the clock of a producer may be ahead of that of a broker."""
 NOT_READABLE: Final = "it cannot be read yet"
 _IN_WORK: Final[tuple[State, ...]] = ("ready", "leased", "waiting", "dead")
 """In the order in which a message has these states, so that one that moves on meanwhile is found."""

@@ -65,9 +65,10 @@ class RebalanceAdmin:
         """Spread the replicas of all partitions evenly over the running brokers, and return the moves.
 
         The brokers in `without` get none, and lose those that they have: they can be stopped for good
-        afterwards. With `replicas`, each partition gets so many, as do new ones, and a majority has to be in
-        sync. `throttle` limits the bytes a second that are copied, but for topics that have a `catch_up_rate`
-        of their own; `at_once` partitions move at the same time. Producers and consumers are not interrupted.
+        afterwards. With `replicas`, each partition gets that many, as do new ones, and a majority has to be
+        in sync. `throttle` limits the bytes a second that are copied, but for topics that have a
+        `catch_up_rate` of their own; `at_once` partitions move at the same time. Producers and consumers are
+        not interrupted.
 
         If this is interrupted, the moves that have begun go on, and another call does the rest;
         `cancel_moves` undoes them. With `dry_run`, nothing is changed. Raises OperationTimeout, and
@@ -204,7 +205,7 @@ class RebalanceAdmin:
         return there / wanted if wanted else 1.0
 
     async def _set_replicas(self, topics: Mapping[str, TopicView], replicas: int) -> None:
-        """Let new partitions have so many, and a majority be in sync."""
+        """Let new partitions have this many, and a majority be in sync."""
         for name, topic in topics.items():
             if name.startswith(INTERNAL) or topic.replicas == replicas:
                 continue

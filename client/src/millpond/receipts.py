@@ -77,7 +77,7 @@ class Receipts:
         *,
         timeout: float | None = None,
     ) -> list[Received]:
-        """Take up to so many messages. Wait for the first one for up to `wait`.
+        """Take up to this many messages. Wait for the first one for up to `wait`.
 
         Each is the caller's for `lease`, by default as long as the queue says. If it is not settled by then,
         it has failed, and comes again. Raises UnknownTopic.

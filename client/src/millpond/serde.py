@@ -82,7 +82,7 @@ class _WithSchema(Generic[T]):
         self._subject = subject
         self._register = register
         self._versions: dict[str, SchemaVersion] = {}
-        """With which values are written, by subject."""
+        """The versions with which values are written, by subject."""
 
     async def prepare(self, topic: str, field: Literal["key", "value"] = "value") -> None:
         """Ask for the schema with which values of a topic are written, so that no call has to wait for it."""
@@ -165,7 +165,7 @@ class JsonSchema(_WithSchema[Any]):
         return json.loads(data if head is None else data[head.start :])
 
     async def _load(self, version: SchemaVersion, admin: SchemaAdmin) -> None:
-        assert version.schema is not None, "this is no list"
+        assert version.schema is not None, "this is not a list"
         value = json.loads(version.schema.text)
         own = value.get("$id") if isinstance(value, dict) else None
         used = [(_uri(name, own), json.loads(each.text)) for name, each in await _used(version.schema, admin)]
@@ -222,7 +222,7 @@ class Avro(_WithSchema[Any]):
         return self._library.schemaless_reader(io.BytesIO(data[start:]), schema, self._reader)
 
     async def _load(self, version: SchemaVersion, admin: SchemaAdmin) -> None:
-        assert version.schema is not None, "this is no list"
+        assert version.schema is not None, "this is not a list"
         self._parsed[version.id] = await self._parse(version.schema, admin)
 
     async def _read(self, schema_id: int) -> Any:
@@ -324,7 +324,7 @@ async def _used(schema: Schema, admin: SchemaAdmin) -> list[tuple[str, Schema]]:
     for reference in schema.references:
         if reference.name not in found:
             version = await admin.get_schema(reference.subject, reference.version, deleted=True)
-            assert version.schema is not None, "this is no list"
+            assert version.schema is not None, "this is not a list"
             found |= {name: used for name, used in await _used(version.schema, admin) if name not in found}
             found[reference.name] = version.schema
     return list(found.items())

@@ -36,7 +36,7 @@ V = TypeVar("V")
 
 CONCURRENCY_MAX: Final = 10_000
 YIELD_MESSAGES: Final = 500
-"""After which a loop lets the event loop do something else."""
+"""The time after which a loop lets the event loop do something else."""
 
 Handler = Callable[[Message[K, V]], Awaitable[object] | object]
 
@@ -228,7 +228,7 @@ class Worker(Openable, Generic[K, V]):
         return message
 
     async def poll(self, max_messages: int = 100, timeout: float = 1.0) -> list[Message[K, V]]:
-        """Up to so many messages, at least one unless `timeout` seconds pass without any."""
+        """Up to this many messages, at least one unless `timeout` seconds pass without any."""
         if self._is_closed:
             raise ClientClosed(what="worker")
         await self

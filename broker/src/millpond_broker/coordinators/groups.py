@@ -62,7 +62,7 @@ DRAIN_TURNS: Final = 3
 REBALANCE_SECONDS: Final = 0.05
 """After a change of members: those that start together are assigned together."""
 COMMIT_SECONDS: Final = 0.01
-"""For which commits are gathered, to be replicated as one batch."""
+"""The time for which commits are gathered, to be replicated as one batch."""
 COMMIT_TICK_SECONDS: Final = 0.1
 """Between two instants at which all coordinators of a broker store the commits that may wait. What they
 append together also travels and is synced together.

@@ -34,7 +34,7 @@ _log: Final = logging.getLogger(__name__)
 READ_BYTES: Final = 256 << 10
 """Read in one go while loading: about a millisecond's work."""
 TURN_SECONDS: Final = 0.02
-"""After which loading gives the event loop a turn."""
+"""The time after which loading gives the event loop a turn."""
 RETRY_SECONDS: Final = 1.0
 """After a snapshot that could not be written, or a load that failed for something that may pass."""
 WAITING_MAX: Final = 20_000

@@ -47,14 +47,14 @@ BYTES_MAX: Final = 1 << 20
 TOGETHER_MESSAGES: Final = 50
 """A millisecond's work, after which other tasks get their turns."""
 AHEAD_MESSAGES: Final = 5000
-"""Whose records are read together, if so many are due."""
+"""Whose records are read together, if that many are due."""
 AHEAD_BATCHES: Final = 32
 """Of the log, which are read in one go: a few milliseconds' work."""
 REST: Final = 3.0
 """Times what such work took, other tasks have the event loop for themselves, but no longer than the next."""
 REST_SECONDS_MAX: Final = 0.01
 SPREAD_MS: Final = 1000
-"""For which messages without a key go to the same partition, unless there are many of them."""
+"""The time for which messages without a key go to the same partition, unless there are many of them."""
 PAUSE_SECONDS: Final = (0.05, 0.1, 0.2, 0.5, 1.0)
 """After a failure; the last one after all further ones."""
 
@@ -182,7 +182,7 @@ class Lane:
 
     @asynccontextmanager
     async def _working(self, messages: int) -> AsyncIterator[None]:
-        """Around work with so many messages. If they are many, lanes take turns, and others run before the
+        """Around work with this many messages. If they are many, lanes take turns, and others run before the
         next one: a million that are due at once must not hold up everybody else. Lanes that have little to do
         wait for no turn. They work together, so that what they append also travels and is synced together.
         """

@@ -102,8 +102,8 @@ class OpenTransactions:
         await asyncio.shield(self._looked)
 
     async def acknowledged(self, partition: Partition, transaction: Transaction, records: int) -> None:
-        """Wait until so many records of a transaction are acknowledged in a partition, or it has ended there.
-        Raises NotLeader if the leadership ends before. The caller sets the time-out.
+        """Wait until this many records of a transaction are acknowledged in a partition, or it has ended
+        there. Raises NotLeader if the leadership ends before. The caller sets the time-out.
         """
         watcher = _Watcher()
         try:

@@ -32,7 +32,7 @@ class Pace:
         self._pending.add(pending)
 
     def seconds(self, messages: int) -> float:
-        """How long it should take to post so many."""
+        """How long it should take to post this many."""
         backlog = sum(pending.backlog for pending in self._pending)
         self._most = max(self._most, backlog) if backlog else 0
         return messages / max(RATE_MIN, self._most / BACKLOG_SECONDS)

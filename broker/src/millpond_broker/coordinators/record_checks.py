@@ -23,7 +23,7 @@ FRESH_SECONDS: Final = 5.0
 """How long the latest schema of a subject is taken for that without asking. Before a value is refused, it is
 asked for."""
 LEARNT_SECONDS: Final = 60.0
-"""After which schemas are asked for again: one may have been deleted."""
+"""The time after which schemas are asked for again: one may have been deleted."""
 LOOK_SECONDS_MAX: Final = 3.0
 POSITIONS_CHARACTERS_MAX: Final = 500
 """An error has little room. Clients send the records that it does not name again."""
@@ -117,7 +117,7 @@ class RecordChecks:
         counts["refused"] += len(verdict.wrong)
 
     async def _look(self, subject: str, schema_id: int) -> tuple[int, Whole | None]:
-        """As `SchemaRegistry.look`, but whatever keeps it from answering is no fault of the batch, which is
+        """As `SchemaRegistry.look`, but whatever keeps it from answering is not the batch's fault, which is
         not written: raises BrokerNotReady.
         """
         try:

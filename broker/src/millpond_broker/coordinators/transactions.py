@@ -47,7 +47,7 @@ LOOK_SECONDS_MAX: Final = 1.0
 RETRY_SECONDS: Final = (0.02, 0.05, 0.1, 0.2, 0.5, 1.0)
 """Before partitions are told again; the last one after all further attempts."""
 STORE_SECONDS: Final = 1.0
-"""After which it is stored who was told, if no other transaction ends meanwhile."""
+"""The time after which it is stored who was told, if no other transaction ends meanwhile."""
 TOLD_MAX: Final = 500
 """Transactions in one such event."""
 FORGET_SECONDS: Final = 600.0

@@ -197,5 +197,5 @@ def _slices(codec: EventCodec, events: Iterable[Event], bytes_max: int) -> Itera
 
 
 def is_snapshot_due(event_bytes: int, snapshot_bytes: int) -> bool:
-    """Whether so many bytes of events since the last snapshot call for a new one (rule H7)."""
+    """Whether this many bytes of events since the last snapshot call for a new one (rule H7)."""
     return event_bytes > max(SNAPSHOT_AFTER_BYTES, 2 * snapshot_bytes)

@@ -23,7 +23,7 @@ KNOWN_MAX: Final = 10_000
 
 
 def hidden_in(partition: Partition) -> Callable[[int, int], int]:
-    """What counts the offsets of a range that are no records for readers. See `LogTransactions`."""
+    """What counts the offsets of a range that are not records for readers. See `LogTransactions`."""
     log = partition.log
     return _count_nothing if log is None else log.producers.transactions.count_hidden
 

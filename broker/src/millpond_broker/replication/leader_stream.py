@@ -333,7 +333,7 @@ class StreamsToFollowers:
 
 
 class _Owed:
-    """High watermarks that followers are told after so many seconds, unless they know them by then."""
+    """High watermarks that followers are told after this many seconds, unless they know them by then."""
 
     def __init__(self, seconds: Callable[[], float]) -> None:
         self._seconds = seconds

@@ -32,7 +32,7 @@ OWN_NAME: Final = "schema.proto"
 _ENCODED: Final = re.compile(r"[A-Za-z0-9+/\s]+={0,2}")
 _BUILT_IN: Final = re.compile(r"google/protobuf/\w+\.proto")
 _NO_ERROR: Final = re.compile(r"warning:|^WARNING: All log messages|^[IW]\d{4} ")
-"""Lines that are no errors, though protoc writes them at the same place."""
+"""Lines that are not errors, though protoc writes them at the same place."""
 _PATH: Final = re.compile(r"(?!/)(?:(?!\.{1,2}/)[^/\\\x00]+/)*[^/\\\x00]+")
 
 

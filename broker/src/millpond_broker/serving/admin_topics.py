@@ -33,7 +33,7 @@ from millpond_broker.serving.admin_replicas import Replicas
 C = TypeVar("C", bound=Command)
 
 Admit = Callable[[MetadataImage, int, int], None]
-"""Raises QuotaExceeded if there may not be so many more topics and partitions."""
+"""Raises QuotaExceeded if there may not be this many more topics and partitions."""
 
 PLANS_MAX: Final = 3
 """How often new partitions are placed. Each further attempt means that the chosen brokers had failed."""

@@ -15,7 +15,7 @@ from millpond_broker.system import Clock
 UNHURRIED_MS: Final = 120
 """The interval if nothing depends on the step."""
 BUSY_MS: Final = 50
-"""After a step of BUSY_MESSAGES, for only so many messages of a partition may be in work."""
+"""After a step of BUSY_MESSAGES, for only this many messages of a partition may be in work."""
 BUSY_MESSAGES: Final = 1000
 NEEDED_MS: Final = 40
 """If other messages or dead letters may be held up, or a worker is too old to say whether it waits."""

@@ -32,7 +32,7 @@ from millpond_broker.system import Clock
 _log: Final = logging.getLogger(__name__)
 
 READ_SECONDS: Final = 10.0
-"""For which a state that was read counts as current."""
+"""The time for which a state that was read counts as current."""
 LOOK_SECONDS: Final = 1.0
 """Between two attempts to read what is wanted."""
 SEEN_SECONDS: Final = 60.0
@@ -127,7 +127,7 @@ class Backlogs:
                 await self._metadata.propose(SetQueue(topic.topic_id, group, (("seen", str(today)),)))
 
     def state(self, group: str, partition: Partition, *, age_s: float = READ_SECONDS) -> Delivery | None:
-        """How far a group is in a partition, as of up to so many seconds ago. None: that is not known yet."""
+        """How far a group is in a partition, as of up to this many seconds ago. None: not known yet."""
         place = (group, partition.topic_id, partition.name.partition)
         running = self._deliveries.running(*place)
         if running is not None:
@@ -171,7 +171,7 @@ class Backlogs:
             event(_log, logging.WARNING, "messages_cut", group=group, log=str(partition.name), messages=lost)
 
     def groups_of(self, topic_id: bytes) -> Iterator[tuple[str, QueueSettings]]:
-        """The groups that work on a topic, which is none of dead letters."""
+        """The groups that work on a topic, which is not one of dead letters."""
         image = self._metadata.image
         topic = image.topics.get(topic_id)
         if topic is None or topic.name.endswith(DEAD_LETTERS):

@@ -152,7 +152,7 @@ class Meter:
             yield
 
     def check_topics(self, image: MetadataImage, topics: int, partitions: int) -> None:
-        """Raise QuotaExceeded if there is no room for so many more."""
+        """Raise QuotaExceeded if there is no room for this many more."""
         for account in self._accounts:
             if account.subject.startswith(TENANT):
                 its = self._quotas.topics(account, image)

@@ -11,7 +11,7 @@ from millpond_broker.core.queues.leases import Answer
 from millpond_broker.core.queues.order import preferred
 
 OFFER_SECONDS: Final = 1.0
-"""After which messages that no worker has taken are offered again, to the next ones."""
+"""The time after which messages that no worker has taken are offered again, to the next ones."""
 YIELD_SECONDS: Final = 5.0
 """For a worker to finish what it has, so that the partition goes to another one. Its keys stand still."""
 STAY_SECONDS: Final = 60.0

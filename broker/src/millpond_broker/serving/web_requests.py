@@ -103,7 +103,7 @@ async def post(
     networks: Sequence[Network],
     look_up: LookUp = look_up,
 ) -> int:
-    """Return the status of the answer. Raises OSError, and ValueError if the answer is none of HTTP."""
+    """Return the status of the answer. Raises OSError, and ValueError if the answer is not HTTP."""
     found = await look_up(target.host, target.port)
     allowed = [address for address in found if is_allowed(address, networks)]
     if not allowed:

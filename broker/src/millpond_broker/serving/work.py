@@ -58,7 +58,7 @@ class Leased(NamedTuple):
     lease: Lease
     batches: bytes
     ttl_ms: int = 0
-    """After which messages of the queue have expired; 0: never."""
+    """The time after which messages of the queue have expired; 0: never."""
 
 
 class WorkMessage(NamedTuple):
@@ -187,7 +187,7 @@ class WorkSession:
         self.credit = 0
 
     def grant(self, credit: int) -> None:
-        """The worker can take so many more messages."""
+        """The worker can take this many more messages."""
         self.credit = min(self.credit + credit, CREDIT_MAX)
         now = self.clock.monotonic()
         for work in self._works.values():

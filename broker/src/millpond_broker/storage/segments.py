@@ -112,7 +112,7 @@ class Segments:
         for segment in self._list[max(0, first) :]:
             sound_end, position = segment.base_offset, 0
             if self._unfinished is not None and segment in self._unfinished[0]:
-                raise OSError(errno.EIO, f"{segment.path.name} is half replaced")  # that is no damage
+                raise OSError(errno.EIO, f"{segment.path.name} is half replaced")  # that is not damage
             try:
                 with suppress(BadBatch):  # if the index cannot be rebuilt, read from the start of the segment
                     sound_end, position = segment.entry_before(offset)

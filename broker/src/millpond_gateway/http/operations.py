@@ -59,7 +59,7 @@ class Call(NamedTuple):
 class Operation:
     """One method of one route. The docstring of `run` is its description.
 
-    `path_types` are the types of the parameters in the path that are no names of topics or groups.
+    `path_types` are the types of the parameters in the path that are not names of topics or groups.
     """
 
     method: str

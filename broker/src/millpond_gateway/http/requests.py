@@ -59,7 +59,7 @@ class Body(AbstractContextManager["Body"]):
             what = f"a body with Content-Encoding {encoding} is not supported"
             raise Refusal(415, "UNSUPPORTED_ENCODING", what)
         length = header_of(request, b"content-length")
-        if length is not None and int(length) > BODY_BYTES_MAX:  # uvicorn refuses what is no number
+        if length is not None and int(length) > BODY_BYTES_MAX:  # uvicorn refuses what is not a number
             raise RecordTooLarge(size_bytes=int(length), limit_bytes=BODY_BYTES_MAX)
         if WHOLE in request.scope:
             message = await request.receive()

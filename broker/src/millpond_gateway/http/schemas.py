@@ -195,7 +195,7 @@ class _Asked:
         return b64encode(schema.descriptor).decode() if is_serialized else schema.text
 
     def _version(self, found: SchemaVersion) -> dict[str, Any]:
-        assert found.schema is not None, "this is no list"
+        assert found.schema is not None, "this is not a list"
         head = {"subject": found.subject, "id": found.id, "version": found.version}
         return head | self._fields(found.schema) | ({"deleted": True} if found.deleted else {})
 
@@ -233,7 +233,7 @@ class _Asked:
                 return (await admin.delete_schema(subject, number, permanent=is_permanent) or (number,))[0]
             case "GET", "versions", version, "schema":
                 found = await self._get(subject, version)
-                assert found.schema is not None, "this is no list"
+                assert found.schema is not None, "this is not a list"
                 return self._text(found.schema)
             case "GET", "versions", version, "referencedby":
                 found = await self._get(subject, version)

@@ -26,7 +26,7 @@ from millpond_gateway.http.values import message_of
 LOOK_S: Final = 0.5
 """How often a stream without messages looks whether the gateway stops."""
 KEEP_ALIVE_LOOKS: Final = 30
-"""After so many looks without a message a comment is sent, so that no proxy takes the stream for dead."""
+"""After this many looks without a message a comment is sent, so that no proxy takes the stream for dead."""
 PIECE: Final = 500
 MEDIA_TYPE: Final = "text/event-stream"
 

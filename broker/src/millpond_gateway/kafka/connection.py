@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from millpond_gateway.kafka.server import Link
 
 UNANSWERED_MAX: Final = 64
-"""With so many requests under way, no more are begun."""
+"""With this many requests under way, no more are begun."""
 UNANSWERED_BYTES_MAX: Final = 16 << 20
 """The same for their bytes."""
 LEFT_S: Final = 5.0
@@ -80,7 +80,7 @@ class Connection:
         self._changed.set()
 
     def arriving(self, size: int) -> None:
-        """So many bytes of the next request are here, and not its end."""
+        """This many bytes of the next request are here, and not its end."""
         more, self._arrived = size - self._arrived, size
         self._caller.gateway.backlog.add(more)
         self._pace()

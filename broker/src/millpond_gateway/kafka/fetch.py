@@ -29,7 +29,7 @@ WAIT_S_MAX: Final = 30.0
 ANSWER_BYTES_MAX: Final = 16 << 20
 """The largest answer, whatever a client asks for, but for one batch."""
 TOGETHER: Final = 5000
-"""After so many records others get their turn."""
+"""After this many records others get their turn."""
 UNCOMMITTED: Final = 0
 IDS_VERSION: Final = 13
 """From this version on topics have ids in place of names."""

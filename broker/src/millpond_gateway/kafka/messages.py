@@ -31,7 +31,7 @@ _EMPTY: Final = {"string": "", "bytes": b"", "bool": False, "records": b"", "uui
 
 
 class Malformed(Exception):
-    """The bytes are no request. The connection ends, as Kafka's do."""
+    """The bytes are not a request. The connection ends, as Kafka's do."""
 
 
 class Header(NamedTuple):

@@ -25,7 +25,7 @@ from millpond_gateway.kafka.transactions.shared import Shared
 FIND_S: Final = 5.0
 """How long to ask for topics that are not known yet."""
 TOPICS_MAX: Final = 100
-"""So many of them are asked for at the same time."""
+"""This many of them are asked for at the same time."""
 NOT_ASKED: Final = -(1 << 31)
 """In place of the operations that a client may do."""
 INTERNAL: Final = "__"

@@ -28,7 +28,7 @@ class Agenda:
             heapify(self._order)
 
     def take(self, until_ms: int, count: int) -> list[str]:
-        """Up to so many clients of whom something is due by then, those that wait the longest first."""
+        """Up to this many clients of whom something is due by then, those that wait the longest first."""
         found = list[str]()
         while self._order and self._order[0][0] <= until_ms and len(found) < count:
             at_ms, client_id = heappop(self._order)

@@ -19,7 +19,7 @@ from millpond_gateway.mqtt.session import Session
 PASSES_MAX: Final = 4
 """How many passes run side by side. Clients that come later form the next one."""
 SLICE_RECORDS: Final = 2000
-"""After so many records other tasks get their turn."""
+"""After this many records other tasks get their turn."""
 AGAIN_S: Final = 1.0
 
 _log: Final = logging.getLogger("millpond")

@@ -57,7 +57,7 @@ if TYPE_CHECKING:
 CONNECT_S: Final = 10.0
 """How long a client may take to send its CONNECT, and then the cluster to let it in."""
 BACKLOG_MAX: Final = 100
-"""After so many packets that wait, no more are read."""
+"""After this many packets that wait, no more are read."""
 STORING_BYTES_MAX: Final = 4 << 20
 """The same for messages that are being stored."""
 PUBACK: Final = b"\x40\x02"
@@ -66,9 +66,9 @@ PUBREC: Final = b"\x50\x02"
 STALLED_S: Final = 60.0
 """How long a client may leave unread what was sent."""
 TOGETHER: Final = 100
-"""After so many packets of one client others get their turn: each may be a message for many."""
+"""After this many packets of one client others get their turn: each may be a message for many."""
 RETAINED_TOGETHER: Final = 50
-"""After so many retained messages it is seen whether the client takes them."""
+"""After this many retained messages it is seen whether the client takes them."""
 WRITTEN_BYTES_MAX: Final = 1 << 20
 """With more than this unsent, a client gets no messages with QoS 0."""
 

@@ -195,7 +195,7 @@ def _number(value: bytes) -> int | None:
 def _text(value: bytes) -> str | None:
     """A header may have any bytes, but a string of MQTT has no NUL, and not more than 65,535 bytes."""
     text = value.decode(errors="replace").replace("\0", "\ufffd")
-    is_short = len(value) <= STRING_BYTES_MAX // 3  # a byte that is none of UTF-8 becomes three
+    is_short = len(value) <= STRING_BYTES_MAX // 3  # a byte that is not valid UTF-8 becomes three
     return text if is_short or len(text.encode()) <= STRING_BYTES_MAX else None
 
 

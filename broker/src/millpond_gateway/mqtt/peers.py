@@ -17,7 +17,7 @@ from typing import Final
 BEAT_S: Final = 1.0
 """How often a hub stores what its clients have, if that has changed."""
 BEATS_MAX: Final = 2
-"""After so many beats it does so in any case."""
+"""After this many beats it does so in any case."""
 GAP_S: Final = 3.0
 """What two of its own values count for at most, however far they are apart."""
 DEAD_S: Final = 8.0

@@ -16,7 +16,7 @@ from millpond_gateway.mqtt.trees import TopicTree
 RETAINED: Final = "mqtt.retained"
 
 SLICE: Final = 500
-"""So many messages are read at once, while others wait."""
+"""This many messages are read at once, while others wait."""
 
 TOGETHER: Final = 200
 LINGER_MS: Final = 2_261_000

@@ -35,7 +35,7 @@ V3_EXPIRY_S: Final = 30 * 24 * 3600
 """How long the session of a client of version 3.1.1 is kept, which cannot say it."""
 KEEP_ALIVE_FACTOR: Final = 1.5
 STUCK_TICKS: Final = 5
-"""After so many looks at the same unacknowledged message, the session's own offsets are stored."""
+"""After this many looks at the same unacknowledged message, the session's own offsets are stored."""
 SUBSCRIBED_BYTES_MAX: Final = 900_000
 """For the subscriptions of a session that is not kept: as much as a kept one has room for in its record."""
 OWED_BYTES_MAX: Final = SUBSCRIBED_BYTES_MAX

@@ -71,7 +71,7 @@ def dead_letter(record: Record[bytes | None, bytes | None], prefix: str = "") ->
 
 
 def place_of(message_id: str) -> tuple[TopicPartition, int] | None:
-    """The partition and offset in the id of a message. None: it is no such id."""
+    """The partition and offset in the id of a message. None: it is not such an id."""
     topic, _, rest = message_id.rpartition("-")
     topic, _, partition = topic.rpartition("-")
     if not (topic and partition.isdecimal() and rest.isdecimal()):

@@ -24,8 +24,9 @@ class Move(NamedTuple):
 
 
 def limit(rate: int) -> int:
-    """Return the `catch_up_rate` with which topics copy so many bytes a second during a rebalance. It is odd,
-    so that it is told from those that people set, which are round numbers, even if the rebalance is killed.
+    """Return the `catch_up_rate` with which topics copy this many bytes a second during a rebalance. It is
+    odd, so that it is told from those that people set, which are round numbers, even if the rebalance is
+    killed.
     """
     return rate | 1
 
@@ -42,7 +43,7 @@ def plan(
     leaders of equally many partitions. All others hold none. Few replicas move for that, and those of a
     partition are on as many racks as possible.
 
-    `replicas`: how many each partition is to have. None: as many as it has, if there are so many brokers.
+    `replicas`: how many each partition is to have. None: as many as it has, if there are that many brokers.
     """
     placement = _Placement(partitions, racks)
     for key, before in partitions.items():
@@ -69,7 +70,7 @@ class _Placement:
         return len(self._held[broker])
 
     def fit(self, key: TopicPartition, replicas: int) -> None:
-        """Give a partition so many replicas."""
+        """Give a partition this many replicas."""
         members = self.members[key]
         while len(members) > replicas:
             gone = max(members[1:], key=lambda broker: (self._count(broker), broker))

@@ -329,7 +329,7 @@ class Connection:
             raise caused(late, ClusterUnavailable(tried=self.tried()) if self._tried else None)  # noqa: B904 - it has a cause already
 
     async def pause(self, failures: int, deadline: Deadline, what: str) -> None:
-        """Wait before the next attempt, after so many failures. Raises OperationTimeout at the deadline."""
+        """Wait before the next attempt, after this many failures. Raises OperationTimeout at the deadline."""
         delay = RETRY.delay_s(failures, random.random())  # noqa: S311 - jitter needs no secure randomness
         if delay >= self.left_s(deadline):
             raise OperationTimeout(what=what, timeout=deadline.timeout)

@@ -29,7 +29,7 @@ QUEUES: Final = pb.DESCRIPTOR.services_by_name["QueueService"]
 ATTEMPT_S: Final = 5.0
 """For a leader to store something and to answer. By then the view has the new one if it hangs."""
 LOOK_S: Final = 20.0
-"""For which a leader is asked to wait for messages, at most."""
+"""The time for which a leader is asked to wait for messages, at most."""
 
 VERDICTS: Final = {
     "ack": pb.VERDICT_ACK,
@@ -73,8 +73,8 @@ class Outcome(NamedTuple):
 async def receive(
     connection: Connection, place: Place, messages_max: int, lease: float, deadline: Deadline
 ) -> list[Taken]:
-    """Take up to so many messages of a partition. They are the caller's for `lease` seconds; 0: as the queue
-    is set.
+    """Take up to this many messages of a partition. They are the caller's for `lease` seconds; 0: as the
+    queue is set.
     """
     request = pb.ReceiveRequest(
         **place.fields(),

@@ -67,7 +67,7 @@ class Progress(Protocol):
     """Is told how far a backup or restore is."""
 
     def begin(self, records: int) -> None:
-        """So many records are to come."""
+        """This many records are to come."""
 
     def add(self, records: int, size_bytes: int) -> None:
         """These are done."""

@@ -149,7 +149,7 @@ class RecordBar(_Bar):
     """
 
     def begin(self, records: int) -> None:
-        """So many records are to come."""
+        """This many records are to come."""
         self._start(
             "{task.completed:,} of {task.total:,} records, {task.fields[mib]:,.0f} MiB", records, mib=0.0
         )

@@ -13,7 +13,7 @@ import click
 OFFSET_MAX: Final = (1 << 63) - 1
 
 MILLISECONDS: Final = re.compile(r"[1-9][0-9]{12}", re.ASCII)
-"""Milliseconds from 2001 to 2286, as `consume --print timestamp` prints them. No partition has so many
+"""Milliseconds from 2001 to 2286, as `consume --print timestamp` prints them. No partition has that many
 records."""
 
 TIMES: Final = (

@@ -30,7 +30,7 @@ SILENT_S: Final = 15.0
 RESTART_S: Final = (1.0, 2.0, 5.0, 10.0, 30.0)
 """Before a process that died is replaced, longer each time."""
 STEADY_S: Final = 60.0
-"""After which an earlier death does not count any more."""
+"""The time after which an earlier death does not count any more."""
 LOOK_S: Final = 0.1
 
 

@@ -108,7 +108,7 @@ class Worker:
     def poll(
         self, max_messages: int = 100, timeout: float = 1.0
     ) -> list[Message[bytes | None, bytes | None]]:
-        """Return up to so many messages, at least one unless `timeout` seconds pass without any."""
+        """Return up to this many messages, at least one unless `timeout` seconds pass without any."""
         if self._taker.is_ending:
             raise ClientClosed(what="worker")
         taker, group = self._taker, self._group

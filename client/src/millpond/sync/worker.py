@@ -57,7 +57,7 @@ class Worker(Closing, Generic[K, V]):
         return message
 
     def poll(self, max_messages: int = 100, timeout: float = 1.0) -> list[Message[K, V]]:
-        """Return up to so many messages, at least one unless `timeout` seconds pass without any."""
+        """Return up to this many messages, at least one unless `timeout` seconds pass without any."""
         return self._thread.run(lambda: self._inner.poll(max_messages, timeout))
 
     def close(self, timeout: float | None = None) -> None:

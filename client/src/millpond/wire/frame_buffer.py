@@ -28,7 +28,7 @@ class FrameBuffer:
         return memoryview(self._buffer)[self._end :]
 
     def received(self, count: int) -> Iterator[memoryview]:
-        """So many bytes were written to `room`: yield the frames that they complete, without their lengths.
+        """This many bytes were written to `room`: yield the frames that they complete, without their lengths.
         Each is valid until `room` is called. Raises ValueError for a frame that is too long.
         """
         self._end += count

@@ -37,7 +37,7 @@ class Proven(NamedTuple):
 
     client_key: bytes
     message: str
-    """By which the client sees that the other side knows it, too."""
+    """The proof for the client that the other side knows it, too."""
 
 
 def client_first(text: str) -> ClientFirst:

@@ -426,7 +426,7 @@ class DeleteQueue:
 
 @dataclass(frozen=True, slots=True)
 class SetQueueDefaults:
-    """With which settings queues begin that are registered later, on topics whose names match the pattern. In
+    """The first settings of queues that are registered later, on topics whose names match the pattern. In
     it, `*` stands for any text. Without settings, the pattern is removed.
     """
 

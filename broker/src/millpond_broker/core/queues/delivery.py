@@ -362,8 +362,8 @@ class Delivery:
         return min(self.high_watermark, self._progress.leased_to)
 
     def take(self, worker: str, records_max: int, now: float, end: int | None = None) -> list[Lease]:
-        """Lease up to so many records to a worker: first those whose retry is due, then new ones up to `end`.
-        A worker that `tick` has given up has to connect again.
+        """Lease up to this many records to a worker: first those whose retry is due, then new ones up to
+        `end`. A worker that `tick` has given up has to connect again.
         """
         known = self.workers.get(worker)
         if known is None or known.away_since is not None or self.settings.is_paused:

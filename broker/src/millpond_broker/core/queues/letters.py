@@ -90,7 +90,7 @@ class Letters:
         self._book.pending.posting = Posting(producer_id, 0)
 
     def posted(self, letters: Sequence[Letter], together: int = 0) -> None:
-        """They are in their topic. `together`: so many of those behind them go next, in one batch."""
+        """They are in their topic. `together`: this many of those behind them go next, in one batch."""
         assert self.posting is not None, "they were posted"
         there = [self._waiting.pop(again.ticket, None) for _, again in letters]
         if None in there:

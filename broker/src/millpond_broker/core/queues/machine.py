@@ -266,7 +266,7 @@ def _with_rest(change: Change, rest: e.ProgressExtended) -> Change:
 def lost_from(
     before: Sequence[tuple[int, int]], epochs: Sequence[tuple[int, int]], log_end: int
 ) -> int | None:
-    """From which offset on a log with these leader epochs has other records than one with those of `before`,
+    """The offset from which a log with these leader epochs has other records than one with those of `before`,
     by where epochs end (rule 3). None: from nowhere that matters.
     """
     if not before:

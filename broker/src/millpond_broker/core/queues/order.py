@@ -11,13 +11,13 @@ from millpond_broker.core.queues.leases import Worker
 from millpond_broker.core.queues.progress import Again
 
 SUSPECT_DEATHS: Final = 2
-"""A message that so many workers have died with runs when nothing else does, one at a time (rule Q6)."""
+"""A message that this many workers have died with runs when nothing else does, one at a time (rule Q6)."""
 CHOICES_MAX: Final = 2000
 """Of one partition out of many and one worker out of many, to be weighed for one partition."""
 
 
 def preferred(workers: Iterable[str], partition: int, partitions: int) -> str | None:
-    """The worker that is to have a partition, out of so many. All leaders know the workers, and come to the
+    """The worker that is to have a partition, out of this many. All leaders know the workers, and come to the
     same result. Each worker has its share, and most partitions stay where they are when one joins or leaves.
     """
     names = sorted(workers)

@@ -50,7 +50,7 @@ class Posting(NamedTuple):
     sequence: int
     """That of the next one."""
     together: int = 0
-    """So many, the first ones, go as one batch; 0: one at a time. More than 0 needs `LETTERS_LEVEL`."""
+    """This many, the first ones, go as one batch; 0: one at a time. More than 0 needs `LETTERS_LEVEL`."""
 
 
 class Change(NamedTuple):

@@ -18,7 +18,7 @@ class Bucket:
         self._full = 1.0
 
     def room(self, rate: float, now: float) -> int:
-        """How many messages may go now, with so many a second."""
+        """How many messages may go now, with this many a second."""
         self._full = max(1.0, rate * BURST_S)
         self._messages = min(self._full, self._messages + rate * max(0.0, now - self._filled_at))
         self._filled_at = now

@@ -16,7 +16,7 @@ from millpond_broker.core.queues.progress import Again
 def receive(
     delivery: Delivery, caller: object, records_max: int, lease_s: float, *, now: float, now_ms: int, end: int
 ) -> list[Lease]:
-    """Hand out up to so many records, new ones up to `end`. `Received` says when that is stored."""
+    """Hand out up to this many records, new ones up to `end`. `Received` says when that is stored."""
     book, leases = delivery.book, []
     for records, known, _ in delivery.pick(records_max, now, end):
         lease = Lease(book.new_ticket(), records, known.failures, known.deaths)

@@ -46,9 +46,9 @@ class QueueSettings:
     lease_ms: int = 120_000
     """A worker that is silent for so long has failed."""
     ttl_ms: int | None = None
-    """After which a message is settled undelivered."""
+    """The time after which a message is settled undelivered."""
     depth: int | None = None
-    """With so many unsettled messages on the topic, sends are refused."""
+    """With this many unsettled messages on the topic, sends are refused."""
     order: str = "none"
     """One of `ORDERS`."""
     dead_letter: bool = True
@@ -64,7 +64,7 @@ class QueueSettings:
     since: int = 0
     """The metadata version in which the queue was registered. One that is made anew has another."""
     webhook_secret: str = ""
-    """By which the webhook knows who tells it. The key needs `LETTERS_LEVEL`."""
+    """The secret that signs calls of the webhook. The key needs `LETTERS_LEVEL`."""
 
 
 DEFAULTS: Final = QueueSettings()

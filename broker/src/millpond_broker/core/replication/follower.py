@@ -247,7 +247,7 @@ class Follower:
                 return self._diverging(answer, epochs)
             case Serving():
                 return self._serving(answer)
-        raise AssertionError(f"{answer} is no answer")
+        raise AssertionError(f"{answer} is not an answer")
 
     def _serving(self, answer: Serving) -> FollowerEffects:
         if answer.from_offset != self.position.log_end:

@@ -187,7 +187,7 @@ class Agenda:
         return self._leaves[0].whens[0] if self._size else None
 
     def head(self, count: int) -> list[Entry]:
-        """Up to so many messages from the first one on."""
+        """Up to this many messages from the first one on."""
         found: list[Entry] = []
         for leaf in self._leaves:
             found += leaf.entries(count - len(found))
@@ -196,7 +196,7 @@ class Agenda:
         return found
 
     def matching(self, targets: Container[int], count: int) -> list[Entry]:
-        """Up to so many messages that go to these targets."""
+        """Up to this many messages that go to these targets."""
         matches = (
             leaf.entry(at)
             for leaf in self._leaves
@@ -206,7 +206,7 @@ class Agenda:
         return list(islice(matches, count))
 
     def take(self, count: int, before: int) -> _Leaf | None:
-        """Remove and return up to so many messages with instants below `before`, from the first one on. It
+        """Remove and return up to this many messages with instants below `before`, from the first one on. It
         may be fewer than there are. None: there are none.
         """
         leaf = self._leaves[0]
@@ -341,8 +341,8 @@ class Pending:
         return next((offset for offset in found if offset is not None), None)
 
     def ripen(self, now_ms: int, count: int) -> int:
-        """Up to so many messages whose time has come are due from now on, whatever the clock does. Return how
-        many.
+        """Up to this many messages whose time has come are due from now on, whatever the clock does. Return
+        how many.
         """
         ripe = self.later.take(count, instant(now_ms + 1, 0))
         if ripe is None:
@@ -360,7 +360,7 @@ class Pending:
         return list(self._due | self._aside)
 
     def due(self, target: int, count: int) -> list[Entry]:
-        """Up to so many messages that are due there, in order."""
+        """Up to this many messages that are due there, in order."""
         agenda = self._due.get(target)
         return [] if agenda is None else agenda.head(count)
 
@@ -376,7 +376,7 @@ class Pending:
         return Late(len(due or ()), None if first is None else due_ms_of(first), len(aside or ()))
 
     def of_targets(self, targets: Collection[int], count: int) -> list[Entry]:
-        """Up to so many messages that go to any of these targets, those that are due first."""
+        """Up to this many messages that go to any of these targets, those that are due first."""
         count = min(count, sum(self.counts[target] for target in targets))
         due = (agenda for target in targets for agenda in self._of(target) if agenda is not self.later)
         found = sorted(entry for agenda in due for entry in agenda.head(count))[:count]

@@ -106,7 +106,7 @@ class LogTransactions:
 
     def observe_empty(self, header: BatchHeader) -> None:
         """Record a batch without records or a producer. That is what a restored log has in place of aborted
-        batches (see `concealed`) and of markers, and their offsets are no records for readers either.
+        batches (see `concealed`) and of markers, and their offsets are not records for readers either.
         """
         if header.attributes & Attributes.CONTROL:
             self.aborted.add(header.base_offset, header.next_offset)
@@ -122,7 +122,7 @@ class LogTransactions:
             self._counts = self._counts[:half:2] + self._counts[half:]
 
     def count_hidden(self, start: int, end: int) -> int:
-        """How many of these offsets are no records for readers: those of markers and of aborted batches."""
+        """How many of these offsets are not records for readers: those of markers and of aborted batches."""
         aborted = sum(part.end - part.start for part in self.aborted.within(start, end))
         return aborted + self._markers_before(end) - self._markers_before(start)
 

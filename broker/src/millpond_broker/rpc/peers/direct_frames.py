@@ -100,7 +100,7 @@ class Unpacker:
         return self._buffer.room()
 
     def received(self, count: int) -> Iterator[Parcel]:
-        """So many bytes were written to `room`: yield the parcels of the frames that they complete. Raises
+        """This many bytes were written to `room`: yield the parcels of the frames that they complete. Raises
         LinkRefused, after which the object cannot be used; the parcels before that are valid.
         """
         try:

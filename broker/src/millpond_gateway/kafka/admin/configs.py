@@ -181,7 +181,7 @@ async def _change(call: Call, topic: TopicView, operations: list[tuple[int, str,
 
 
 def _with_words(topic: TopicView, operation: int, name: str, value: str) -> str:
-    """A list with more or fewer words in it. Raises InvalidConfig for what is no list."""
+    """A list with more or fewer words in it. Raises InvalidConfig for what is not a list."""
     shown = {setting.name: setting for setting in to_kafka(topic.config, topic.min_insync, topic.replicas)}
     found = shown.get(name)
     if operation not in (APPEND, SUBTRACT) or found is None or found.type is not Type.LIST:

@@ -304,7 +304,7 @@ _OF_BROKERS: Final = MappingProxyType(
 
 
 def defaults(brokers: int) -> Iterator[Shown]:
-    """What a topic gets by itself in a cluster of so many brokers, as settings of a broker of Kafka's."""
+    """What a topic gets by itself in a cluster of this many brokers, as settings of a broker of Kafka's."""
     replicas = min(max(brokers, 1), REPLICAS)
     numbers = {"num.partitions": PARTITIONS, "default.replication.factor": replicas}
     for name, number in (numbers | {MIN_INSYNC: majority_of(replicas)}).items():

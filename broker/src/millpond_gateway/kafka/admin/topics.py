@@ -22,7 +22,7 @@ WAIT_S_MIN: Final = 1.0
 WAIT_S_MAX: Final = 60.0
 """Of what a client wants to wait, this is what it gets."""
 TOGETHER: Final = 16
-"""So many changes of one request are made at the same time."""
+"""This many changes of one request are made at the same time."""
 DEFAULT: Final = -1
 """In place of a number of partitions or replicas."""
 TOPIC_SET: Final = 1

@@ -47,7 +47,7 @@ COMMIT_S: Final = 5.0
 RETURN_S: Final = 12.0
 """How long members of another gateway wait until that has left the group: ten seconds if it died."""
 GUEST_S: Final = 2.0
-"""How long the delegate stays in the group after somebody has committed who is no member."""
+"""How long the delegate stays in the group after somebody has committed who is not a member."""
 
 
 class Delegate(Protocol):

@@ -180,7 +180,7 @@ class GroupMachine:
         return Code.NONE
 
     def _refusal_of(self, member_id: str, instance_id: str | None) -> Code:
-        """Why this is no member."""
+        """Why this is not a member."""
         if instance_id is not None:
             known = self._static.get(instance_id)
             if known is None:

@@ -157,7 +157,7 @@ class ServedMember:
         self.is_returning = False
         """Another gateway has had it, and this one has told it nothing yet."""
         self.first_epoch = 0
-        """With which it has joined."""
+        """What it has joined with."""
         self.heard_epoch = 0
         """The latest one that it has named."""
         self.epoch = 0

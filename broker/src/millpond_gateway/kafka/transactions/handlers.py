@@ -43,7 +43,7 @@ ABORTABLE_SINCE: Final = 11
 _LOST: Final = (Code.UNKNOWN_PRODUCER_ID, Code.INVALID_TXN_STATE)
 """Clients give up for good if offsets are refused with these, and abort if another request is."""
 _FENCED_SINCE: Final[Mapping[int, int]] = {22: 4, 24: 2, 25: 2, 26: 2, 28: 99}
-"""From which version on a request can be answered with PRODUCER_FENCED. Before, the epoch was to blame."""
+"""The first version of a request that can get PRODUCER_FENCED. Earlier ones blame the epoch."""
 
 
 class _Registry:

@@ -16,7 +16,7 @@ STRING_BYTES_MAX: Final = 65_535
 
 
 class Malformed(ValueError):
-    """What was received is no packet, or none that may come here. The connection ends with the reason."""
+    """What was received is not a packet, or not one that may come here. It ends the connection."""
 
     def __init__(self, text: str, reason: ReasonCode = ReasonCode.MALFORMED_PACKET) -> None:
         super().__init__(text)
@@ -67,7 +67,7 @@ class Body:
         return self.data[start : self.at]
 
     def number(self, size: int) -> int:
-        """A big-endian integer of so many bytes."""
+        """A big-endian integer of this many bytes."""
         return int.from_bytes(self.take(size))
 
     def varint(self) -> int:

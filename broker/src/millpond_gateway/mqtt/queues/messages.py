@@ -104,7 +104,7 @@ def headers_of(properties: Properties, leave_out: Container[str] = REQUESTS) -> 
 
 
 def expiring(headers: list[tuple[str, bytes]], seconds: float) -> list[tuple[str, bytes]]:
-    """Let a message expire so many seconds from now."""
+    """Let a message expire this many seconds from now."""
     return [*headers, (EXPIRES, str(math.ceil(1000 * (time.time() + seconds))).encode())]
 
 

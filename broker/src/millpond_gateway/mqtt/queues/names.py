@@ -31,7 +31,7 @@ _SPECIAL: Final = re.compile(
     (?: [^a-zA-Z0-9._/-]                    # what no topic's name may have
       | - (?=[^a-zA-Z0-9_])                 # a dash that would look like the beginning of a replacement
       | (?<![\s\S]) _ (?=_)                 # names of internal topics begin with __
-      | (?<![\s\S]) \. (?=\.?(?![\s\S]))    # . and .. are no names
+      | (?<![\s\S]) \. (?=\.?(?![\s\S]))    # . and .. are not names
       | (?<=(?<![\s\S])millpond) \.         # topics that this product makes for itself
       | (?<=(?<![\s\S])mqtt) \.
       | \. (?= (?:critical|high|normal|low|background|dlq) (?![\s\S]))  # companions of another topic

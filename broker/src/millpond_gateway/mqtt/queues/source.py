@@ -58,7 +58,7 @@ class Source:
                 )
 
     async def take(self, messages_max: int) -> list[Message[Any, Any]]:
-        """Wait for messages, and take up to so many. Only what clients ask for is leased."""
+        """Wait for messages, and take up to this many. Only what clients ask for is leased."""
         assert self._worker is not None, "it is open"
         while True:
             if found := await self._worker.poll(messages_max, WAIT_S):

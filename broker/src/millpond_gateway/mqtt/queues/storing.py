@@ -75,7 +75,7 @@ class Storing:
             self._unanswered_bytes -= size
 
     def _drop(self, count: int) -> None:
-        """So many messages are not stored. The log tells now and then."""
+        """This many messages are not stored. The log tells now and then."""
         self._dropped += count
         now = asyncio.get_running_loop().time()
         if self._dropped and now - self._told_at >= TELL_S:

@@ -33,14 +33,14 @@ class Terms(NamedTuple):
     """By the name that clients use."""
     group: str
     topic: str
-    """Under which messages are delivered."""
+    """The terms under which messages are delivered."""
     qos: int
     settles_by_puback: bool
     """An acknowledgement of the packet settles the message, too."""
     credit: int
     """Messages that the client may have and not settle."""
     limit_s: float
-    """After which an unsettled message has failed."""
+    """The time after which an unsettled message has failed."""
     subscription_ids: tuple[int, ...] = ()
 
 

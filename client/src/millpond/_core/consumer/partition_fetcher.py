@@ -109,8 +109,8 @@ class PartitionFetcher(Fetcher):
         return size
 
     def take(self, key: TopicPartition, bytes_max: int) -> list[Batch]:
-        """The next batches of a partition, up to so many bytes, but one in any case. An empty list means that
-        there is nothing yet. Raises what prevents reading on.
+        """The next batches of a partition, up to this many bytes, but one in any case. An empty list means
+        that there is nothing yet. Raises what prevents reading on.
         """
         cursor = self.cursors[key]
         batches: list[Batch] = []

@@ -105,7 +105,7 @@ class Trim:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Delete:
-    """It was asked, or is, to delete the partition: what it had is no loss from then on."""
+    """It was asked, or is, to delete the partition: what it had does not count as lost from then on."""
 
     time: float
     process: str

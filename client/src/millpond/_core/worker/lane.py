@@ -118,7 +118,7 @@ class Leased(NamedTuple):
     deaths: int = 0
     """How many workers died that had them."""
     ttl_ms: int = 0
-    """After which they have expired, by their timestamps; 0: never."""
+    """The time after which they have expired, by their timestamps; 0: never."""
 
 
 class Settled(NamedTuple):

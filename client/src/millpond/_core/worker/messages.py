@@ -38,7 +38,7 @@ class Holder(Protocol):
         """The message has an outcome. May be called in any thread."""
 
     def receipt(self, message: Message[Any, Any]) -> Receipt:
-        """By which others can settle the message."""
+        """The receipt by which others can settle the message."""
 
     def settled(self, message: Message[Any, Any]) -> Awaitable[None]:
         """Until the outcome is durable. Raises LeaseLost."""

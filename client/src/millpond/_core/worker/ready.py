@@ -36,7 +36,7 @@ class Part(NamedTuple):
     lease: Lease
     now: Now
     ttl_ms: int = 0
-    """After which they have expired, by their timestamps; 0: never."""
+    """The time after which they have expired, by their timestamps; 0: never."""
 
     def messages(self) -> list[Message[Any, Any]]:
         """All of them."""

@@ -61,8 +61,8 @@ class BatchReader:
         bytes_max: int,
         wait_s: float,
     ) -> dict[TopicPartition, Read]:
-        """Read partitions, each from an offset on and up to so many bytes; the first batch comes whatever its
-        size is. Waits up to `wait_s` until there are `bytes_min` of all together, or an error.
+        """Read partitions, each from an offset on and up to this many bytes; the first batch comes whatever
+        its size is. Waits up to `wait_s` until there are `bytes_min` of all together, or an error.
         """
         found: dict[TopicPartition, Read] = {}
         now = self._loop.time()

@@ -33,7 +33,7 @@ from millpond.wire.errors import (
 Acks = Literal["all", "leader", "none"]
 
 MESSAGE_BYTES: Final = 2 << 20
-"""With so many bytes, a message gets no further batches."""
+"""With this many bytes, a message gets no further batches."""
 WAITING_BYTES_MAX: Final = 256 << 20
 """For one broker. Callers give up waiting while it hangs, and would send more for ever."""
 

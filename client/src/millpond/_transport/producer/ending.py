@@ -19,8 +19,8 @@ from millpond.wire.errors import MillpondError
 TRANSACTIONS: Final = pb.DESCRIPTOR.services_by_name["TransactionService"]
 
 AGAIN_S: Final = 30.0
-"""After which a broker is tried again that has ended the stream without an answer. It may not know the
-method.
+"""The time after which a broker is tried again that has ended the stream without an answer. It may not know
+the method.
 """
 
 
@@ -35,7 +35,7 @@ class EndStream:
         self._not_before = 0.0
 
     async def tell(self, broker: int, request: Any, seconds: float) -> bool:
-        """Send a request to this broker, within so many seconds. Return whether that may have worked."""
+        """Send a request to this broker, within this many seconds. Return whether that may have worked."""
         now = self._connection.loop.time()
         if self._call is None or self._broker != broker or self._call.done():
             self.close()

@@ -9,7 +9,7 @@ from typing import Any, Final
 from millpond._core.worker.messages import Message
 
 AGAIN_S: Final = 10.0
-"""After which a failure at the same place is logged again."""
+"""The time after which a failure at the same place is logged again."""
 PLACES_MAX: Final = 100
 
 _log: Final = logging.getLogger("millpond")

@@ -28,7 +28,7 @@ from millpond.wire.record import NO_HEADERS
 STUBBORN_S: Final = 5.0
 """For an asynchronous handler to end once it is cancelled. After that its message is given up."""
 YIELD_S: Final = 0.01
-"""After which handlers that never wait let the event loop do something else."""
+"""The time after which handlers that never wait let the event loop do something else."""
 AHEAD_S: Final = 0.05
 """Messages that threads begin within this time are at hand. The event loop gets its turn only now and then
 while threads are busy.
@@ -111,7 +111,7 @@ class Handlers:
         """There may be messages, or room for them."""
 
     async def finish(self, grace: float) -> None:
-        """Begin nothing more, wait for handlers for so many seconds, and then give their messages back."""
+        """Begin nothing more, wait for handlers for this many seconds, and then give their messages back."""
         raise NotImplementedError
 
     def is_from_here(self, task: object, thread: int | None) -> bool:
@@ -221,7 +221,7 @@ class TaskHandlers(Handlers):
                     continue
                 try:
                     result = await handler(message)
-                except BaseException as failed:  # `_ended` raises it again if it is no failure of the message
+                except BaseException as failed:  # `_ended` raises it again unless the message has failed
                     await self._ended(slot, message, None, failed)
                 else:
                     if slot.overdue is not None or message[6] is not NO_HEADERS:
@@ -378,7 +378,7 @@ class ThreadHandlers(Handlers):
                     result = self._await(_of(result))
         except Exception as failed:  # it is the message's failure, and told to the broker
             error = failed
-        except BaseException as failed:  # it ends the program, and is no failure of the message
+        except BaseException as failed:  # it ends the program, and is not a failure of the message
             message.release()
             return failed
         if _asks(message):

@@ -37,7 +37,7 @@ LATE_S: Final = 0.05
 IDLE_LOOK_S: Final = 1.0
 """Between two looks for new partitions."""
 GATHER_S: Final = ((10_000, 0.03), (200, 0.02), (100, 0.01), (0, 0.003))
-"""Between two requests on a stream, for a worker that handles at least so many messages a second. Each one
+"""Between two requests on a stream, for a worker that handles at least this many messages a second. Each one
 costs both ends processor time, and brokers gather outcomes anyway before they store them.
 """
 

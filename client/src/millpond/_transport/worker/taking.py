@@ -126,7 +126,7 @@ class Taking:
         return None
 
     async def poll(self, messages_max: int, timeout: float) -> list[Message[Any, Any]]:
-        """Up to so many messages, at least one unless `timeout` seconds pass without any."""
+        """Up to this many messages, at least one unless `timeout` seconds pass without any."""
         found: list[Message[Any, Any]] = []
         if self._desk.ready or self.is_over:
             # A program that polls all the time must not keep outcomes from leaving. Whoever is cancelled here

@@ -25,7 +25,7 @@ class Waiters:
             raise
 
     def wake(self, count: int) -> None:
-        """Wake so many tasks."""
+        """Wake this many tasks."""
         while count > 0 and self._futures:
             future = self._futures.popleft()
             if not future.done():

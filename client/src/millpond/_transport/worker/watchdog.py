@@ -20,7 +20,7 @@ from types import FrameType
 from typing import Final
 
 BLOCKED_S: Final = 2.0
-"""For which a loop must not have run to be named."""
+"""The time for which a loop must not have run to be named."""
 LOOK_S: Final = 0.5
 """Between two looks of the thread."""
 BEAT_S: Final = 1.0

@@ -190,7 +190,7 @@ def show(common: CommonOptions, subject: str, version: int | None) -> None:
     if common.as_objects:
         common.print_object(found.as_dict())
         return
-    assert found.schema is not None, "this is no list"
+    assert found.schema is not None, "this is not a list"
     text = found.schema.text
     if found.schema.kind != "PROTOBUF":
         text = json.dumps(json.loads(text), indent=2, ensure_ascii=False)
