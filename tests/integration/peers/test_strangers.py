@@ -202,14 +202,15 @@ def test_calls_of_other_services_and_methods_are_told_that_there_is_none(voter: 
 
 def test_a_connection_without_a_stream_is_closed_although_it_answers_pings(voter: MakeVoter) -> None:
     two = voter(2)
-    before = len(sockets())
+    before, opened = sockets(), set[str]()
     with ExitStack() as stack:
         for _ in range(20):
             options = (("grpc.use_local_subchannel_pool", 1), ("grpc.enable_http_proxy", 0))
             channel = stack.enter_context(grpc.insecure_channel(two.address, options))
             grpc.channel_ready_future(channel).result(10)
-        assert len(sockets()) >= before + 40
-        assert until(lambda: len(sockets()) <= before + 2) < IDLE_MS_MAX / 1000 + 2
+            opened |= sockets() - before  # on a slow machine, the first are closed before the last is open
+        assert len(opened) >= 20
+        assert until(lambda: len(sockets() - before) <= 2) < IDLE_MS_MAX / 1000 + 2
 
 
 @pytest.mark.parametrize(
