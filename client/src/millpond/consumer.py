@@ -141,9 +141,7 @@ class Consumer(Openable, Generic[K, V]):
         if buffer_bytes < 1:
             raise InvalidConfig(key="buffer_bytes", reason=f"must be at least 1, not {buffer_bytes}")
         if not trouble_timeout > 0:
-            raise InvalidConfig(
-                key="trouble_timeout", reason=f"must be greater than 0, not {trouble_timeout}"
-            )
+            raise InvalidConfig(key="trouble_timeout", reason=f"must be above 0, not {trouble_timeout}")
         self._subscription = _subscription(topics, pattern, partitions)
         self._start = _checked_start(start)
         self._stop = stop

@@ -236,7 +236,7 @@ async def test_a_damaged_backup_is_recognised(source: Client, empty: Client, tmp
         assert "is damaged" in (await back_up(source, store, keep=1)).notes[0]
         for each in (root / "snapshots").iterdir():
             each.write_bytes(whole.replace(b"millpond-backup 1 ", b"millpond-backup 2 ", 1))
-        assert "later" in await refusal(UnsupportedFormat)
+        assert "newer" in await refusal(UnsupportedFormat)
     assert await empty.admin.list_topics() == []
 
 
@@ -247,7 +247,7 @@ async def test_schemas_that_others_have_here_are_in_the_way(
     await empty.admin.register_schema("other", {"type": "array"})
     async with opened(str(tmp_path / "backup"), is_new=True) as store:
         await back_up(source, store)
-        with pytest.raises(InvalidRequest, match="schema 1, which messages of orders-value name"):
+        with pytest.raises(InvalidRequest, match="schema id 1 of orders-value belongs to"):
             await restore(empty, store)
         assert await empty.admin.list_topics() == []
 

@@ -51,7 +51,7 @@ async def test_nobody_comes_in_without_a_credential_and_learns_it_at_once(cluste
     with pytest.raises(Unauthenticated, match="unknown or was revoked"):
         async with millpond.connect(cluster.bootstrap, token=f"mpt_0_{'0' * 48}"):
             pass
-    with pytest.raises(InvalidConfig, match="whole") as caught:
+    with pytest.raises(InvalidConfig, match="give all of it") as caught:
         millpond.connect(cluster.bootstrap, token="mpt_secret")
     assert "mpt_secret" not in str(caught.value)
 

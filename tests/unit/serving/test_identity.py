@@ -109,7 +109,7 @@ async def test_a_token_that_is_wrong_is_refused_also_where_none_is_required(
 ) -> None:
     open_to_all = Identity(broker, clock, is_required=False)
     assert "revoked" in await refusal(open_to_all, bearer(TOKEN[:-1] + "1"))
-    assert "whole" in await refusal(open_to_all, bearer(TOKEN[:-1]))
+    assert "incomplete" in await refusal(open_to_all, bearer(TOKEN[:-1]))
 
 
 async def test_before_there_can_be_tokens_callers_are_told_to_wait(

@@ -56,7 +56,7 @@ def target_of(url: str) -> Target:
     except ValueError as error:
         raise ValueError(f"is not a valid address: {error}") from None
     if parts.scheme not in PORTS or not parts.hostname or port == 0:
-        raise ValueError("must have http:// or https://, a host and an optional port")
+        raise ValueError("is not a URL with http:// or https://, a host and an optional port")
     if parts.username is not None:
         raise ValueError("has a name or a password; requests are signed instead")
     path = (parts.path or "/") + (f"?{parts.query}" if parts.query else "")

@@ -25,7 +25,7 @@ def addresses_of(bootstrap: str) -> tuple[str, ...]:
     """
     found = [_address_of(word.strip()) for word in bootstrap.split(",") if word.strip()]
     if not found:
-        raise InvalidConfig(key="bootstrap", reason=f"{bootstrap!r} contains no address; {HOW_TO_WRITE}")
+        raise InvalidConfig(key="bootstrap", reason=f"{bootstrap!r} has no address in it; {HOW_TO_WRITE}")
     return tuple(dict.fromkeys(found))
 
 
