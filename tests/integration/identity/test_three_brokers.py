@@ -108,3 +108,16 @@ async def test_groups_workers_and_fail_over_go_on_with_a_token(cluster: LocalClu
         with pytest.raises(Unauthenticated):
             async with millpond.connect(cluster.bootstrap):
                 pass
+
+
+async def test_a_broker_replaces_an_administrators_token_that_was_revoked_while_it_was_down(cluster):
+    file = cluster.data_dir / "broker-3" / "data" / "admin-token"
+    before = file.read_text()
+    await cluster.aio.stop(2)
+    async with cluster.client() as admin:
+        await admin.admin.revoke_token("admin-3")
+    await cluster.aio.restart(2)
+    token = file.read_text()
+    assert token != before
+    async with cluster.client(token=token.strip()) as admin:
+        assert (await admin.admin.identify()).name == "admin"

@@ -1,7 +1,7 @@
 """The way in for the first administrator: a token in the broker's data directory.
 
-Whoever can read that directory can read all data anyway. The token is made anew at each start, which also
-ends the one of before, and every broker of the cluster accepts it.
+Whoever can read that directory can read all data anyway. Every broker of the cluster accepts the token. If it
+is missing or was revoked, the next start replaces it.
 """
 
 from __future__ import annotations
@@ -25,17 +25,31 @@ _log: Final = logging.getLogger(__name__)
 
 FILE: Final = "admin-token"
 AGAIN_SECONDS: Final = 1.0
+READY_SECONDS_MAX: Final = 10.0
+"""How long a broker waits for its token before it says that it is ready all the same."""
 
 
-async def write_admin_token(options: BrokerOptions, metadata: Metadata, clock: Clock) -> None:
-    """If security is required, make a token for the first administrator who can have one, and write it to a
-    file that only this user can read. Certificates may have names that tokens cannot.
+async def provide_admin_token(
+    tasks: asyncio.TaskGroup, options: BrokerOptions, metadata: Metadata, clock: Clock
+) -> list[asyncio.Task[None]]:
+    """If security is required, see to it that the file has a valid token for the first administrator who can
+    have one; certificates may have names that tokens cannot. Returns the task, which may still be running.
+
+    Call this once the broker has joined: older metadata may not show that the token was revoked.
     """
     name = next(filter(is_principal_name, options.administrators), None)
     if name is None or not options.security_required:
-        return
+        return []
+    writing = tasks.create_task(_renew(name, options, metadata, clock), name="admin token")
     if metadata.image.feature_level < ACCESS_LEVEL and metadata.image.topics:  # not a new cluster
         event(_log, logging.WARNING, "admin_token_waits", reason="brokers of an older version are running")
+    else:
+        await asyncio.wait((writing,), timeout=READY_SECONDS_MAX)
+    return [writing]
+
+
+async def _renew(name: str, options: BrokerOptions, metadata: Metadata, clock: Clock) -> None:
+    """Unless the file has a valid token, make one, and write it so that only this user can read it."""
     await metadata.wait(lambda image: image.feature_level >= ACCESS_LEVEL)
     token_id = f"admin-{options.broker_id}"
     path = options.data_dir / FILE

@@ -43,7 +43,7 @@ from millpond_broker.replication.troubles import LOOK_SECONDS, Troubles
 from millpond_broker.serving import gauges
 from millpond_broker.serving.access import AccessControl
 from millpond_broker.serving.admin_access import Credentials
-from millpond_broker.serving.admin_token import write_admin_token
+from millpond_broker.serving.admin_token import provide_admin_token
 from millpond_broker.serving.admin_topics import Topics
 from millpond_broker.serving.admin_voters import Voters
 from millpond_broker.serving.clients import Clients
@@ -244,9 +244,6 @@ class Broker:
                 tasks.create_task(self._look_for_trouble(partitions), name="troubles"),
                 tasks.create_task(member.metadata.log.failed(), name="metadata"),
                 tasks.create_task(
-                    write_admin_token(self.options, member.metadata, self._clock), name="admin token"
-                ),
-                tasks.create_task(
                     tell_of_expiring_tokens(member.metadata, self._clock, parts.controller), name="tokens"
                 ),
             ]
@@ -254,6 +251,7 @@ class Broker:
             if not stopping.is_set():
                 self.phase = Phase.RUNNING
                 member.heartbeats.touch.joined()
+                owned += await provide_admin_token(tasks, self.options, member.metadata, self._clock)
                 ready()
                 await stopping.wait()
                 if not await member.leave(self.options.stop_seconds_max):
