@@ -19,6 +19,7 @@ from millpond_broker.core.metadata.commands import ACCESS_LEVEL, SetToken
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.observe.logs import event
 from millpond_broker.serving.options import BrokerOptions
+from millpond_broker.serving.stopping import until_stopped
 from millpond_broker.system import Clock
 
 _log: Final = logging.getLogger(__name__)
@@ -29,23 +30,36 @@ READY_SECONDS_MAX: Final = 10.0
 """How long a broker waits for its token before it says that it is ready all the same."""
 
 
-async def provide_admin_token(
-    tasks: asyncio.TaskGroup, options: BrokerOptions, metadata: Metadata, clock: Clock
-) -> list[asyncio.Task[None]]:
-    """If security is required, see to it that the file has a valid token for the first administrator who can
-    have one; certificates may have names that tokens cannot. Returns the task, which may still be running.
+class AdminToken:
+    """The token of one start of a broker, which is not ready while it waits for it."""
 
-    Call this once the broker has joined: older metadata may not show that the token was revoked.
-    """
-    name = next(filter(is_principal_name, options.administrators), None)
-    if name is None or not options.security_required:
-        return []
-    writing = tasks.create_task(_renew(name, options, metadata, clock), name="admin token")
-    if metadata.image.feature_level < ACCESS_LEVEL and metadata.image.topics:  # not a new cluster
-        event(_log, logging.WARNING, "admin_token_waits", reason="brokers of an older version are running")
-    else:
-        await asyncio.wait((writing,), timeout=READY_SECONDS_MAX)
-    return [writing]
+    def __init__(self, options: BrokerOptions, clock: Clock) -> None:
+        self._options = options
+        self._clock = clock
+        self.why_not_ready: str | None = None
+
+    async def provide(
+        self, tasks: asyncio.TaskGroup, metadata: Metadata, stopping: asyncio.Event
+    ) -> list[asyncio.Task[None]]:
+        """If security is required, see to it that the file has a valid token for the first administrator who
+        can have one; certificates may have names that tokens cannot. Returns the task, which may still run.
+
+        Call this once the broker has joined: older metadata may not show that the token was revoked.
+        """
+        name = next(filter(is_principal_name, self._options.administrators), None)
+        if name is None or not self._options.security_required:
+            return []
+        writing = tasks.create_task(_renew(name, self._options, metadata, self._clock), name="admin token")
+        if metadata.image.feature_level < ACCESS_LEVEL and metadata.image.topics:  # not a new cluster
+            reason = "brokers of an older version are running"
+        else:
+            reason = "not all brokers have joined, or no controller answers"
+            self.why_not_ready = "starting: waiting for the administrator's token"
+            await until_stopped(stopping, asyncio.wait((writing,), timeout=READY_SECONDS_MAX))
+            self.why_not_ready = None
+        if not writing.done() and not stopping.is_set():
+            event(_log, logging.WARNING, "admin_token_waits", reason=reason)
+        return [writing]
 
 
 async def _renew(name: str, options: BrokerOptions, metadata: Metadata, clock: Clock) -> None:

@@ -43,7 +43,7 @@ from millpond_broker.replication.troubles import LOOK_SECONDS, Troubles
 from millpond_broker.serving import gauges
 from millpond_broker.serving.access import AccessControl
 from millpond_broker.serving.admin_access import Credentials
-from millpond_broker.serving.admin_token import provide_admin_token
+from millpond_broker.serving.admin_token import AdminToken
 from millpond_broker.serving.admin_topics import Topics
 from millpond_broker.serving.admin_voters import Voters
 from millpond_broker.serving.clients import Clients
@@ -128,6 +128,7 @@ class Broker:
         self._files = files if isinstance(files, WatchedFiles) else WatchedFiles(files)
         self.troubles = Troubles()
         self.identity: Final = Identity(self, clock, is_required=options.security_required)
+        self._admin_token = AdminToken(options, clock)
         self._clients = Clients()
         self.quotas: Final = Quotas(
             clock, Held(lambda: self._partitions or (), lambda: self.groups().names())
@@ -251,8 +252,9 @@ class Broker:
             if not stopping.is_set():
                 self.phase = Phase.RUNNING
                 member.heartbeats.touch.joined()
-                owned += await provide_admin_token(tasks, self.options, member.metadata, self._clock)
-                ready()
+                owned += await self._admin_token.provide(tasks, member.metadata, stopping)
+                if not stopping.is_set():
+                    ready()
                 await stopping.wait()
                 if not await member.leave(self.options.stop_seconds_max):
                     partitions.end_waits()
@@ -497,7 +499,7 @@ class Broker:
         if self.phase is not Phase.RUNNING:
             return False, self.phase.value
         assert self._heartbeats is not None, "the broker is running"
-        why_not = self._heartbeats.touch.why_not_ready()
+        why_not = self._admin_token.why_not_ready or self._heartbeats.touch.why_not_ready()
         return why_not is None, why_not or self.phase.value
 
     def metadata(self) -> MetadataImage:

@@ -278,7 +278,7 @@ class LocalCluster:
         self._brokers = brokers
 
     def _until_open_to_administrators(self) -> Steps[None]:
-        """Wait for the tokens of administrators, which brokers write once they are ready."""
+        """Wait for the tokens of administrators. A broker that waited too long is ready without its own."""
         until = time.monotonic() + START_SECONDS_MAX
         while self._has_admin_token and not all(
             self._token_file(number + 1).exists() for number in range(self._count)

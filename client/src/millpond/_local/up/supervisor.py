@@ -191,7 +191,7 @@ class Supervisor:
         write_configs(self._directory, len(addresses), config, addresses=addresses)
 
     async def _access(self) -> dict[str, str]:
-        """Return the files that a client needs. Brokers write the token once they are ready."""
+        """Return the files that a client needs. A broker can be ready before it has its token."""
         token = self._directory / "broker-1" / "data" / ADMIN_TOKEN
         while not token.exists() and not await self._stops_within(FORMER_LOOK_SECONDS):
             pass
