@@ -121,7 +121,7 @@ async def refused(client: Client, topic: str) -> str:
         async with client.producer(delivery_timeout=seconds) as producer:
             with pytest.raises(millpond.errors.DeliveryTimeout) as raised:
                 await producer.send(topic, b"too early")
-        if "has not answered" not in str(raised.value):
+        if "the leader of" not in str(raised.value):
             return str(raised.value)
         seconds *= 2
 

@@ -117,10 +117,11 @@ async def test_nothing_is_written_to_a_leader_that_never_completes_a_connection(
                 client.producer(delivery_timeout=4.5) as producer,
             ):
                 delivery = await producer.enqueue("t", b"v")
-                with pytest.raises(OperationTimeout, match="the leader of t-0"):
+                with pytest.raises(OperationTimeout, match=r"still waiting to send to broker 2|be reached"):
                     await producer.flush(timeout=0.1)
                 with pytest.raises(DeliveryTimeout, match="the leader of t-0") as late:
                     await delivery
+                await until(lambda: "could not be reached" in str(delivery._batch.trouble))
             assert late.value.outcome is Outcome.NOT_WRITTEN
         finally:
             await broker.stop()

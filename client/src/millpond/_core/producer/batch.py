@@ -185,14 +185,14 @@ class PendingBatch:
 
     @property
     def awaited(self) -> str:
-        """Names the broker that the batch waits for; empty if its partition has no leader."""
+        """Names the broker that the batch waits for; empty if it is settled, or no leader is known."""
         queue = self.queue
-        if queue.broker is None:
+        if queue.broker is None or self.settled:
             return ""
         leader = f"broker {queue.broker}, the leader of {queue.topic}-{queue.partition}"
         if self.state is BatchState.SENT:
             return f"{leader}, has not answered"
-        return f"still waiting to send to {leader}"
+        return f"still waiting to send{' again' if self.unknown else ''} to {leader}"
 
     def late(self, timeout: float, outcome: Outcome = Outcome.UNKNOWN) -> DeliveryTimeout:
         """The error for a caller that waited for this batch for `timeout` seconds."""

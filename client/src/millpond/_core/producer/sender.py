@@ -493,7 +493,7 @@ class Sender:
             if session is None or not session.outstanding or session.failed is not None:
                 continue
             if now >= session.heard_at + self.options.stall_s:  # the same expression as in `wake_at`
-                stalled = f"no answer for {self.options.stall_s:g} s"
+                stalled = f"no answer for {self.options.stall_s:.3g} s"
                 session.failed = ClusterUnavailable(tried={f"broker {session.broker}": stalled})
 
     def repair(self, sessions: Container[int], now: float) -> None:
