@@ -36,7 +36,7 @@ V = TypeVar("V")
 
 CONCURRENCY_MAX: Final = 10_000
 YIELD_MESSAGES: Final = 500
-"""The time after which a loop lets the event loop do something else."""
+"""After this many messages, a loop lets the event loop do something else."""
 
 Handler = Callable[[Message[K, V]], Awaitable[object] | object]
 

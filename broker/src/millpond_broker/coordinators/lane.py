@@ -47,7 +47,7 @@ BYTES_MAX: Final = 1 << 20
 TOGETHER_MESSAGES: Final = 50
 """A millisecond's work, after which other tasks get their turns."""
 AHEAD_MESSAGES: Final = 5000
-"""Whose records are read together, if that many are due."""
+"""The records of this many messages are read together, if that many are due."""
 AHEAD_BATCHES: Final = 32
 """Of the log, which are read in one go: a few milliseconds' work."""
 REST: Final = 3.0

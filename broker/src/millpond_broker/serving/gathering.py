@@ -15,7 +15,7 @@ from millpond_broker.system import Clock
 UNHURRIED_MS: Final = 120
 """The interval if nothing depends on the step."""
 BUSY_MS: Final = 50
-"""After a step of BUSY_MESSAGES, for only this many messages of a partition may be in work."""
+"""The interval after a step of BUSY_MESSAGES, since the messages in work per partition are limited."""
 BUSY_MESSAGES: Final = 1000
 NEEDED_MS: Final = 40
 """If other messages or dead letters may be held up, or a worker is too old to say whether it waits."""

@@ -171,7 +171,7 @@ class Backlogs:
             event(_log, logging.WARNING, "messages_cut", group=group, log=str(partition.name), messages=lost)
 
     def groups_of(self, topic_id: bytes) -> Iterator[tuple[str, QueueSettings]]:
-        """The groups that work on a topic, which is not one of dead letters."""
+        """The groups that work on a topic; none for a topic of dead letters."""
         image = self._metadata.image
         topic = image.topics.get(topic_id)
         if topic is None or topic.name.endswith(DEAD_LETTERS):

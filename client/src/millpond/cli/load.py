@@ -59,7 +59,7 @@ class Measured:
 
 
 class SteadyLoad:
-    """Sends this many messages at a steady rate to a work queue of its own, and handles them."""
+    """Sends a number of messages at a steady rate to a work queue of its own, and handles them."""
 
     def __init__(self, messages: int, rate: float, size: int) -> None:
         self._messages = messages

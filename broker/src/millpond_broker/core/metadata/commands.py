@@ -426,7 +426,7 @@ class DeleteQueue:
 
 @dataclass(frozen=True, slots=True)
 class SetQueueDefaults:
-    """The first settings of queues that are registered later, on topics whose names match the pattern. In
+    """The initial settings of queues that register later, on topics whose names match the pattern. In
     it, `*` stands for any text. Without settings, the pattern is removed.
     """
 

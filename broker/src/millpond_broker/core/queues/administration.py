@@ -60,7 +60,7 @@ class Description(NamedTuple):
     finished: int
     """Among dead letters: those that are not to be opened again."""
     is_full: bool = False
-    """This many messages are open that nothing new is leased (rule Q13)."""
+    """Whether so many messages are open that nothing new is leased (rule Q13)."""
 
 
 class Listed(NamedTuple):

@@ -157,7 +157,7 @@ class ServedMember:
         self.is_returning = False
         """Another gateway has had it, and this one has told it nothing yet."""
         self.first_epoch = 0
-        """What it has joined with."""
+        """The epoch with which it joined."""
         self.heard_epoch = 0
         """The latest one that it has named."""
         self.epoch = 0

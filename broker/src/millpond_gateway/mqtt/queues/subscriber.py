@@ -33,7 +33,7 @@ class Terms(NamedTuple):
     """By the name that clients use."""
     group: str
     topic: str
-    """The terms under which messages are delivered."""
+    """The MQTT topic under which messages are delivered."""
     qos: int
     settles_by_puback: bool
     """An acknowledgement of the packet settles the message, too."""
