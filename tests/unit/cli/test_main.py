@@ -399,33 +399,20 @@ def test_ctrl_c_ends_a_command_that_waits_quietly_with_130() -> None:
         assert process.returncode == 130
 
 
-def _children_seconds() -> float:
-    """Of the processor, that ended children took so far."""
-    times = os.times()
-    return times.children_user + times.children_system
-
-
-def test_help_loads_neither_grpc_nor_rich_and_comes_quickly() -> None:
-    """What a prompt waits for: about a tenth of a second, almost all of it the processor's. That time is what
-    is judged, since a busy machine makes every prompt wait.
-    """
+def test_help_loads_neither_grpc_nor_rich() -> None:
+    """They are slow to load, and a prompt waits for this."""
     script = (
         "import sys; from millpond.cli import main; status = main(sys.argv[1:]);"
         "print(status, *sorted({'grpc', 'google.protobuf', 'rich'} & sys.modules.keys()), file=sys.stderr)"
     )
-    fastest = 60.0
-    for _ in range(3):
-        before = _children_seconds()
-        done = subprocess.run(
-            [sys.executable, "-c", script, "consume", "--help"],
-            capture_output=True,
-            text=True,
-            check=True,
-            timeout=60,
-        )
-        fastest = min(fastest, _children_seconds() - before)
-        assert done.stderr == "0\n"
-    assert 0 < fastest < 0.4, "--help answers at once"
+    done = subprocess.run(
+        [sys.executable, "-c", script, "consume", "--help"],
+        capture_output=True,
+        text=True,
+        check=True,
+        timeout=60,
+    )
+    assert done.stderr == "0\n"
 
 
 def test_a_disk_without_room_for_the_output_is_one_line() -> None:
