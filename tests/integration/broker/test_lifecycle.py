@@ -213,7 +213,8 @@ async def test_after_a_failed_sync_the_partition_comes_back_with_what_was_acknow
         topic = await client.create_topic("mended")
         await client.send(topic, batch([b"kept"]))
         before = image_of(await describe(client))
-        disk.fail_next_sync()
+        # Name the segment, or the checkpoint of a high watermark could meet the fault first.
+        disk.fail_next_sync(Path(f"/data/partitions/mended-0-{topic.hex()}/00000000000000000000.log"))
         (failed,) = await client.send(topic, batch([b"lost"]))
         assert code_of(failed.error) == "STORAGE_FAILED"
         assert failed.error.facts["outcome"] == "unknown"
