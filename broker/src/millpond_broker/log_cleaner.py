@@ -18,9 +18,9 @@ from typing import Final
 NICENESS: Final = 19
 """The lowest priority: the process works while others do not need the processor."""
 SLICE_NS: Final = 100_000
-"""How long the process may keep a core that another one wants: a tenth of a millisecond, the least there is.
-Since Linux 6.6, whoever runs has a turn of some milliseconds, whatever its priority, for which a broker would
-wait. Since 6.12, a process can ask for shorter ones.
+"""How long the process may keep a core that another process wants: a tenth of a millisecond, the minimum.
+Since Linux 6.6, a running process gets a time slice of a few milliseconds regardless of its priority, and a
+broker would have to wait for it. Since 6.12, a process can ask for shorter slices.
 """
 SET_ATTRIBUTES: Final = {"x86_64": 314, "aarch64": 274}
 """The number of the system call sched_setattr, by machine. The standard library does not have it."""

@@ -33,12 +33,12 @@ class Background:
         return self._tasks.create_task(_guarded(work, name), name=name)
 
     def begin(self, work: Coroutine[Any, Any, object], name: str) -> asyncio.Task[object]:
-        """Begin something that somebody waits for, with `result_of`."""
+        """Start work whose result a caller awaits with `result_of`."""
         return self._tasks.create_task(_outcome_of(work), name=name)
 
 
 async def result_of(task: asyncio.Task[object]) -> Any:
-    """What a task of `begin` has returned, or raised. It goes on if whoever waits is cancelled."""
+    """Return or raise the outcome of a task from `begin`. The task continues if the caller is cancelled."""
     outcome = await asyncio.shield(task)
     if isinstance(outcome, Exception):
         raise outcome

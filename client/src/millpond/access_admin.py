@@ -117,7 +117,7 @@ class AccessAdmin:
         await calls.revoke_token(self._connection, token_id, self._connection.deadline(timeout))
 
     async def create_user(self, name: str, password: str, *, timeout: float | None = None) -> None:
-        """Add somebody who signs in with a password. Brokers get only what is needed to check it.
+        """Add a user who signs in with a password. Brokers get only what they need to verify it.
 
         Raises InvalidRequest if there is a user of that name, or the name or password is not allowed.
         """

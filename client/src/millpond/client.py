@@ -225,9 +225,9 @@ def connect(
     default to the environment variables MILLPOND_TLS (1 or 0), MILLPOND_CA, MILLPOND_CERTIFICATE and
     MILLPOND_KEY; `tls=False` ignores those.
 
-    `token` tells brokers who calls, where they ask for that. It defaults to the environment variable
-    MILLPOND_TOKEN. Somebody with a password gives `user=(name, password)` instead, or sets MILLPOND_USER and
-    MILLPOND_PASSWORD. Without encryption, either can be read on the way.
+    `token` identifies the caller to brokers that require credentials. It defaults to the environment variable
+    MILLPOND_TOKEN. To sign in with a password, pass `user=(name, password)` instead, or set MILLPOND_USER and
+    MILLPOND_PASSWORD. Without encryption, either can be read in transit.
 
     `tracing` records what becomes of messages, for all of them with True; `millpond.tracing.Tracing` has the
     settings. It defaults to the environment variable MILLPOND_TRACING, such as 0.01 for one message in a

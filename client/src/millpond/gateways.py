@@ -148,10 +148,10 @@ def group_delegate(
 ) -> GroupDelegate:
     """Return a member of a group on behalf of others. Await it or enter it with `async with` to join.
 
-    on_change: called whenever the partitions that it has may have changed. member_id: a random id that others
-    know it by. If the group drops it, it fails with UnknownMember, and does not join anew. is_returning: go
-    on as the delegate that has had this id, maybe in another process. Joining raises UnknownMember if the
-    group does not have it. topics: what it subscribes to at first. assignor: how it wants to assign.
+    on_change: called whenever its partitions may have changed. member_id: a random id by which others know
+    it. If the group drops it, it fails with UnknownMember and does not rejoin. is_returning: continue as the
+    delegate that had this id, possibly in another process. Joining raises UnknownMember if the group has no
+    such member. topics: its initial subscription. assignor: the assignor that it asks for.
 
     Raises InvalidGroupName.
     """
@@ -201,8 +201,8 @@ def transaction_delegate(
 
 
 def scram(bootstrap: str | None = None) -> ScramExchange:
-    """Return an attempt to sign in with SCRAM-SHA-256 for somebody whose password this process does not get;
-    enter it with `async with`, or close it. It connects as `millpond.connect` does. Raises InvalidConfig.
+    """Return a SCRAM-SHA-256 sign-in attempt for a user whose password this process never sees. Enter it with
+    `async with`, or close it. It connects as `millpond.connect` does. Raises InvalidConfig.
     """
     files = tls_files(os.environ)
     bootstrap = bootstrap or os.environ.get(BOOTSTRAP_VARIABLE) or None

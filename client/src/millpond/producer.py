@@ -51,7 +51,7 @@ V = TypeVar("V")
 TRANSACTIONAL_ID_MAX: Final = 200
 """Characters."""
 TRANSACTION_S_MAX: Final = 900
-"""For so long a transaction may hold up the readers of its partitions."""
+"""A transaction may block the readers of its partitions for this long."""
 
 _open: weakref.WeakSet[Pipeline] = weakref.WeakSet()
 
@@ -98,7 +98,7 @@ class Producer(Delivering, Generic[K, V]):
         one.
     transactional_id: a name for this producer, such as `billing-7`, that stays the same when the program is
         started again. It then writes in transactions: see `transaction`. Opening the producer takes the id
-        from whoever had it before, and aborts what that one has left open.
+        from its previous holder, and aborts any transaction that the holder left open.
     transaction_timeout: seconds after which a transaction is aborted, up to 900.
 
     A producer belongs to one event loop. If a send fails and its result is never awaited, the next `flush`

@@ -172,9 +172,9 @@ class QueueContents(QueueAdmin):
         )
 
     async def delete_queue(self, topic: str, group: str, *, timeout: float | None = None) -> None:
-        """Forget a queue without workers: its settings, and which messages are settled. A worker that comes
-        later begins anew. Messages and dead letters stay in their topics. Raises UnknownTopic, UnknownGroup,
-        and GroupNotEmpty, which names workers that have to be stopped first.
+        """Delete a queue that has no workers: its settings, and the record of which messages are settled. A
+        later worker starts from scratch. Messages and dead letters stay in their topics. Raises UnknownTopic,
+        UnknownGroup, and GroupNotEmpty, which names workers that have to be stopped first.
         """
         deadline = self._connection.deadline(timeout)
         await catch_up(self._connection, deadline)

@@ -70,10 +70,10 @@ class RebalanceAdmin:
         `catch_up_rate` of their own; `at_once` partitions move at the same time. Producers and consumers are
         not interrupted.
 
-        If this is interrupted, the moves that have begun go on, and another call does the rest;
+        If this call is interrupted, the moves that have started continue, and another call does the rest;
         `cancel_moves` undoes them. With `dry_run`, nothing is changed. Raises OperationTimeout, and
-        InvalidRequest if no broker would be left, if one that has replicas is neither running nor in
-        `without`, or if somebody cancels a move meanwhile.
+        InvalidRequest if no broker would be left, if a broker that has replicas is neither running nor in
+        `without`, or if a move is cancelled in the meantime.
         """
         if throttle is not None and throttle < at_once:
             raise InvalidConfig(key="throttle", reason=f"{throttle} bytes a second is too low")
@@ -107,8 +107,8 @@ class RebalanceAdmin:
         return moves
 
     async def _throttle(self, topics: Mapping[str, TopicView], rate: int | None) -> None:
-        """Set how fast their partitions are copied; None: as fast as before. What somebody else has set
-        stays. Internal topics are small, and take no settings.
+        """Set how fast the partitions of these topics are copied; None restores the previous rate. A rate
+        that rebalancing did not set is kept. Internal topics are small, and take no settings.
         """
         for name, topic in topics.items():
             set_before = topic.config.get("catch_up_rate", "-1")

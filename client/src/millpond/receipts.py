@@ -1,7 +1,7 @@
 """`client.receipts`: messages of work queues for programs that keep no stream, such as gateways.
 
-Whoever has the receipt of a message can settle it, in any process and after any fail-over of the brokers.
-Programs that run for longer use `client.worker(…)`, which is faster and renews what it holds by itself.
+Any client that has the receipt of a message can settle it, in any process and after any broker fail-over.
+Long-running programs use `client.worker(…)`, which is faster and renews its leases automatically.
 """
 
 from __future__ import annotations
@@ -154,9 +154,9 @@ class Receipts:
     async def settle(
         self, outcomes: Iterable[Outcome], *, timeout: float | None = None
     ) -> list[MillpondError | None]:
-        """Settle messages, whoever has received them. Returns None for each whose outcome is durable, or why
-        it is not: LeaseLost if the message was no longer the caller's. Raises InvalidRequest for what is no
-        receipt.
+        """Settle messages, regardless of which client received them. Returns, for each, None if its outcome
+        is durable, or else the error: LeaseLost if the message was no longer the caller's. Raises
+        InvalidRequest for a value that is not a receipt.
         """
         parsed = []
         for each in outcomes:

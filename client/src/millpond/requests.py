@@ -50,7 +50,7 @@ SETTINGS: Final = {
 }
 """A reply is read at once or never, so it is not worth a sync."""
 EXPIRY_MARGIN_S: Final = 1.0
-"""A request expires so long after its time-out, because the clocks of asker and worker may differ."""
+"""A request expires this long after its time-out, because the requester's and worker's clocks may differ."""
 
 Reply = Record[bytes | None, bytes | None]
 
@@ -88,7 +88,7 @@ class Requests:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._waiting: WeakValueDictionary[bytes, Request] = WeakValueDictionary()
-        """By id. Whoever gives up drops the request, and so its entry."""
+        """By id. A caller that gives up drops the request, which removes its entry."""
         self._tasks = Tasks("producer")
         self._opening = asyncio.Lock()
         self._replies: Consumer[bytes | None, bytes | None] | None = None
@@ -168,7 +168,7 @@ class Requests:
                 if request is not None and not request.reply.done():
                     request.reply.set_result(record)
         except MillpondError as error:
-            self._replies = None  # the next request begins anew
+            self._replies = None  # the next request starts listening again
             self._fail(error)
             await replies.close()
 

@@ -278,7 +278,7 @@ class MachineHost:
                 try:
                     await self._snapshot()
                     self._begins_anew = False
-                except MillpondError as error:  # the next one begins anew
+                except MillpondError as error:  # the next attempt starts from scratch
                     event(_log, logging.INFO, "no_snapshot", log=str(self.partition.name), error=str(error))
             await asyncio.sleep(RETRY_SECONDS)
 

@@ -1,11 +1,12 @@
 """Looks after transactions that stay open in partitions that this broker leads (rules 21 and 22).
 
-Nobody writes down in advance which partitions a transaction is going to write to. Instead, a leader that has
-one open for long asks its coordinator what has become of it. If that is not known, or it has ended without
-this partition, the leader aborts it in its log. So no transaction can hang, whoever has died or forgotten it.
+The partitions that a transaction will write to are not recorded in advance. Instead, a leader that has had a
+transaction open for a long time asks its coordinator for the outcome. If the transaction is unknown, or has
+ended without this partition, the leader aborts it in its log. So no transaction can hang, no matter which
+process has died or forgotten it.
 
-A new leader asks at once about what it finds open: the one before may have told readers that it is committed,
-and have died before its replicas knew.
+A new leader asks immediately about the transactions that it finds open: the previous leader may have told
+readers that one is committed, and then died before its replicas knew.
 """
 
 from __future__ import annotations
@@ -116,7 +117,7 @@ class OpenTransactions:
 
     def check_sure(self, partition: Partition) -> None:
         """Raise BrokerNotReady while a new leader does not know where the committed records of a partition
-        end. Whoever asks after a commit was answered has to hear of it.
+        end. A client that asks after a commit was acknowledged must see that commit.
         """
         log, leader = partition.leading()
         for transaction, offsets in log.producers.transactions.open.items():

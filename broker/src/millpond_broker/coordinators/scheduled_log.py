@@ -36,8 +36,8 @@ TRIM_BYTES: Final = 1 << 20
 """Gone through before the log is trimmed, which waits for the disk."""
 BACKLOG_MESSAGES: Final = 1000
 PATIENCE_SECONDS: Final = 60.0
-"""With more messages that are due, the log is not trimmed for so long: most of what would be written again is
-going to be posted.
+"""While more than BACKLOG_MESSAGES are due, trimming the log is put off for up to this long: most of the
+messages that it would rewrite are about to be posted.
 """
 SPREAD_SECONDS: Final = 0.5
 """Between the logs of two partitions that are trimmed after such a backlog. All have a share of it, and are
@@ -210,7 +210,7 @@ class ScheduledLog(MachineHost):
             try:
                 while self._is_trim_due:
                     await self._trim()
-            except MillpondError as error:  # the next attempt begins anew
+            except MillpondError as error:  # the next attempt starts from scratch
                 event(_log, logging.INFO, "not_trimmed", log=str(self.partition.name), error=str(error))
             await asyncio.sleep(RETRY_SECONDS)
 

@@ -1,7 +1,7 @@
 """The coordinators of transactions, as a broker serves them (rules 20 and 22).
 
-The coordinator of a transactional id leads partition `murmur3(id) % 16` of `__transactions`. The ids of the
-producers that it takes in have the same remainder, so that whoever finds a transaction knows whom to ask.
+The coordinator of a transactional id leads partition `murmur3(id) % 16` of `__transactions`. The producer ids
+that it assigns have the same remainder, so a broker that finds a transaction knows which coordinator to ask.
 """
 
 from __future__ import annotations
@@ -53,10 +53,10 @@ TOLD_MAX: Final = 500
 FORGET_SECONDS: Final = 600.0
 """Between two looks for transactional ids that are not used any more."""
 IDLE_MS_MAX: Final = 7 * 24 * 3_600_000
-"""For so long an id is kept that is not used."""
+"""How long an unused transactional id is kept."""
 ASK_SECONDS_MAX: Final = 3.0
 INQUIRE_SECONDS_MAX: Final = 2.0
-"""Less than whoever asks waits for the answer."""
+"""Shorter than the time that the caller waits for the answer."""
 TellGroup = Callable[[str, Decision], Awaitable[bool]]
 PRODUCER_ID_BITS: Final = 58
 """That are drawn. The rest says which partition of `__transactions` the id belongs to."""
@@ -96,7 +96,7 @@ class TransactionCoordinator:
         self._tell_group = tell_group
         self._tasks: asyncio.TaskGroup | None = None
         self._telling: dict[Transaction, asyncio.Future[None]] = {}
-        """Transactions that have ended, while somebody has to be told."""
+        """Ended transactions whose partitions or groups still have to be told the outcome."""
         self._told: dict[Transaction, None] = {}
         """Those of which everybody knows. That is stored together with the next one that ends."""
         self._looking: dict[int, asyncio.Task[None]] = {}
@@ -104,7 +104,7 @@ class TransactionCoordinator:
         self._used: dict[str, None] = {}
         """Transactional ids that were used since the last look. A clock that jumps must not drop them."""
         self._asked: dict[Transaction, None] = {}
-        """Open transactions that somebody has asked about, such as the new leader of a partition."""
+        """Open transactions that were asked about, for example by the new leader of a partition."""
 
     async def run(self) -> None:
         """Until the leadership ends."""
@@ -129,7 +129,7 @@ class TransactionCoordinator:
                 self._tasks = None  # it takes no more
 
     async def _untold(self) -> tuple[Decision, ...]:
-        """Transactions that ended under an earlier coordinator, and of which somebody may not know."""
+        """Transactions that ended under an earlier coordinator, and that a participant may think open."""
         while True:
             try:
                 found: tuple[Decision, ...] = await self._ask(r.Untold())

@@ -1,7 +1,7 @@
-"""Asks what has become of transactions whose end somebody waits for, and has not heard of.
+"""Asks for the outcome of transactions whose end is awaited but has not been reported.
 
-Usually the coordinator of transactions says how one has ended. This is for those that stay open for long, and
-for producers and coordinators that were lost.
+Usually the transaction coordinator reports how a transaction has ended. This module covers transactions that
+stay open for a long time, and the loss of a producer or coordinator.
 """
 
 from __future__ import annotations

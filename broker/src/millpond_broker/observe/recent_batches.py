@@ -1,4 +1,4 @@
-"""When the last batches of producers were written and replicated, for whoever asks where a record is."""
+"""When producers' latest batches were written and replicated, for queries about where a record is."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class RecentBatches:
 
     def __init__(self) -> None:
         self._new: deque[WrittenBatch] = deque(maxlen=BATCHES_MAX)
-        """Since the last question: sorting them in is left to whoever asks."""
+        """Batches added since the last query. The next query sorts them in."""
         self._known: deque[WrittenBatch] = deque()
         self._by_partition: dict[tuple[bytes, int], deque[WrittenBatch]] = {}
         self.add = self._new.append

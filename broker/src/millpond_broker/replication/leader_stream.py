@@ -42,7 +42,7 @@ PARTITION_BYTES_MAX: Final = 2 << 20
 PUSH_BYTES_MAX: Final = 1 << 20
 """The limit for one push, so that other tasks get a turn in between."""
 TURN_BYTES: Final = 64 << 10
-"""After so much has been pushed, other tasks get a turn."""
+"""After this many bytes have been pushed, other tasks get a turn."""
 TURN_PUSHES: Final = 50
 
 AGAIN_SECONDS: Final = 0.2

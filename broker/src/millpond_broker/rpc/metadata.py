@@ -171,7 +171,7 @@ class MetadataService:
             wake.clear()
             if (image := feed.look(known)) is not None:
                 image = visible(image)
-                if prefix_of_caller() != prefix:  # the client has other names for everything, and begins anew
+                if prefix_of_caller() != prefix:  # all names change for the client, so it starts over
                     raise BrokerNotReady(reason="this client has joined or left a tenant")
                 if known is None:
                     update = self._first(image, idle_seconds)
@@ -187,7 +187,7 @@ class MetadataService:
             told_at = clock()
 
     def _first(self, image: MetadataImage, idle_seconds: float) -> bytes:
-        """The first update of a watch, in two parts: whoever parses them merges them."""
+        """The first update of a watch, in two parts that are merged when the client parses them."""
         keeper = self if (its := gate()) is None else its.caller
         if keeper.encoded is None or keeper.encoded[0] is not image:
             whole = metadata_pb2.MetadataUpdate(changed=self._image(image, image.topics.values()))

@@ -29,7 +29,7 @@ class Row(NamedTuple):
     """What one method needs."""
 
     needs: tuple[Need, ...] = ()
-    """All of them, for every request. None: whoever is known may call it."""
+    """Every request needs all of these. If empty, any known caller may call the method."""
     each: Operation | None = None
     """Needed for each topic that the request has in a list. The others are served if one is refused."""
     unless: tuple[Callable[[Any], bool], tuple[Need, ...]] | None = None

@@ -61,8 +61,9 @@ HANDSHAKE_MS_MAX: Final = 10_000
 """The time-out for a new connection to begin to speak. gRPC's own is two minutes, in which strangers who say
 nothing could use up the descriptors."""
 IDLE_MS_MAX: Final = 10 * 60_000
-"""A connection without any call is closed after so long. Clients of ours always have one, and others connect
-again by themselves."""
+"""A connection without any call is closed after this long. Our own clients always have a call open, and other
+clients reconnect automatically.
+"""
 _OPTIONS: Final = (
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
     ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),

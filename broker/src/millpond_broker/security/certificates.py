@@ -96,7 +96,7 @@ class CertificateFiles:
             new = read(self._files)
         except InvalidConfig as error:
             return str(error)
-        except Exception as error:  # whatever somebody has put there, the broker goes on with what it has
+        except Exception as error:  # whatever the files contain, the broker keeps what it has
             return f"{self._files.certificate} or {self._files.key}: {type(error).__name__}: {error}"
         if (flaw := self._flaw(new, now)) is not None and self._flaw(self.current, now) is None:
             return f"{self._files.certificate} {flaw}"

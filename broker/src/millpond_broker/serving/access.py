@@ -213,7 +213,7 @@ class AccessControl:
     def __init__(
         self, clock: Clock, quotas: Quotas, *, is_required: bool, administrators: Iterable[str] = ()
     ) -> None:
-        """`administrators` may do everything, so that somebody can give rights to others."""
+        """`administrators` may do everything, so that there is a principal that can grant rights."""
         self._quotas = quotas
         self.is_required: Final = is_required
         self._administrators = frozenset(administrators)

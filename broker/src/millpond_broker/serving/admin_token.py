@@ -1,7 +1,7 @@
 """The way in for the first administrator: a token in the broker's data directory.
 
-Whoever can read that directory can read all data anyway. Every broker of the cluster accepts the token. If it
-is missing or was revoked, the next start replaces it.
+Anyone who can read that directory can read all data anyway. Every broker of the cluster accepts the token. If
+it is missing or was revoked, the next start replaces it.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ async def _renew(name: str, options: BrokerOptions, metadata: Metadata, clock: C
                 return
         token = make_token(token_id, secrets.token_bytes(SECRET_BYTES))
         await _propose(metadata, SetToken(token_id, name, hash_of(token), clock.now_ms()))
-        await asyncio.to_thread(_write, path, token)  # last: whoever waits for the file can use it at once
+        await asyncio.to_thread(_write, path, token)  # last, so the token works once the file appears
     except (OSError, MillpondError) as error:
         reason = error.strerror if isinstance(error, OSError) else str(error)
         event(_log, logging.ERROR, "admin_token_not_written", path=str(path), reason=reason)

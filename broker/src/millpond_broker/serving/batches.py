@@ -1,7 +1,7 @@
-"""Stored batches for whoever takes messages of a queue: those that came last are not sent again.
+"""Stored batches for a client that takes messages from a queue. The batches sent last are not sent again.
 
-Only batches are sent whose transactions have ended. Those that were aborted are empty, and clients settle
-offsets without a message by themselves (rule 21).
+Only batches whose transactions have ended are sent. Aborted batches are empty, and clients settle offsets
+that have no message on their own (rule 21).
 """
 
 from __future__ import annotations

@@ -185,7 +185,7 @@ class Postman:
         if posting is not None:
             try:
                 await self._letters.post(self._partition, self._group, found, posting)
-            except OutOfOrderSequence:  # the topic was made anew, or has forgotten the id
+            except OutOfOrderSequence:  # the topic was recreated, or has forgotten the id
                 pass
             else:
                 together = 0

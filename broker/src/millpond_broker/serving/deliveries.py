@@ -40,7 +40,7 @@ RETRY_SECONDS: Final = 0.1
 LEASE_LOOK_SECONDS: Final = 0.05
 """Between two looks whether a controller answers this broker again."""
 LATE_SECONDS: Final = 0.2
-"""If a wait takes so much longer than it should, the process stood still, or the machine."""
+"""If a wait overruns by this much, the process or the machine was stalled."""
 IDLE_SECONDS: Final = 60.0
 """Without a worker, after which a delivery ends. The next worker loads it again."""
 
@@ -268,7 +268,7 @@ class PartitionDelivery:
                 now, bounds = self._clock.monotonic(), self.partition.stable_bounds()
                 settings = self._settings()
                 if delivery.settings.since and settings.since != delivery.settings.since:
-                    break  # the queue was deleted, and its next worker begins anew
+                    break  # the queue was deleted, and its next worker starts from scratch
                 if settings != delivery.settings:
                     delivery.follow(settings)
                     self._has_room_at = 0.0
@@ -316,7 +316,7 @@ class PartitionDelivery:
         delivery.stood_still(self._clock.monotonic() - began)
 
     async def _sleep(self, seconds: float) -> None:
-        """Until somebody calls `wake`, or for so long."""
+        """Sleep for `seconds`, or until `wake` is called."""
         timer = asyncio.get_running_loop().call_later(seconds, self._wake.set)
         try:
             await self._wake.wait()
@@ -507,7 +507,7 @@ class Deliveries:
         return iter([*self._running.values()])
 
     def running(self, group: str, topic_id: bytes, number: int) -> Delivery | None:
-        """Who works on what, if somebody does, and the state is loaded."""
+        """The delivery state (which worker has which records), if one is running and has been loaded."""
         found = self._running.get((group, topic_id.hex(), number))
         return None if found is None else found.delivery
 

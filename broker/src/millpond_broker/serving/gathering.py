@@ -20,7 +20,7 @@ BUSY_MESSAGES: Final = 1000
 NEEDED_MS: Final = 40
 """If other messages or dead letters may be held up, or a worker is too old to say whether it waits."""
 AWAITED_MS: Final = 10
-"""If somebody waits for an outcome, or messages are to come again."""
+"""The interval if a client is waiting for an outcome, or messages are to be redelivered."""
 
 
 class Gathering:

@@ -1,8 +1,8 @@
-"""Finds out who a call comes from, and ends calls whose caller is not welcome any more.
+"""Identifies the caller of each call, and ends calls whose caller is no longer accepted.
 
-Callers show a token, a password or a certificate. A token costs a hash, once for each call or stream. A
-password costs some milliseconds in a thread, and only the first time. Whoever guesses is slowed down, and
-fills neither memory nor log.
+Callers present a token, a password or a certificate. A token costs one hash per call or stream. A password
+costs a few milliseconds in a thread, and only the first time. A caller that guesses is slowed down, and
+cannot fill up memory or the log.
 """
 
 from __future__ import annotations
@@ -146,10 +146,10 @@ class Identity:
         """By reason and token: when it was last logged, and how often it has occurred since."""
 
     async def caller(self, shown: Shown) -> Caller:
-        """Return who has shown this. Raises Unauthenticated, and BrokerNotReady if that is not known yet.
+        """Identify the caller. Raises Unauthenticated, and BrokerNotReady if that is not possible yet.
 
-        Where nothing is required, callers may have an authorization that is meant for somebody else, such as
-        a proxy.
+        If no credentials are required, callers may send an authorization that is meant for another service,
+        such as a proxy.
         """
         scheme, _, rest = shown.authorization.partition(" ")
         found: Caller | None = None
@@ -230,7 +230,7 @@ class Identity:
     # --- passwords ------------------------------------------------------------------------------------
 
     async def _of_password(self, text: str, shown: Shown) -> Caller | None:
-        """Return the user with this name and password; None if that is meant for somebody else."""
+        """Return the user with this name and password; None if they are meant for another service."""
         try:
             name, _, password = base64.b64decode(text, validate=True).decode().partition(":")
         except ValueError:  # neither base64 nor UTF-8
@@ -259,8 +259,8 @@ class Identity:
         return Caller(Principal(name, "password"), Credential(name, user))
 
     async def sign_in(self, address: str, read: Read, answer: Answer) -> None:
-        """Let somebody who signs in with SCRAM prove a password: `read` gets a message, and `answer` sends
-        one, the last with the key that the password led to. Raises Unauthenticated and InvalidRequest.
+        """Let a client prove its password with SCRAM. `read` receives a message and `answer` sends one; the
+        last one carries the key derived from the password. Raises Unauthenticated and InvalidRequest.
         """
         first = client_first(await read())
         user = self._broker.metadata().access.users.get(first.name)

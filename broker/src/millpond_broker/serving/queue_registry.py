@@ -136,7 +136,7 @@ class QueueRegistry:
         for topic_id in of_it:
             if group in image.topics[topic_id].queues:
                 await self._metadata.propose(DeleteQueue(topic_id, group))
-        with suppress(MillpondError, TimeoutError):  # whoever takes the name for workers finds it taken
+        with suppress(MillpondError, TimeoutError):  # if this fails, workers will find the name taken
             await self._queues.release(group)
         return self._metadata.image.version
 

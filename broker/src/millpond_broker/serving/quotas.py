@@ -1,10 +1,9 @@
-"""What principals and tenants use of this broker, and what happens once that is as much as their quota
-allows.
+"""Tracks what principals and tenants use of this broker, and enforces their quotas.
 
-Whoever exceeds a rate waits: answers come later, and no more is read. What would exceed a stock is refused
-with QuotaExceeded. Rates, connections and groups are counted by each broker for itself. Topics and partitions
-are those of the cluster, and so are stored bytes: where a broker does not have all partitions of a tenant, it
-takes the others to be as large as its own.
+A client that exceeds a rate is throttled: answers are delayed, and nothing more is read. A request that would
+exceed a limit on a total is refused with QuotaExceeded. Each broker counts rates, connections and groups
+separately. Topics, partitions and stored bytes are counted for the whole cluster: a broker that does not have
+all of a tenant's partitions assumes that the others are as large as its own.
 """
 
 from __future__ import annotations
@@ -110,7 +109,7 @@ class Account:
                 self.paces[limit] = Pace(limits[limit], now)
 
     def check(self, limit: str, used: int, added: int = 1) -> None:
-        """Raise QuotaExceeded if there is no room for so much more."""
+        """Raise QuotaExceeded if there is no room for `added` more."""
         maximum = self.limits.get(limit)
         if maximum is not None and used + added > maximum:
             raise QuotaExceeded(subject=self.subject, limit=limit, maximum=maximum)

@@ -1,7 +1,7 @@
-"""One HTTP request to an address that somebody else has chosen.
+"""One HTTP request to a user-supplied address.
 
-Only the status of the answer is read, redirects are not followed, and only allowed addresses are connected
-to: they are checked after the name was looked up. The caller has the deadline.
+Only the status of the response is read, redirects are not followed, and connections are made only to allowed
+addresses, which are checked after the name is resolved. The caller enforces the deadline.
 """
 
 from __future__ import annotations

@@ -128,7 +128,7 @@ class Webhooks:
                 retries = iter(RETRIES_SECONDS)
 
     async def _has_changed(self, place: Place, settings: QueueSettings, seconds: float) -> bool:
-        """Wait for so long, or until there is another address or secret."""
+        """Wait for `seconds`, or until the address or secret changes."""
         ends_at = self._clock.monotonic() + seconds
         while (left := ends_at - self._clock.monotonic()) > 0:
             await asyncio.sleep(min(left, LOOK_SECONDS))

@@ -29,8 +29,9 @@ class Compacted(NamedTuple):
     cleaned_to: int = 0
     """Below this offset, each key has one record."""
     settled_below: int = 0
-    """Below this offset, tombstones may be missing and batches may be joined, because all replicas had
-    everything there. One that ends before it has to start anew (rule 43)."""
+    """Below this offset, tombstones may be missing and batches may be joined, because all replicas had every
+    record there. A replica whose log ends before it has to start over (rule 43).
+    """
     next_deletion_ms: int | None = None
     """When the next tombstones may be removed."""
 

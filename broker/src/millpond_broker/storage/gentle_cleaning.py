@@ -55,8 +55,9 @@ def clean_gently(job_line: bytes) -> Iterator[bytes]:
 def _holding(files: Files, job: CleaningJob, cleaned: CleanedSegment) -> Iterator[bytes]:
     """Keep the old segments open until the broker has replaced them.
 
-    The system frees a file when its last name and descriptor are gone, and whoever is last waits for that:
-    some tens of milliseconds for a whole segment. That must not be the broker's event loop.
+    The system frees a file when its last name and descriptor are gone, and the process that drops the last
+    one waits for that: tens of milliseconds for a whole segment. That wait must not block the broker's event
+    loop.
     """
     with ExitStack() as stack:
         held = [

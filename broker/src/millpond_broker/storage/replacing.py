@@ -70,7 +70,7 @@ def finish(files: Files, moved: Path, base_offset: int, old: Sequence[int]) -> N
 
 
 def keep_indexes(files: Files, new: Path, log_directory: Path) -> None:
-    """Move the indexes that were written with a new segment beside it. If one is lost, it is made anew."""
+    """Move the indexes that were written with a new segment next to it. A lost index is rebuilt."""
     for suffix in (INDEX_SUFFIX, TIME_INDEX_SUFFIX):
         files.rename(new.with_suffix(suffix), (log_directory / new.name).with_suffix(suffix))
 

@@ -19,5 +19,5 @@ class Gateway:
 
     @property
     def is_busy(self) -> bool:
-        """Whether somebody reads, or is a member of a group."""
+        """Whether any client is reading or is a member of a group."""
         return bool(self.readers.open or self.members.count)

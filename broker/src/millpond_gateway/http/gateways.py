@@ -18,9 +18,9 @@ GATEWAYS_MAX: Final = 100
 """Each has connections to all brokers. Tokens that are not known yet do not count: with one that was made up,
 nobody can displace a caller."""
 OPENING_MAX: Final = 16
-"""How many new tokens the cluster is asked about at the same time. Whoever guesses tokens gets no further."""
+"""How many new tokens are checked with the cluster at once. This also limits a client that guesses tokens."""
 IDLE_S: Final = 300.0
-"""After so long without a request the connections of a token are closed."""
+"""The connections of a token are closed after this long without a request."""
 REFUSED_MAX: Final = 1000
 REFUSED_S: Final = 5.0
 """How long a token stays refused without asking again. It may be new, and known a moment later."""
@@ -122,13 +122,13 @@ class Gateways:
 
     async def _keep(self, place: _Place) -> None:
         """Keep the connection of a gateway until that has ended."""
-        with suppress(MillpondError):  # whoever sent something was told what became of it
+        with suppress(MillpondError):  # every sender has already been told the outcome
             async with place.gateway.cluster as cluster:
                 cluster.tasks.create_task(place.gateway.members.watch(), name="gateway-members")
                 await place.ended.wait()
 
     def _end_idle(self, idle_s: float, count: int) -> int:
-        """End gateways that nobody has used for so long, and return how many."""
+        """End gateways that have been unused for `idle_s`, and return how many."""
         latest = asyncio.get_running_loop().time() - idle_s
         ended = 0
         for token, place in list(self._places.items()):

@@ -1,10 +1,10 @@
 """Members of consumer groups that speak HTTP: each is a consumer of the SDK, kept between requests.
 
-An answer may be lost on its way. So a member gets the same messages again until it says that it has
-processed them, with the word `done` that came with them.
+A response may be lost in transit, so a member gets the same messages again until it confirms that it has
+processed them, with the `done` value that came with them.
 
-The member's id says what it subscribed to. So another gateway can take over when this one is gone: it joins
-anew, and goes on at the committed offsets.
+A member's id encodes its subscription, so another gateway can take over when this one is gone: it joins the
+group again and resumes at the committed offsets.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ from millpond_gateway.http.readers import AnyRecord, IsGone
 
 MEMBERS_MAX: Final = 1000
 SESSION_S: Final = 10.0
-"""After so long the partitions of a gateway that is gone go to others."""
+"""The partitions of a gateway that is gone are reassigned after this long."""
 SILENCE_S: Final = 60.0
-"""After so long without a request a member leaves its group."""
+"""A member leaves its group after this long without a request."""
 LOOK_S: Final = 0.5
 """How often a waiting request looks whether the gateway stops."""
 ASSIGNED_S: Final = 15.0

@@ -74,7 +74,7 @@ async def stream(gateway: Gateway, call: Call) -> Response:
                 offset = before.get(key.partition, 0)
                 if offset <= ends.get(key, 0):
                     await consumer.seek(*key, offset=offset)
-                else:  # the topic was made anew
+                else:  # the topic was recreated
                     await consumer.seek(*key, to="beginning")
         positions = {key.partition: consumer.position(*key) for key in consumer.assignment}
         return _EventStream(_events(gateway, consumer, positions), stack.pop_all())

@@ -62,15 +62,15 @@ class Caller:
         self._parts.clear()
 
     def part(self, kind: Callable[[Caller], T]) -> T:
-        """What a part of the gateway keeps for this client, until it becomes somebody else: one
-        `kind(caller)`, made when it is first asked for.
+        """Return the state that a part of the gateway keeps for this client until its identity changes: one
+        `kind(caller)`, created on first use.
         """
         if kind not in self._parts:
             self._parts[kind] = kind(self)
         return cast(T, self._parts[kind])
 
     def on_leaving(self, work: Callable[[], object]) -> None:
-        """Have `work` called when the connection has ended, or the client becomes somebody else."""
+        """Call `work` when the connection ends or the client's identity changes."""
         self._leaving.callback(work)
 
     def left(self) -> None:

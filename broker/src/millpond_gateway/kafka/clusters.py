@@ -15,9 +15,9 @@ from millpond_gateway.cluster import Cluster
 CLUSTERS_MAX: Final = 100
 """Each has connections to all brokers."""
 OPENING_MAX: Final = 16
-"""How many new credentials are tried at the same time. Whoever guesses them gets no further."""
+"""How many new credentials are tried at once. This also limits a client that guesses credentials."""
 IDLE_S: Final = 300.0
-"""After so long without a client, the connections of a credential are closed."""
+"""The connections of a credential are closed after this long without a client."""
 
 
 class Credential(NamedTuple):
@@ -113,7 +113,7 @@ class Clusters:
                 place.ended.set()
 
         place.cluster.on_decided = decided
-        with suppress(MillpondError):  # whoever sent something was told what became of it
+        with suppress(MillpondError):  # every sender has already been told the outcome
             async with place.cluster:
                 await place.ended.wait()
 

@@ -18,7 +18,7 @@ FIRST, LAST = 0, -1
 """Epochs with which a client begins a session, and ends one."""
 ID_MAX: Final = (1 << 31) - 1
 PARTITIONS_MAX: Final = 200_000
-"""With more, a client has to begin anew."""
+"""If a session grows beyond this many partitions, the client has to start a new one."""
 
 
 class Place(NamedTuple):

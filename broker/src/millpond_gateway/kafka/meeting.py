@@ -17,7 +17,7 @@ CONFIG: Final = {"cleanup_policy": "compact", "segment_bytes": 1 << 20}
 AGAIN_S: Final = 2.0
 WRITE_S: Final = 5.0
 SETTLE_S: Final = 5.0
-"""After so long, gateways that were not heard of are taken for gone."""
+"""Gateways that have not been heard from after this long are considered gone."""
 END_S: Final = 2.0
 """How long saying good-bye may take."""
 

@@ -1,12 +1,12 @@
 """The gateways that present themselves as the brokers of one Kafka cluster. It does no I/O.
 
-Each can serve every partition. So that clients spread, each partition is said to belong to one of them, which
-all gateways choose in the same way. Groups and transactions belong to one of them as well, which has what is
-known of them.
+Every gateway can serve every partition. To spread clients out, each partition is advertised as belonging to
+one gateway, which all of them choose in the same way. Each group and transaction also belongs to one gateway,
+which holds its state.
 
-Gateways tell each other where they are by values that they renew. Whoever has not done so for a while is
-gone. That while is counted in a gateway's own values as it reads them: if the cluster is away for a moment,
-nobody is gone.
+Gateways announce their addresses to each other in values that they renew. A gateway that has not renewed its
+value for a while is considered gone. Each gateway measures that time by its own values as it reads them back,
+so a brief outage of the cluster does not make any gateway look gone.
 """
 
 from __future__ import annotations

@@ -23,9 +23,9 @@ HANDSHAKE_S: Final = 10.0
 ARRIVE_S: Final = 60.0
 """How long a request may take to arrive once those before it are answered. Clients wait no longer, either."""
 CROWDED_S: Final = 20.0
-"""The same while so much has arrived that others have to wait."""
+"""The same limit while the backlog is full and other connections have to wait."""
 IDLE_S: Final = 600.0
-"""After so long without a request a connection is closed. Clients know this from Kafka, and connect again."""
+"""A connection is closed after this long without a request. Kafka does the same, so clients reconnect."""
 STALLED_S: Final = 60.0
 """How long a client may leave unread what was sent."""
 LOOK_S: Final = 5.0

@@ -290,7 +290,7 @@ class Connection:
         self.lost()
 
     def lost(self) -> None:
-        """The connection has ended, whoever has ended it."""
+        """Handle the end of the connection, whichever side closed it."""
         if self.is_ended:
             return
         self.is_ended = True

@@ -51,7 +51,7 @@ TABLE: Final = {"cleanup_policy": "compact", "segment_bytes": 4 << 20}
 TOPICS: Final[dict[str, tuple[int, dict[str, Any]]]] = {
     MESSAGES: (PARTITIONS, {}),
     LIVE: (LIVE_PARTITIONS, {"flush": "interval", "retention_ms": 60_000, "segment_bytes": 4 << 20}),
-    SESSIONS: (1, TABLE),  # in one partition, so that whoever reads its own value has read all before it
+    SESSIONS: (1, TABLE),  # one partition, so a hub that reads its own value has read all earlier ones
     RETAINED: (4, TABLE),
 }
 """What the gateway keeps in the cluster: partitions and settings. Those that exist stay as they are."""
@@ -380,7 +380,7 @@ class Hub:
         if publish.retain:
             message = Message.of(publish, client.id, int(name.partition("-")[0]))
             latest = self._retained.of(publish.topic)
-            if latest is None or latest.at_ms <= message.at_ms:  # otherwise somebody has replaced it since
+            if latest is None or latest.at_ms <= message.at_ms:  # otherwise it has been replaced since
                 retained = message
         await self._store_copies(client, publish, retained)
         return Ack(MESSAGES, result.partitions[0], result.offsets[0], result.timestamps[0])

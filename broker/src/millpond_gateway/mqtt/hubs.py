@@ -21,9 +21,9 @@ from millpond_gateway.tasks import Background
 HUBS_MAX: Final = 100
 """Each has connections to all brokers."""
 OPENING_MAX: Final = 16
-"""How many new credentials are tried at the same time. Whoever guesses them gets no further."""
+"""How many new credentials are tried at once. This also limits a client that guesses credentials."""
 IDLE_S: Final = 300.0
-"""After so long without a client, the connections of a credential are closed."""
+"""The connections of a credential are closed after this long without a client."""
 FIRST_S: Final = 5.0
 OPEN_S: Final = 8.0
 """How long a client waits for its hub."""

@@ -1,9 +1,9 @@
-"""Which hubs there are. A hub is what one gateway has for the clients of one credential.
+"""Tracks which hubs exist. A hub is what one gateway keeps for the clients of one credential.
 
-Each hub renews a value in the table of sessions. Whoever has not done so for a while is taken for dead, and
-the first of the others looks after what it has left. That while is counted in a hub's own values as it reads
-them: if the cluster is away for a moment, nobody has died. Nothing here does I/O; times are seconds of a
-clock that never goes back.
+Each hub renews a value in the table of sessions. A hub that has not done so for a while is considered dead,
+and the first of the others takes care of what it left behind. Each hub measures that time by its own values
+as it reads them back, so a brief outage of the cluster does not make any hub look dead. Nothing here does
+I/O; times are seconds of a monotonic clock.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ BEATS_MAX: Final = 2
 GAP_S: Final = 3.0
 """What two of its own values count for at most, however far they are apart."""
 DEAD_S: Final = 8.0
-"""A hub that was silent for so long is dead."""
+"""A hub that has been silent for this long is considered dead."""
 HELLO_S: Final = 1.0
 """Every hub answers a new one within this time. So it knows early which values are those of dead ones."""
 

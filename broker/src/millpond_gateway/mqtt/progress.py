@@ -43,7 +43,7 @@ class Progress:
         return True
 
     def forget(self, partition: int) -> None:
-        """Somebody else goes on with this partition."""
+        """Forget a partition that another hub takes over."""
         self._order.pop(partition, None)
         self.done = {each for each in self.done if each[0] != partition}
 

@@ -20,7 +20,7 @@ SLICE: Final = 500
 
 TOGETHER: Final = 200
 LINGER_MS: Final = 2_261_000
-"""How long an expired message is kept: an odd time, since devices publish anew at round ones."""
+"""How long an expired message is kept: an odd duration, since devices republish at round intervals."""
 
 _log: Final = logging.getLogger("millpond")
 

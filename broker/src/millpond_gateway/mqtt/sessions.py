@@ -1,8 +1,8 @@
 """The sessions of all clients, in the compacted topic `mqtt.sessions`, which every hub has as a table.
 
-Keys begin with their kind: `c/` and a client id for a session, `g/` and a hub, `t/` and a client id for the
-wish to take over a session from another hub, which then closes its connection and stores what it knows.
-`l/` and a hub means nothing: whoever reads it has read all that came before.
+Keys start with their kind: `c/` and a client id for a session, `g/` and a hub, `t/` and a client id for a
+request to take over a session from another hub, which then closes its connection and stores what it knows.
+`l/` and a hub is only a marker: a hub that reads it has read everything before it.
 """
 
 from __future__ import annotations
@@ -192,7 +192,7 @@ class Sessions:
         holder.session = session
         self.connected[client_id] = holder
         if not session.is_kept and before is None:
-            # Whoever asks for a session of this client finds none in any case. So the client need not wait.
+            # A lookup of this client's session finds none either way, so the client need not wait.
             self._background.start(self._store_first(holder), "mqtt-connect")
             return goes_on
         try:

@@ -1,8 +1,8 @@
 """Shared subscriptions (section 4.8.2): each message goes to one of the clients that share them.
 
-The hubs whose clients share a subscription are a consumer group of the log, so each partition is given out by
-one of them. What nobody has acknowledged is given to somebody else, also after the loss of a gateway; and
-while all clients of kept sessions are away, messages wait.
+The hubs whose clients share a subscription form a consumer group of the log, so each partition is served by
+one of them. An unacknowledged message is redelivered to another client, even after the loss of a gateway.
+While all clients with persistent sessions are away, messages wait.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class Share:
         ]
 
     async def close(self) -> None:
-        """Leave what is not acknowledged to other hubs, or to whoever comes next."""
+        """Leave unacknowledged messages to other hubs, or to the next subscriber."""
         for task in self._tasks:
             task.cancel()
         with suppress(MillpondError):

@@ -15,5 +15,5 @@ LATE_S: Final = 2.0
 
 
 def patience_s(idle_s: float) -> float | None:
-    """A broker that sends nothing for so long hangs. `idle_s`: how often it sends something; 0: never."""
+    """The silence after which a broker is considered hung. `idle_s`: how often it sends; 0 means never."""
     return min(SILENCES * idle_s, idle_s + LATE_S) if idle_s else None

@@ -1,7 +1,7 @@
 """A private certificate authority in a directory, and the certificates that it signs.
 
 ca.crt          the authority's certificate, which clients and brokers trust
-ca.key          its private key: whoever has it can pose as any broker or client
+ca.key          its private key: anyone who has it can pose as any broker or client
 NAME.crt        the certificate of a broker or a client
 NAME.key        its private key
 

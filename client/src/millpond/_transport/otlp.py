@@ -128,7 +128,7 @@ class Collector:
             return spans
 
     def close(self, seconds: float) -> None:
-        """Wait so long for the last spans to be sent, and drop what is left."""
+        """Wait up to `seconds` for the last spans to be sent, and drop the rest."""
         with self._changed:
             self._is_closed = True
             self._changed.notify()

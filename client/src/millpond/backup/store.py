@@ -36,7 +36,7 @@ _EVERYWHERE: Final = frozenset(
 """What file systems, network storage and file managers put into directories by themselves."""
 SNAPSHOT_ID: Final = re.compile(r"[0-9]{6,}-[0-9]{8}T[0-9]{6}Z")
 FILE_NAME: Final = re.compile(rf"{FILES}/[0-9]{{8}}T[0-9]{{6}}Z-[0-9a-f]{{6}}-[0-9]{{5,}}")
-"""Of the files that runs write. Any other belongs to somebody else, and is never removed."""
+"""Matches the files that backup runs write. Any other file is not ours, and is never removed."""
 
 
 class Store(Protocol):

@@ -26,7 +26,7 @@ PIPE_VARIABLE: Final = "MILLPOND_WORK_PIPE"
 
 TELL_S: Final = 1.0
 SILENT_S: Final = 15.0
-"""Without news of a process, which is not well then. It also has so long to start."""
+"""A process that is silent for this long is unhealthy. It also has this long to start."""
 RESTART_S: Final = (1.0, 2.0, 5.0, 10.0, 30.0)
 """Before a process that died is replaced, longer each time."""
 STEADY_S: Final = 60.0

@@ -2,11 +2,11 @@
 
 <queue>/spool/<writer>-<number>    batches, each with a frame, as in the segment of a log
 
-Only one process can have a queue open, but any number can produce to it (`producer`). Each writes to a file
-of its own, and holds its lock while it does. The process that has the queue appends the batches to their
-partitions unchanged, and removes a file that has been quiet for a while, under its lock. The batches have a
-producer id and sequences, so that those which are in the log already are recognised after a crash. The field
-for the leader epoch, which every log sets anew, has the number of the partition.
+Only one process can have a queue open, but any number can produce to it (`producer`). Each writes to its own
+file, and holds that file's lock while writing. The process that has the queue open appends the batches to
+their partitions unchanged, and removes a file that has been idle for a while, under its lock. The batches
+carry a producer id and sequence numbers, so that those already in the log are recognised after a crash. The
+leader epoch field, which every log overwrites, holds the partition number.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ from millpond_broker.storage.files import File, Files
 
 DIRECTORY: Final = "spool"
 LOOK_S: Final = 0.02
-"""How often the queue looks for records of other processes while somebody waits for records."""
+"""How often the queue checks for records from other processes while a caller is waiting for records."""
 QUIET_S: Final = 1.0
-"""For so long nothing was added to a file that is removed."""
+"""A file is removed once nothing has been added to it for this long."""
 _DAMAGED: Final = ".damaged"
 """What the name of a file ends in that has damaged records. It is left for the user."""
 

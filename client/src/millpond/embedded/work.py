@@ -46,7 +46,7 @@ from millpond_broker.storage.files import Files
 READY_MAX: Final = 5_000
 """Messages that are ready for a worker in memory."""
 READY_S: Final = 0.1
-"""What a worker has ready should last about so long: others could have it."""
+"""A worker's ready messages should last about this long, since other workers could be taking them."""
 TROUBLE_S: Final = 1.0
 """After an error of the disk, before the next attempt."""
 PRODUCER_ID_BITS: Final = 62
@@ -74,7 +74,7 @@ class Taker:
         self.watch: Callable[[float], None] = _nothing
         """Called now and then with the time, for time limits."""
         self.begun: Final[dict[int, tuple[Job, float, str]]] = {}
-        """Messages that somebody has, by slot: since when, and in which thread."""
+        """The messages being processed, by slot: since when, and in which thread."""
         self.is_ending = False
         """It takes no more messages."""
         self.is_leaving = False

@@ -38,7 +38,7 @@ class WorkLog:
             _, _, offsets, times, keys, values, _ = zip(*records, strict=True)
             state.add(DecodedBatch(values, keys, None, times, offsets))
             offset, is_empty = records[-1].offset + 1, False
-        if not is_empty:  # otherwise it is new, or somebody has removed it: all groups begin anew
+        if not is_empty:  # otherwise it is new or was removed, and all groups start from scratch
             load(self._machine, state.records())
         self._snapshot_bytes, self._event_bytes = state.snapshot_bytes, state.event_bytes
         self._is_sound = True

@@ -25,7 +25,7 @@ ITERATIONS: Final = 15_000
 """Of new passwords: what RFC 7677 recommends, some milliseconds of work."""
 ITERATIONS_MIN: Final = 4096
 ITERATIONS_MAX: Final = 1_000_000
-"""Half a second of work for whoever checks the password."""
+"""Half a second of work for the process that checks the password."""
 KEY_BYTES: Final = 32
 PASSWORD_CHARACTERS_MAX: Final = 1024
 
@@ -48,7 +48,7 @@ def token_id_of(token: str) -> str | None:
 
 
 def without_secrets(text: str) -> str:
-    """Return a text in which tokens have lost their secrets, for logs. Somebody may use one as a name."""
+    """Return the text with the secrets of tokens removed, for logs. A user might pass a token as a name."""
     return _IN_TEXT.sub(r"\1...", text) if "mpt_" in text else text
 
 

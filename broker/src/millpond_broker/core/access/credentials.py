@@ -24,6 +24,6 @@ class Token:
 
 @dataclass(frozen=True, slots=True)
 class User:
-    """Somebody with a password."""
+    """A principal that signs in with a password."""
 
     verifier: Verifier

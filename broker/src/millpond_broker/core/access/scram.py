@@ -58,8 +58,8 @@ def _name(text: str) -> str:
 
 
 def unknown(name: str, key: bytes) -> Verifier:
-    """What to challenge somebody with who is not known. Nobody can prove anything with it. It is the same
-    each time, as for users that there are.
+    """Return the verifier for challenging an unknown user. No proof matches it. It is the same on every
+    attempt, like that of an existing user.
     """
     salt = hmac.digest(key, name.encode(errors="replace"), "sha256")[:SALT_BYTES]
     return Verifier(salt, ITERATIONS, bytes(KEY_BYTES), bytes(KEY_BYTES))

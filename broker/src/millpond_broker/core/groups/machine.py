@@ -44,7 +44,7 @@ NOTE_CHARACTERS_MAX: Final = 256
 SESSION_MS_MIN: Final = 1000
 """Three heartbeats have to fit."""
 SESSION_MS_MAX: Final = 30 * 60_000
-"""For so long the partitions of a dead member are not read."""
+"""The partitions of a dead member can go unread for this long."""
 
 
 class GroupMachine:

@@ -1,7 +1,7 @@
 """Which members of groups are alive, as their coordinator sees it (rules G3, G4 and H8).
 
-Sessions are not part of the replicated state: a heartbeat costs no write, and a new coordinator counts them
-anew. Times are those of a clock that only goes forward (ms), unlike the instants that the machine stores.
+Sessions are not part of the replicated state: a heartbeat costs no write, and a new coordinator restarts
+their timers. Times come from a monotonic clock (ms), unlike the timestamps that the state machine stores.
 """
 
 from __future__ import annotations

@@ -212,7 +212,7 @@ class GroupsState:
             partition = (event.topic_id, number)
             held = group.held[partition]
             assert held.member == event.member, "only its holder is asked for a partition"
-            since = held.revoked_epoch or event.epoch  # its time to confirm does not begin anew
+            since = held.revoked_epoch or event.epoch  # its time to confirm does not restart
             group.hold(partition, Holding(held.member, held.since_epoch, since, event.receiver))
         self._reached(group, event.epoch)
 

@@ -24,7 +24,7 @@ from millpond_broker.core.metadata.results import Applied
 TOKENS_MAX: Final = 10_000
 """Of tokens, and of users. Each has a place in every image."""
 FORGOTTEN_MS: Final = 30 * 24 * 3_600_000
-"""A token that expired so long before another one is made is removed then."""
+"""Creating a token removes the tokens that expired at least this long ago."""
 
 
 def set_token(image: MetadataImage, _index: int, command: SetToken) -> tuple[MetadataImage, Applied]:

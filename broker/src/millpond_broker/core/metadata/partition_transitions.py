@@ -284,7 +284,7 @@ def registered(
         removing=old.removing,
         floors=old.floors,
         cuts=cuts,
-        is_offline=False,  # it has recovered anew, and says so again if it has to
+        is_offline=False,  # it has just recovered, and reports it again if it is still offline
     )
 
 

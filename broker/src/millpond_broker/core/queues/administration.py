@@ -131,8 +131,8 @@ def list_records(
 def change(
     delivery: Delivery, caller: object, settle: Iterable[Range], reopen: Iterable[Range], now: float
 ) -> None:
-    """Settle records, whoever has them, and open settled ones again. `Changed` says when it is stored. What
-    does not apply is left out.
+    """Settle records regardless of who holds them, and reopen settled ones. `Changed` reports when this is
+    stored. Records to which the change does not apply are skipped.
     """
     settled, reopened = _settle(delivery, OffsetSet(settle)), _reopen(delivery, OffsetSet(reopen))
     delivery.book.pending.answers.append(Changed(caller, settled, reopened))
@@ -211,7 +211,7 @@ def _open_to(delivery: Delivery, end: int | None = None) -> int:
 
 
 def _who_has_what(delivery: Delivery, now_ms: int) -> tuple[dict[int, str], list[int]]:
-    """Records that belong to somebody, and those that wait. In order, workers have the latter, too."""
+    """Return the held records and the waiting ones. In ordered delivery, workers hold the latter too."""
     held, waiting = _held(delivery), _waiting(delivery, now_ms)
     if delivery.is_in_order:
         for offset in list(held):
@@ -224,7 +224,7 @@ def _who_has_what(delivery: Delivery, now_ms: int) -> tuple[dict[int, str], list
 
 
 def _held(delivery: Delivery) -> dict[int, str]:
-    """Records that belong to somebody: workers by offset, without a name for receipts."""
+    """Return the worker that holds each record, by offset. The name is empty for a receipt."""
     held = dict.fromkeys(delivery.receipts.offsets(), "")
     if delivery.workers:  # they may come back and name them
         held |= dict.fromkeys((offset for part in delivery.doubtful for offset in range(*part)), "")

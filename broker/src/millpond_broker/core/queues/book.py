@@ -48,9 +48,9 @@ class Step:
     dead: dict[str, int] = field(default_factory=dict)
     is_closed: bool = False
     deaths: list[Death] = field(default_factory=list)
-    """To be told to whoever wants to know."""
+    """To be reported to any listener."""
     settling: int = 0
-    """Records that somebody had and has settled."""
+    """The number of records that were settled with `Book.settle`."""
 
     def __bool__(self) -> bool:
         # Whatever else there is comes with something settled.

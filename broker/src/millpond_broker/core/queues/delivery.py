@@ -27,7 +27,7 @@ AWAY_S: Final = 5.0
 SILENCE_S_MIN: Final = 10.0
 """However short the leases of a queue are: a worker says every 3 or 4 s that it is alive."""
 LEADER_LEASE_S: Final = 5.0
-"""For so long after an election the leader before may still lease."""
+"""How long after an election the previous leader may still grant leases."""
 AHEAD_MAX: Final = 20_000
 AHEAD_MIN: Final = 200
 """Records that may be leased before the next change is stored."""
@@ -138,7 +138,7 @@ class Delivery:
             self.interrupted.update((name, None) for name, worker in self.workers.items() if worker.held)
 
     def drop(self, records: OffsetSet) -> None:
-        """Records are settled, whoever has them. That is about to be stored."""
+        """Settle records regardless of who holds them. The change is about to be stored."""
         self._progress.apply(Change([*records]))
         self._discard_waiting(records)
         for part in records:
@@ -241,7 +241,7 @@ class Delivery:
             self._look_at = min(self._look_at, now + AWAY_S)
 
     def stood_still(self, seconds: float) -> None:
-        """For so long no worker could come back, and none could be heard: that does not count (rule Q3)."""
+        """Discount `seconds` during which no worker could reconnect or be heard (rule Q3)."""
         self._doubtful_until += seconds
         for worker in self.workers.values():
             worker.silent_since += seconds
@@ -249,7 +249,7 @@ class Delivery:
                 worker.away_since += seconds
 
     def admit(self, *, redriven_only: bool) -> bool:
-        """Somebody without a stream wants messages. Whether there can be any: as in `connect` and `take`."""
+        """Admit a caller without a stream. Return whether it can get messages, as in `connect` and `take`."""
         self._is_new = self._is_new and redriven_only
         return not self.settings.is_paused and (self.is_closed or not redriven_only)
 
@@ -271,7 +271,7 @@ class Delivery:
 
     @property
     def lease_s(self) -> float:
-        """For how long a message belongs to whoever has its receipt."""
+        """How long a message belongs to the holder of its receipt."""
         return self.settings.lease_ms / 1000
 
     @property

@@ -72,7 +72,7 @@ class Changed(NamedTuple):
 
 
 class Received(NamedTuple):
-    """Records for somebody without a stream. Whoever has their tickets can settle them."""
+    """Records for a caller without a stream. Any client that has their tickets can settle them."""
 
     caller: object
     leases: Sequence[Lease]

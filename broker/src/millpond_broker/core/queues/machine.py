@@ -53,7 +53,7 @@ class StoreProgress(NamedTuple):
 
 
 class ReadProgress(NamedTuple):
-    """How far the group is, for somebody who does not deliver. The reply is `Loaded`, with load 0."""
+    """Read a group's progress, for a caller that does not deliver. The reply is `Loaded`, with load 0."""
 
     key: Key
 

@@ -1,4 +1,4 @@
-"""What becomes of records that somebody had: settled, tried again, or dead letters (rules Q4 and Q5)."""
+"""The outcomes of leased records: they are settled, retried, or become dead letters (rules Q4 and Q5)."""
 
 from __future__ import annotations
 

@@ -34,7 +34,7 @@ class Again(NamedTuple):
     is_dead: bool = False
     """It is not leased again, but posted to the dead letters."""
     is_out: bool = False
-    """Until `due_ms` it belongs to whoever has this ticket, which was handed out as a receipt."""
+    """Until `due_ms`, the record belongs to the holder of this ticket, which was handed out as a receipt."""
     transaction: tuple[int, int] | None = None
     """It is out, and becomes what this transaction becomes: settled, or given back. `due_ms` does not count.
     Producer id and epoch.
@@ -134,7 +134,7 @@ class Progress:
         self.reopened.add(start, end)
 
     def hand_out(self, offsets: Sequence[int]) -> None:
-        """Records in `again` belong to whoever has their receipt."""
+        """Mark these records in `again` as belonging to the holders of their receipts."""
         for offset in offsets:
             if offset in self.again:
                 self.again[offset] = self.again[offset]._replace(is_out=True)

@@ -1,6 +1,6 @@
 """Records that were handed out with a receipt: a ticket that is stored with its deadline (rule Q2).
 
-Whoever has the ticket can settle the record, also after a change of the leader. No stream has to last for it.
+Any client that has the ticket can settle the record, even after a leader change. No stream has to stay open.
 """
 
 from __future__ import annotations

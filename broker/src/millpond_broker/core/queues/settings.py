@@ -44,7 +44,7 @@ class QueueSettings:
     retries_ms: tuple[int, ...] | None = None
     """The delays before each further attempt. None: those that the worker brings, or the default."""
     lease_ms: int = 120_000
-    """A worker that is silent for so long has failed."""
+    """A worker that is silent for this long is considered failed."""
     ttl_ms: int | None = None
     """The time after which a message is settled undelivered."""
     depth: int | None = None
@@ -62,7 +62,7 @@ class QueueSettings:
     seen_day: int = 0
     """The latest day, since 1970, on which the group is known to have had workers."""
     since: int = 0
-    """The metadata version in which the queue was registered. One that is made anew has another."""
+    """The metadata version in which the queue was registered. A recreated queue has a different one."""
     webhook_secret: str = ""
     """The secret that signs calls of the webhook. The key needs `LETTERS_LEVEL`."""
 

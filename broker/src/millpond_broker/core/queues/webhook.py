@@ -31,8 +31,8 @@ class Dead(NamedTuple):
 
 
 def is_allowed(address: str, networks: Iterable[Network]) -> bool:
-    """Whether a webhook may have this address: a public one, or one in these networks. Whoever may change a
-    queue would otherwise reach whatever a broker reaches.
+    """Whether a webhook may use this address: a public one, or one in these networks. Without this check,
+    anyone allowed to change a queue could reach everything that a broker can reach.
     """
     found: IPv4Address | IPv6Address = ip_address(address.partition("%")[0])
     if isinstance(found, IPv6Address) and found.ipv4_mapped is not None:

@@ -55,7 +55,7 @@ class Closed(NamedTuple):
 
 
 class ScheduleCodec(EventCodec):
-    """Events as bytes. Messages have a form of their own, because there are so many of them."""
+    """Encodes events as bytes. Messages have their own format, because there are so many of them."""
 
     def encode(self, event: Event) -> bytes:
         """The bytes of an event."""

@@ -1,8 +1,8 @@
 """The schema registry as a state machine: what becomes of each request (rule H2).
 
-Whether a schema is valid, and compatible with others, takes too long to be decided here. Whoever asks has
-found it out before, and says what the answer rests on: if that has changed meanwhile, nothing happens
-(rule C1).
+Checking that a schema is valid and compatible with others takes too long to do here. The caller checks it
+beforehand and states what the result is based on: if that has changed in the meantime, the request has no
+effect (rule C1).
 """
 
 from __future__ import annotations

@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 IsNeeded = Callable[[int, bool], bool]
-"""Whether a record before this offset has yet to be worked on (rule Q12). With True, it is deleted in any
-case, and whoever needs it takes note.
+"""Whether a record before this offset has yet to be processed (rule Q12). If the second argument is True, the
+record is deleted regardless, and the queue that needs it takes note.
 """
 
 

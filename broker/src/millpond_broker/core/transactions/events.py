@@ -8,8 +8,8 @@ from millpond_broker.core.coordination import EventCodec
 
 
 class Taken(NamedTuple):
-    """A producer has taken a transactional id. Whoever had it before is fenced, and what it left open is
-    aborted.
+    """A producer has taken a transactional id. The previous holder is fenced, and any transaction that it
+    left open is aborted.
     """
 
     name: str

@@ -1,8 +1,9 @@
 """Transactions as a state machine: what becomes of each request (rules H2, 20 and 22).
 
-A transaction is decided by one event, `Ended`, and by nothing else. Which partitions it has written to is
-known by its producer, who says so when it commits. Whoever has a transaction open for long asks here: if it
-is not being committed, it is aborted. So a producer that dies leaves nothing behind that has to be known.
+A transaction is decided by one event, `Ended`, and by nothing else. Its producer knows which partitions it
+has written to, and names them when it commits. A participant that has had a transaction open for a long time
+asks here: unless the transaction is being committed, it is aborted. So a producer that dies leaves nothing
+behind that has to be tracked.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ EPOCH_MAX: Final = (1 << 15) - 2
 NAME_CHARACTERS_MAX: Final = 249
 TIMEOUT_MS_MIN: Final = 1000
 TIMEOUT_MS_MAX: Final = 15 * 60_000
-"""For so long a transaction may hold up all readers of its partitions."""
+"""A transaction may block all readers of its partitions for this long."""
 PARTITIONS_MAX: Final = 20_000
 """Of one transaction, which is one batch of the coordinator's log."""
 GROUPS_MAX: Final = 1000
@@ -129,7 +130,7 @@ class TransactionMachine:
         events = [*_told(request.told), *s.ended(decision, following, now_ms)]
         return Decision(events, following, [decision])
 
-    # --- whoever has a transaction open -----------------------------------------------------------------
+    # --- participants with an open transaction ----------------------------------------------------------
 
     def _inquire(self, request: r.Inquire, now_ms: int) -> Decision:
         events: list[Event] = []

@@ -57,7 +57,9 @@ class TellGroup(NamedTuple):
 
 
 class Look(NamedTuple):
-    """To every broker: some transaction of these producers has ended. Whoever has it open should ask now."""
+    """Tells every broker that a transaction of these producers has ended. A broker that has it open should
+    ask for the outcome now.
+    """
 
     producer_ids: tuple[int, ...]
 

@@ -48,7 +48,7 @@ class End(NamedTuple):
 
 
 class Outcome(enum.StrEnum):
-    """What becomes of a transaction that somebody has open."""
+    """The outcome of a transaction that a participant has open."""
 
     OPEN = "open"
     """Or it has ended, and a marker is on its way."""
@@ -86,7 +86,7 @@ class Abort(NamedTuple):
 
 
 class Forget(NamedTuple):
-    """Drop ids that were not used for so long, and are not in `used`."""
+    """Drop ids that have been unused for `idle_ms` and are not in `used`."""
 
     idle_ms: int
     used: frozenset[str]
@@ -97,7 +97,7 @@ class List(NamedTuple):
 
 
 class Untold(NamedTuple):
-    """Transactions that have ended, and of which somebody may not know. The answer has their `Decision`s."""
+    """List ended transactions that a participant may still think open. The answer has their `Decision`s."""
 
 
 class Listed(NamedTuple):

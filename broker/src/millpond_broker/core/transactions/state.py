@@ -60,7 +60,7 @@ class TransactionsState:
         self.names: dict[int, str] = {}
         """The transactional id that each producer id belongs to now."""
         self.untold: dict[Transaction, Decision] = {}
-        """Transactions that have ended, and of which somebody may not know."""
+        """Ended transactions that a participant may still think open."""
         self._written: dict[str, dict[tuple[str, str], Part]] = {}
 
     def apply(self, event: Event) -> None:

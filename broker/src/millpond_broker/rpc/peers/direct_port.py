@@ -38,8 +38,9 @@ CONNECT_SECONDS_MAX: Final = 0.5
 PAUSE_SECONDS: Final = 300.0
 """How long a broker whose port was out of reach is not tried again."""
 SILENT_MS_MAX: Final = 10_000
-"""How long a host may leave data unconfirmed. Linux also counts the time in which a broker does not read,
-because its event loop stands still: after so long, its replicas are out of sync anyway (rule 9)."""
+"""How long a host may leave data unacknowledged. Linux also counts time during which a broker does not read
+because its event loop is stalled: after this long, its replicas are out of sync anyway (rule 9).
+"""
 SERVED_PER_PEER_MAX: Final = 4
 """The newest is accepted, and the oldest is ended."""
 
@@ -256,5 +257,5 @@ def _receipt(proven: AuthenticatedPeer) -> bytes:
 
 
 def _key(key: bytes) -> bytes:
-    """A key of its own, because the numbers of frames begin anew."""
+    """Derive a separate key, because frame numbers start over."""
     return hmac.digest(key, b"direct frames", "sha256")

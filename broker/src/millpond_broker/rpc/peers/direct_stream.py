@@ -138,7 +138,7 @@ class DirectStream(asyncio.BufferedProtocol):
         return messages
 
     def _hand_over(self) -> None:
-        """Give received messages to whoever takes them as they arrive."""
+        """Pass received messages to the callback that takes them as they arrive."""
         assert self._take is not None, "there is one"
         try:
             self._take(self._taken())

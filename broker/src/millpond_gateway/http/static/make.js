@@ -8,7 +8,7 @@ export function make(tag, fields = {}, ...children) {
 
 const TOKEN = "millpond-token"; // kept until the browser's tab is closed
 
-// As fetch, with the token of whoever looks at the page. A field asks for one if it is needed.
+// Like fetch, but with the token of the page's user. A field asks for one if it is needed.
 export async function ask(path, options = {}) {
   const token = sessionStorage.getItem(TOKEN);
   const headers = { ...options.headers, ...(token && { Authorization: `Bearer ${token}` }) };

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 LOOK_S: Final = 0.5
 """How often to look whether groups belong to other gateways."""
 TAKE_OVER_S: Final = 60.0
-"""For so long after a change of the gateways, members of other ones may come back."""
+"""How long after the set of gateways changes members of other gateways may still come back."""
 GROUPS_MAX: Final = 5000
 """With members, in one gateway. Each is a stream to a broker."""
 
@@ -176,5 +176,5 @@ class _Registry:
 
 
 def groups_of(call: Call) -> AllGroups:
-    """The groups of whoever has sent a request."""
+    """The groups of the client that sent a request."""
     return call.gateway.part(_Registry).of(call.caller.cluster)

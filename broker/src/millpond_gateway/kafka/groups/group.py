@@ -47,7 +47,7 @@ COMMIT_S: Final = 5.0
 RETURN_S: Final = 12.0
 """How long members of another gateway wait until that has left the group: ten seconds if it died."""
 GUEST_S: Final = 2.0
-"""How long the delegate stays in the group after somebody has committed who is not a member."""
+"""How long the delegate stays in the group after a commit by a client that is not a member."""
 
 
 class Delegate(Protocol):
@@ -235,7 +235,7 @@ class Group:
     async def commit_as_guest(
         self, offsets: Mapping[TopicPartition, GroupOffset], name: TransactionName | None = None
     ) -> Collection[TopicPartition]:
-        """Commit for somebody who need not be a member, maybe in the transaction of this name."""
+        """Commit for a client that need not be a member, in the transaction `name` if one is given."""
         with self._in_use():
             if (delegate := await self._hold(offsets, GUEST_S)) is None:
                 return offsets.keys()

@@ -1,11 +1,11 @@
 """Kafka's classic group protocol as a state machine: a request and the time in, answers out.
 
-Members join, the first of them is told about all, and brings the assignment of each when they ask for it.
-This knows nothing of topics: what members say to their leader, and the leader to them, are bytes. It does
-no I/O and has no clock; times are seconds of one that never goes back. After each call, `take` has the
-answers to give, and `due_at` says when to call `tick` at the latest.
+Members join, the first of them is told about all members, and it supplies the assignment that each one gets
+when it asks. The machine knows nothing about topics: what members and their leader tell each other is opaque
+bytes. It does no I/O and has no clock; times are seconds of a monotonic clock. After each call, `take`
+returns the answers to send, and `due_at` is the latest time at which to call `tick`.
 
-A group that has no members is forgotten by whoever has this machine; offsets are not kept here.
+The owner of this machine forgets a group that has no members; offsets are not kept here.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ SESSION_S_MIN: Final = 6.0
 SESSION_S_MAX: Final = 30 * 60.0
 """Both as a broker of Kafka has them."""
 REBALANCE_S_MAX: Final = 60 * 60.0
-"""For so long a member can hold up the others."""
+"""One member can hold up the others for at most this long."""
 HURRY_S: Final = 5.0
 """How long it waits for members in any case."""
 RETURN_S: Final = 4.0

@@ -115,7 +115,7 @@ def committed_answer(types: Any, name: str, topics: Iterable[Any], codes: Codes)
 
 
 async def offset_commit(call: Call) -> Any:
-    """A member commits, or somebody who reads without being one."""
+    """Commit offsets for a member, or for a client that reads without being one."""
     return Later(_commit(call))
 
 
@@ -189,7 +189,7 @@ async def _commit_all(call: Call, client: millpond.Client, commits: Commits) -> 
 
 
 async def _commit_alone(call: Call, client: millpond.Client, group: Group | None, commits: Commits) -> Codes:
-    """For somebody who has chosen the partitions himself. A group that has members takes nothing from him."""
+    """Commit for a client that chose its own partitions. A group that has members refuses the commit."""
     name = call.request.group_id
     if group is not None and group.machine.members:
         return commits.all_with(ErrorCode.unknown_member_id)

@@ -23,7 +23,7 @@ from millpond_gateway.kafka.groups.members import Code, State
 from millpond_gateway.kafka.groups.patterns import is_pattern
 
 SESSION_S: Final = 45.0
-"""A member that is silent for so long is gone, as with Kafka."""
+"""A member that is silent for this long is considered gone, as in Kafka."""
 LOST_S: Final = 6.0
 """The same once its connection is gone. Clients that are alive come back sooner."""
 BEAT_S: Final = 3.0
@@ -31,7 +31,7 @@ BEAT_S: Final = 3.0
 MOVING_BEAT_S: Final = 0.5
 """The same while partitions move."""
 MOVING_S: Final = 5.0
-"""For so long after a change, more may follow."""
+"""How long after a change more changes may follow."""
 FIRST_S: Final = 0.3
 """How long a new member waits for its first partitions. It may get none."""
 START_S: Final = 5.0
@@ -374,7 +374,7 @@ class ServedGroup:
             return Told(Code.UNKNOWN_MEMBER_ID, member.id)
         member.is_returning = False
         held = member.delegate.held
-        # With a new epoch the same names may mean other topics, which were made anew. Clients go by ids.
+        # With a new epoch, the same names may refer to recreated topics. Clients go by topic ids.
         is_news = held != member.told or member.delegate.epoch > member.epoch
         partitions = held if is_full or is_news else None
         member.told = held

@@ -18,7 +18,7 @@ from millpond_gateway.kafka.metadata import is_internal
 from millpond_gateway.tasks import Background
 
 RETURN_S: Final = 30.0
-"""For so long, members whose gateway has died keep their partitions while they look for another one."""
+"""How long members whose gateway has died keep their partitions while they look for another one."""
 MEMBERS_MAX: Final = 5000
 """In all groups of one gateway. Each is a stream to a broker."""
 

@@ -1,11 +1,10 @@
 """One transactional producer of Kafka, and its transactions as brokers know them.
 
-A client of Kafka has one producer id and epoch for many transactions. For our brokers each transaction has
-an epoch for itself, in which sequence numbers begin with 0. So a gateway keeps both names, and numbers
-batches anew.
+A Kafka client uses one producer id and epoch for many transactions. On our brokers, each transaction has its
+own epoch, in which sequence numbers start at 0. So a gateway keeps both names, and renumbers the batches.
 
-What is open is known by this gateway alone. If it dies, brokers abort the transaction; its client is told
-to begin again, and nothing of it counts.
+Only this gateway knows what is open. If it dies, the brokers abort the transaction; the client is told to
+start again, and nothing in the transaction takes effect.
 """
 
 from __future__ import annotations

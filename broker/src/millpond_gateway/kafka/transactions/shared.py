@@ -29,14 +29,14 @@ CLIENT: Final = b"c/"
 TRANSACTION: Final = b"t/"
 ASK_S: Final = 5.0
 MEET_S: Final = 10.0
-"""After so long a gateway that hears of no others takes itself for the only one."""
+"""A gateway that hears from no other gateway for this long assumes that it is the only one."""
 AGAIN_S: Final = 5.0
 LOOK_S: Final = 1.0
 """How often to look whether the topic has to be opened again."""
 RENEW_S: Final = 24 * 3600.0
 """How often it is stored again that a client writes in transactions."""
 FORGET_S: Final = 7 * RENEW_S
-"""After so long without a sign of life, a client or transactional id is forgotten."""
+"""A client or transactional id is forgotten after this long without a sign of life."""
 
 
 class Shared:

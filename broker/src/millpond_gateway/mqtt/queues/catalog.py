@@ -32,7 +32,7 @@ _log: Final = logging.getLogger("millpond")
 
 
 class Catalog:
-    """Run it in a task. Until it has been read, any topic may be bound, and whoever asks waits."""
+    """Run it in a task. Until the catalog has been read, any topic might be bound, so callers wait."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -109,8 +109,8 @@ class Catalog:
         return self._table.get(topic) or self._table.get(FIRST_USE + topic)
 
     async def note(self, topic: str) -> None:
-        """Remember that a queue is made on first use. Whoever creates it at the same moment, maybe at another
-        gateway, and chooses its settings is not overruled.
+        """Record that a queue is created on first use. This does not override the settings of a client that
+        creates the queue at the same moment, possibly through another gateway.
         """
         await self._until_read()
         if self._table is not None:

@@ -50,7 +50,7 @@ class Maker:
     async def _create(self, topic: str, settings: Settings) -> None:
         admin, config = (await self._cluster.client()).admin, settings.of_topic()
         made = await admin.create_topic(topic, partitions=settings.partitions, config=config, exist_ok=True)
-        if len(made.partitions) < settings.partitions:  # somebody else has made it just now
+        if len(made.partitions) < settings.partitions:  # another client has just created it
             await admin.alter_topic(topic, partitions=settings.partitions, config=config)
 
     async def group(self, topic: str, group: str) -> Order:

@@ -31,7 +31,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     order: Literal["none", "key", "strict"] = "key"
     retries: Annotated[tuple[Seconds, ...], msgspec.Meta(max_length=200)] = RETRIES
     total_timeout: Annotated[float, msgspec.Meta(gt=0, le=366 * 86_400)] = 3 * 3600.0
-    """After so long in retries a message is a dead letter, however many attempts are left."""
+    """After this long in retries, a message becomes a dead letter, however many attempts are left."""
     dead_letter: bool = True
     depth: Count | None = 100_000
     ttl: Annotated[float, msgspec.Meta(gt=0, le=366 * 86_400)] | None = TTL_S

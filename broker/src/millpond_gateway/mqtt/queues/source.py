@@ -44,7 +44,7 @@ class Source:
         """Subscriptions. With the last one the worker ends."""
 
     async def open(self) -> None:
-        """Begin to take messages, unless somebody has. Raises the errors of a worker."""
+        """Start taking messages, unless that has already started. Raises the errors of a worker."""
         async with self._opening:
             if self._worker is None:
                 order = await self._prepare(self.place)

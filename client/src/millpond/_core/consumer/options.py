@@ -9,7 +9,7 @@ from millpond.wire.errors import InvalidConfig
 
 SESSION_S_MIN: Final = 1.0
 SESSION_S_MAX: Final = 1800.0
-"""For so long the partitions of a dead member are not read."""
+"""The partitions of a dead member can go unread for this long."""
 
 
 def check_times(session_timeout: float, commit_interval: float) -> None:

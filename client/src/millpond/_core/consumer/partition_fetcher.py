@@ -122,8 +122,8 @@ class PartitionFetcher(Fetcher):
                 self._begin_again(cursor)
                 if isinstance(item, FetchedError):
                     raise item.error
-                # The log has lost what was read, and has other records there now. Whoever has asked finds
-                # that out by the epochs of leaders. Here it is given what it asks for.
+                # The log has lost what was read, and now has other records there. The client detects that
+                # from the leader epochs; here it just gets what it asks for.
                 cursor.fetched_epoch = cursor.read_epoch = None
                 break
             if item.unreadable is not None and not batches:

@@ -51,7 +51,7 @@ class _Partition:
     offsets: dict[str, int] = field(default_factory=dict)
     """Offsets by value, likewise."""
     read: dict[str, int] = field(default_factory=dict)
-    """Values that somebody read, with the greatest offset."""
+    """The values that were read, each with its highest offset."""
     sends: list[Send] = field(default_factory=list)
     """What became of them, in that order."""
     invoked: dict[str, int] = field(default_factory=dict)
@@ -166,7 +166,7 @@ def _aborted(partition: _Partition) -> Iterator[Anomaly]:
 
 
 def _torn(transactions: Transactions, partitions: Mapping[str, _Partition]) -> Iterator[Anomaly]:
-    """Somebody has read some of a transaction, and nobody the rest of it."""
+    """Find transactions of which some records were read, while no client read the rest."""
     for name, sends in transactions.acknowledged.items():
         missing, seen = [], []
         for send in sends:

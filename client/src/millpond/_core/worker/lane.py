@@ -69,7 +69,7 @@ class Partition:
     outcomes: list[Outcome] = field(default_factory=list)
     """To be sent."""
     is_awaited: bool = False
-    """The broker is to be told that somebody waits for an outcome."""
+    """Whether to tell the broker that a caller is waiting for an outcome."""
     batches: list[RecordBatch[Any, Any]] = field(default_factory=list)
     """Those that came last, in order."""
     keys: dict[int, bytes | None] = field(default_factory=dict)
@@ -98,7 +98,7 @@ class Request(NamedTuple):
     revoke: bool = False
     """Credit that the broker had does not count any more."""
     is_awaited: bool = False
-    """Somebody waits until an outcome is durable, which this request or an earlier one has."""
+    """Whether a caller is waiting for an outcome in this or an earlier request to become durable."""
 
     def __bool__(self) -> bool:
         return any(self)

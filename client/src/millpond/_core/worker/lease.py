@@ -45,7 +45,7 @@ class Inbox:
         """The queue that the messages are from."""
 
     def wake(self) -> None:
-        """There is something, unless somebody has said so."""
+        """Signal that there is something to send, unless that has already been signalled."""
         if not self.is_woken:
             self.is_woken = True
             self._wake()

@@ -83,8 +83,8 @@ async def _change(
 
 
 async def _everywhere(connection: Connection, version: int, deadline: Deadline) -> None:
-    """Wait until every running broker has this version: whoever was given a right can use it then. A broker
-    that does not say so in time is left to itself.
+    """Wait until every running broker has this version, so that a newly granted right can be used. A broker
+    that does not confirm it in time is skipped.
     """
     await connection.newer_than(version - 1, deadline)
     addresses = [broker.address for broker in connection.view.brokers.values() if broker.state == "running"]

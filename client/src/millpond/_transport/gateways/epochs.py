@@ -1,7 +1,7 @@
-"""Asks leaders where the records of an earlier leadership end, by which readers notice that some were lost.
+"""Asks leaders where the records of an earlier leader epoch end, which lets readers detect lost records.
 
-They tell it to whoever wants to read from an offset that no log reaches, so this works with brokers of all
-versions.
+Leaders report this to any client that asks to read from an offset that no log reaches, so it works with
+brokers of all versions.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Reads encoded batches of the partitions that somebody asks for, for gateways."""
+"""Reads encoded batches for gateways, from the partitions that their clients ask for."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from millpond.wire.errors import ClientClosed, MillpondError, UnknownPartition, 
 from millpond.wire.record import TopicPartition
 
 UNWANTED_S: Final = 10.0
-"""After so long without being asked for, a partition is not read any more."""
+"""A partition that has not been requested for this long is no longer read."""
 BOUNDS_S: Final = 1.0
 """How long to wait for the ends of a log that are not known yet."""
 

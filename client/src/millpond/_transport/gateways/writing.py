@@ -1,7 +1,7 @@
-"""Writes batches that somebody else has encoded, with the producer ids and sequence numbers of others.
+"""Writes batches that other producers have encoded, with their producer ids and sequence numbers.
 
-Batches of one partition reach its leader in the order in which they were given here. Each is tried once:
-whoever sent it knows best whether to repeat it, and its sequence number lets the leader recognise that.
+Batches of one partition reach its leader in the order in which they were submitted. Each is tried once: its
+sender knows best whether to retry, and its sequence number lets the leader recognise a retry.
 """
 
 from __future__ import annotations

@@ -53,14 +53,15 @@ class TransactionDelegate:
     async def take(self, *, timeout: float | None = None) -> TransactionName:
         """Take the id from the producer that had it, and abort what is open under it. Return the next name.
 
-        The first name that a delegate gets stands for the producer: with `before`, another delegate goes on
-        in its place, in any process. Raises ProducerFenced if somebody else has taken the id since.
+        The first name that a delegate gets identifies the producer: given that name as `before`, another
+        delegate continues in its place, in any process. Raises ProducerFenced if another producer has taken
+        the id since.
         """
         if self._has_taken:
             return await self._take(timeout)
         name = await self._take(timeout)
         while True:
-            # Whoever knows the name that comes next can tell this instance. Epochs begin anew now and then.
+            # The instance can be derived from the name that comes next. Epochs start over now and then.
             expected = TransactionName(name.producer_id, name.epoch + 1)
             self._instance, self._has_taken = _instance_of(expected), False
             name = await self._take(timeout)

@@ -103,8 +103,8 @@ class Transactional:
         return self._connection.deadline(timeout)
 
     async def take(self, deadline: Deadline) -> None:
-        """Take the id from whoever had it before. Raises ProducerFenced if it was this producer, and another
-        one has taken it since.
+        """Take the id from its previous holder. Raises ProducerFenced if this producer held it before and
+        another one has taken it since.
         """
         request = pb.TakeTransactionalIdRequest(
             transactional_id=self.id,

@@ -1,7 +1,7 @@
 """Calls a handler with messages, several at a time: in tasks if it is asynchronous, otherwise in threads.
 
-A message is acknowledged when its handler returns, and has failed when it raises, unless the handler settled
-it itself. What a handler makes of a request is told to whoever made it.
+A message is acknowledged when its handler returns, and fails when the handler raises, unless the handler has
+settled it. The result of handling a request is sent to the requester.
 """
 
 from __future__ import annotations
@@ -185,7 +185,7 @@ def _overtime(limit_s: float | None) -> TimeoutError:
 
 
 def _asks(message: Message[Any, Any]) -> bool:
-    """Whether somebody waits for what became of the message, which is done once that is told."""
+    """Whether a requester is waiting for the outcome of the message, which is done once the reply is sent."""
     if message[6] is NO_HEADERS or REPLY_TO not in message[6]:
         return False
     return message.outcome not in (Verdict.NACK, Verdict.RELEASE)

@@ -13,7 +13,7 @@ from millpond.wire.companions import REPLIES, REPLY_TO, REQUEST_ERROR, REQUEST_I
 from millpond.wire.errors import DeliveryFailed, MillpondError
 
 REPLY_S: Final = 30.0
-"""For a reply to be acknowledged, if the request does not say for how long somebody waits for it."""
+"""The time allowed for a reply to be acknowledged, if the request does not say how long its sender waits."""
 CLOSE_S: Final = 1.0
 """For the producer to close. Handlers have ended by then: what is left is a reply that came too late."""
 
@@ -47,8 +47,8 @@ class Replies:
         self._opening = asyncio.Lock()
 
     async def send(self, message: Message[Any, Any], result: object, error: BaseException | None) -> None:
-        """Tell what a handler has returned, or raised, while somebody waits for it. A reply that cannot be
-        sent is logged: whoever asked gets a time-out.
+        """Send what a handler returned or raised, if the requester is still waiting. A reply that cannot be
+        sent is logged, and the requester gets a time-out.
         """
         left_s = REPLY_S
         if message.expires_at is not None:
@@ -57,7 +57,7 @@ class Replies:
             _log.info("nobody is waiting for the reply to request %s any more", message.id)
             return
         topic, _, partition = message.headers[REPLY_TO].decode(errors="replace").rpartition("/")
-        if topic != REPLIES:  # or whoever may ask could have this worker write anywhere
+        if topic != REPLIES:  # otherwise any requester could make this worker write anywhere
             _log.warning(
                 "request %s wants its reply in %r, which is not for replies", message.id, topic[:100]
             )

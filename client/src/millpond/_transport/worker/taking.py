@@ -129,7 +129,7 @@ class Taking:
         """Up to this many messages, at least one unless `timeout` seconds pass without any."""
         found: list[Message[Any, Any]] = []
         if self._desk.ready or self.is_over:
-            # A program that polls all the time must not keep outcomes from leaving. Whoever is cancelled here
+            # A program that polls constantly must not keep outcomes from being sent. A caller cancelled here
             # has taken nothing yet: messages that no caller gets would stay with this worker.
             await asyncio.sleep(0)
             found = self._take(messages_max)

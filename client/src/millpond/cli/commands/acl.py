@@ -53,7 +53,7 @@ def _rule(function: click.Command) -> click.Command:
 def add(common: CommonOptions, subject: str, operation: Granted, resource: str) -> None:
     """Allow SUBJECT to read, write or administer RESOURCE.
 
-    Whoever reads in a group needs `read` for the topic and for the group.
+    A consumer in a group needs `read` for both the topic and the group.
 
     Examples:
       millpond acl add alice write topic:orders

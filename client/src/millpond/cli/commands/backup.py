@@ -33,7 +33,7 @@ def command(
 
     A snapshot has topics with their settings and records, the offsets of groups, work queues with what is
     settled, scheduled messages, users, tokens, rules and quotas. Only what earlier snapshots lack is copied.
-    After an interruption, the same command goes on. Whoever can read the backups can read all records.
+    After an interruption, the same command resumes. Anyone who can read the backups can read all records.
 
     URLs are s3://BUCKET/PATH, gs://… and az://…, with the credentials that the tools of each find in the
     environment.

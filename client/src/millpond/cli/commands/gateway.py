@@ -141,8 +141,8 @@ def command(
     /openapi.json. With --mqtt, clients of MQTT 3.1.1 and 5.0 can come, and with --kafka those of Kafka.
     Several gateways can run side by side.
 
-    Callers show a token to have its rights. Whoever shows none has the rights of the gateway itself: in a
-    cluster that asks for no credentials, these are all.
+    A caller that presents a token gets the token's rights. A caller without one gets the gateway's own
+    rights: in a cluster that requires no credentials, that means all rights.
 
     Examples:
       millpond gateway
