@@ -20,6 +20,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
 
+from millpond._local.process import BrokerProcess
 from millpond.testing import LocalCluster
 
 CHUNK_BYTES: Final = 1 << 16
@@ -212,31 +213,30 @@ class Network:
 
 
 class _Processes:
-    """Which of a cluster's processes holds a socket."""
+    """Finds the broker that holds a socket. Every new connection waits for this, and brokers give one up
+    after 1.5 s, so it looks at nothing but the brokers' own descriptors.
+    """
 
-    def __init__(self, directory: Path) -> None:
-        self._directory = directory
+    def __init__(self) -> None:
+        self.brokers: dict[int, BrokerProcess] = {}
 
     def holds(self, port: int) -> int | None:
         """The broker whose outgoing connection comes from that port; None if none does (any more)."""
         inode = _inode_of(port)
         if inode is None:
             return None
-        for process in Path("/proc").iterdir():
-            if not process.name.isdecimal():
-                continue
-            try:
-                # Another test may run a program whose arguments are not UTF-8.
-                command = (process / "cmdline").read_text(encoding="utf-8", errors="replace")
-                found = re.search(rf"{re.escape(str(self._directory))}/broker-(\d+)/", command)
-                if found is not None and any(
-                    str(descriptor.readlink()) == f"socket:[{inode}]"
-                    for descriptor in (process / "fd").iterdir()
-                ):
-                    return int(found[1])
-            except OSError:
-                continue  # a process or a descriptor that has gone meanwhile
+        for broker, process in self.brokers.items():
+            if (pid := process.pid) is not None and f"socket:[{inode}]" in _open_files(pid):
+                return broker
         return None
+
+
+def _open_files(pid: int) -> Iterator[str]:
+    """The highest descriptors come first. The process may end, or close any of them, meanwhile."""
+    with suppress(OSError):
+        for descriptor in sorted(Path(f"/proc/{pid}/fd").iterdir(), key=lambda path: -int(path.name)):
+            with suppress(OSError):
+                yield str(descriptor.readlink())
 
 
 def _inode_of(port: int) -> str | None:
@@ -254,7 +254,12 @@ class NetworkedCluster(LocalCluster):
 
     def __init__(self, brokers: int, directory: Path, **options: Any) -> None:
         super().__init__(brokers, data_dir=directory, **options)
-        self.network = Network(brokers, _Processes(directory))
+        self._processes = _Processes()
+        self.network = Network(brokers, self._processes)
+
+    def _process(self, number: int) -> BrokerProcess:
+        process = self._processes.brokers[number + 1] = super()._process(number)
+        return process
 
     def _configure(self, directory: Path) -> None:
         """The cluster knows each broker by the address of its wire."""
