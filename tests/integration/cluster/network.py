@@ -164,12 +164,12 @@ class Network:
     ) -> None:
         to_far: asyncio.StreamWriter | None = None
         try:
-            port = to_near.get_extra_info("peername")[1]
-            opener = await asyncio.to_thread(self._who.holds, port)
+            from_port, port = to_near.get_extra_info("peername")[1], to_near.get_extra_info("sockname")[1]
+            opener = await asyncio.to_thread(self._who.holds, from_port, port)
             if opener is None:
                 return  # it has hung up already
             host, _, at = self.targets[broker].rpartition(":")
-            if (port := to_near.get_extra_info("sockname")[1]) == self.direct_ports[broker]:
+            if port == self.direct_ports[broker]:
                 at = port
             far, to_far = await asyncio.open_connection(host, int(at), limit=CHUNK_BYTES)
             there = asyncio.ensure_future(self._carry(near, to_far, (opener, broker)))
@@ -213,16 +213,16 @@ class Network:
 
 
 class _Processes:
-    """Finds the broker that holds a socket. Every new connection waits for this, and brokers give one up
-    after 1.5 s, so it looks at nothing but the brokers' own descriptors.
+    """Finds the broker that holds a socket. Every new connection waits for this, and brokers may give one up
+    after only 0.5 s, so it searches the descriptors of the brokers alone, not those of every process.
     """
 
     def __init__(self) -> None:
         self.brokers: dict[int, BrokerProcess] = {}
 
-    def holds(self, port: int) -> int | None:
-        """The broker whose outgoing connection comes from that port; None if none does (any more)."""
-        inode = _inode_of(port)
+    def holds(self, from_port: int, to_port: int) -> int | None:
+        """The broker whose outgoing connection joins these ports; None if none does (any more)."""
+        inode = _inode_of(from_port, to_port)
         if inode is None:
             return None
         for broker, process in self.brokers.items():
@@ -239,12 +239,13 @@ def _open_files(pid: int) -> Iterator[str]:
                 yield str(descriptor.readlink())
 
 
-def _inode_of(port: int) -> str | None:
-    """Of the socket that is connected from this port of the loopback."""
+def _inode_of(from_port: int, to_port: int) -> str | None:
+    """Of the socket that joins these ports. Connections to different ports can come from the same one."""
     for table in ("/proc/net/tcp", "/proc/net/tcp6"):
         for line in Path(table).read_text().splitlines()[1:]:
             fields = line.split()
-            if int(fields[1].rpartition(":")[2], 16) == port and fields[9] != "0":
+            ports = [int(field.rpartition(":")[2], 16) for field in fields[1:3]]
+            if ports == [from_port, to_port] and fields[9] != "0":
                 return fields[9]
     return None
 

@@ -75,7 +75,8 @@ class BrokerProcess:
     @property
     def pid(self) -> int | None:
         """The id of the running process, or None."""
-        return self._process.pid if self._process is not None and self._process.poll() is None else None
+        process = self._process  # read once: another thread may release it
+        return process.pid if process is not None and process.poll() is None else None
 
     # --- starting and ending --------------------------------------------------------------------------
 
