@@ -77,6 +77,8 @@ async def test_a_broker_that_waited_too_long_is_ready_and_writes_its_token_later
     async with asyncio.timeout(30), asyncio.TaskGroup() as tasks:
         tasks.create_task(start.run())
         await start.ready.wait()
+        await start.proposed.wait()
+        assert start.broker.readiness() == (True, "running")
         assert "admin_token_waits" in caplog.messages
         assert not start.file.exists()
         start.commit.set()
