@@ -224,7 +224,9 @@ def _who_has_what(delivery: Delivery, now_ms: int) -> tuple[dict[int, str], list
 
 
 def _held(delivery: Delivery) -> dict[int, str]:
-    """Return the worker that holds each record, by offset. The name is empty for a receipt."""
+    """Return the worker that holds each record, by offset. The name is empty for a receipt, and for a record
+    whose worker may still come back after a leader change.
+    """
     held = dict.fromkeys(delivery.receipts.offsets(), "")
     if delivery.workers:  # they may come back and name them
         held |= dict.fromkeys((offset for part in delivery.doubtful for offset in range(*part)), "")

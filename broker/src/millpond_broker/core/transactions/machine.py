@@ -2,8 +2,8 @@
 
 A transaction is decided by one event, `Ended`, and by nothing else. Its producer knows which partitions it
 has written to, and names them when it commits. A participant that has had a transaction open for a long time
-asks here, and the transaction is aborted if it has timed out or its consumer has left the group. So a
-producer that dies leaves nothing behind that has to be tracked.
+asks here. The transaction is aborted if it is unknown or superseded, if it has timed out, or if its
+consumer's session has ended. So a producer that dies leaves nothing behind that has to be tracked.
 """
 
 from __future__ import annotations
