@@ -251,10 +251,7 @@ class QueueJudge:
 
     def left(self, committed_end: Callable[[Key], int]) -> Iterator[str]:
         """What is not settled, by partition."""
-        image = self._world.voters.snapshots[self._world.voters.last_index]
-        topic_id = image.topic_ids[STEADY]
-        for number in range(len(image.topics[topic_id].partitions)):
-            key = topic_id, number
+        for key in self._partitions():
             delivery, end = self._delivery(key), committed_end(key)
             if delivery is None:
                 if end:
@@ -263,6 +260,19 @@ class QueueJudge:
             head = delivery.book.progress.head
             if head < end or len(delivery.letters) or delivery.book.has_changes:
                 yield f"{_named(key)} is at {head} of {end}, {len(delivery.letters)} letters"
+
+    def backlog(self, committed_end: Callable[[Key], int]) -> int:
+        """The most messages that can still be unsettled."""
+        deliveries = {key: self._delivery(key) for key in self._partitions()}
+        return sum(
+            committed_end(key) - (0 if delivery is None else delivery.book.progress.head)
+            for key, delivery in deliveries.items()
+        )
+
+    def _partitions(self) -> list[Key]:
+        image = self._world.voters.snapshots[self._world.voters.last_index]
+        topic_id = image.topic_ids[STEADY]
+        return [(topic_id, number) for number in range(len(image.topics[topic_id].partitions))]
 
     def _delivery(self, key: Key) -> Delivery | None:
         leader = self._leader(key)

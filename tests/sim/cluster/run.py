@@ -57,6 +57,8 @@ TRANSACTIONS: Final = 0.3
 """Of the runs with the SDK, those in which some write in transactions, too."""
 QUEUE_SECONDS: Final = 120.0
 """In which everything in it is settled. Some messages fail several times."""
+MESSAGE_SECONDS: Final = 0.4
+"""Added for each message of the backlog: the slowest worker may be the only one left."""
 ALL_FAULTS: Final = (*NETWORK, *PROCESSES, *OTHERS, *BAD_DISKS)
 INTERVAL_EVERY: Final = 6
 """In one run of so many the topic has flush=interval."""
@@ -220,8 +222,9 @@ class Run:
 
     def _settle_queue(self, judge: QueueJudge) -> None:
         end = self.invariants.committed_end
-        if not self.world.run(QUEUE_SECONDS, lambda: judge.is_all_settled(end)):
-            raise Anomaly("undone", f"after {QUEUE_SECONDS:.0f} s: {'; '.join(judge.left(end))}")
+        seconds = QUEUE_SECONDS + MESSAGE_SECONDS * judge.backlog(end)
+        if not self.world.run(seconds, lambda: judge.is_all_settled(end)):
+            raise Anomaly("undone", f"after {seconds:.0f} s: {'; '.join(judge.left(end))}")
         judge.judge_all(end)
 
     def _group_has_read_all(self) -> bool:
