@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 
 import millpond
+from millpond._core.producer import sender
+from millpond._core.retry import Backoff
 from millpond.errors import ClusterUnavailable, DeliveryTimeout, QuotaExceeded
 from tests.integration.security.secured import Secured, secured
 
@@ -43,12 +45,15 @@ async def test_who_writes_or_reads_too_fast_is_held_back_and_told(cluster: Secur
     assert used["read_rate"].throttled_seconds >= 1
 
 
-async def test_who_has_to_wait_for_too_long_is_told_why_and_nothing_is_written(cluster: Secured) -> None:
-    """Whoever sends it again then writes it once."""
-    await cluster.admin.admin.set_quota("alice", write_rate=SIZE // 10)
+async def test_a_send_that_would_wait_too_long_is_told_why_and_writes_nothing(cluster, monkeypatch) -> None:
+    """So the caller can send the record again without duplicating it."""
+    await cluster.admin.admin.set_quota("alice", write_rate=SIZE // 100)
     alice = await cluster.client("alice")
     async with alice.producer(compression=None) as producer:
         await producer.send("orders", bytes(SIZE))
+    # One attempt, and time for its answer: one that is unanswered at the time-out has an unknown outcome.
+    monkeypatch.setattr(sender, "RETRY", Backoff(first_s=600.0, factor=2.0, max_s=600.0))
+    monkeypatch.setattr(sender.SenderOptions, "stall_s", sender.STALL_S)
     async with alice.producer(compression=None, delivery_timeout=3) as producer:
         with pytest.raises(DeliveryTimeout, match="quota write_rate of 'alice'") as late:
             await producer.send("orders", b"more")
