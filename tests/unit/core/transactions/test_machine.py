@@ -10,6 +10,7 @@ import pytest
 
 from millpond.wire.errors import Forbidden, InvalidRequest, MillpondError, ProducerFenced, TransactionAborted
 from millpond_broker.core.coordination import load, slices
+from millpond_broker.core.transactions import events as e
 from millpond_broker.core.transactions import machine
 from millpond_broker.core.transactions import requests as r
 from millpond_broker.core.transactions.log import Transaction
@@ -207,3 +208,18 @@ def test_nobody_keeps_very_many_ids(host: Host, monkeypatch: pytest.MonkeyPatch)
     assert "ann's" in host.machine.state.holders
     assert "bob's 8" in host.machine.state.holders
     assert len(host.machine.state.holders) <= 5
+
+
+def test_a_transaction_keeps_every_partition_of_a_queue_also_through_a_load(host: Host) -> None:
+    """Rule 20: clients name them one by one. Earlier versions keep one event of each topic and group."""
+    first = host.take()
+    named = tuple(Part("t-id", (number,), "workers") for number in range(3))
+    host.ask(r.End("copy", "one", first, True, host.new_id(), (*named, *WRITTEN)))
+    whole = (Part("t-id", (0, 1, 2), "workers"), *WRITTEN)
+    stored = [event for event in map(e.CODEC.decode, host.records) if isinstance(event, e.Wrote)]
+    assert stored == [e.Wrote("copy", *part) for part in whole]
+    one_by_one = [e.CODEC.encode(e.Wrote("copy", *part)) for part in (*named, *WRITTEN)]
+    for records in (host.records, [host.records[0], *one_by_one, host.records[-1]]):
+        loaded = TransactionMachine()
+        load(loaded, records)
+        assert loaded.state.untold[first].written == whole

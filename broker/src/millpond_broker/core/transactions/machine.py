@@ -121,7 +121,7 @@ class TransactionMachine:
             request.name,
             request.transaction,
             request.is_committed,
-            request.written,
+            s.merged(request.written),
             request.groups,
             request.metadata_version,
             "",

@@ -4,7 +4,7 @@ changes them.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar, NamedTuple
 
@@ -20,6 +20,16 @@ class Part(NamedTuple):
     partitions: tuple[int, ...]
     group: str = ""
     """It settles messages of this group's queue. Without a group it has written records."""
+
+
+def merged(parts: Iterable[Part]) -> tuple[Part, ...]:
+    """One part for each topic and group. Transactions are stored so, because a broker of feature level 6 or
+    less keeps only the last of several.
+    """
+    found: dict[tuple[str, str], dict[int, None]] = {}
+    for part in parts:
+        found.setdefault((part.topic_id, part.group), {}).update(dict.fromkeys(part.partitions))
+    return tuple(Part(topic_id, tuple(numbers), group) for (topic_id, group), numbers in found.items())
 
 
 class Decision(NamedTuple):
@@ -61,7 +71,7 @@ class TransactionsState:
         """The transactional id that each producer id belongs to now."""
         self.untold: dict[Transaction, Decision] = {}
         """Ended transactions that a participant may still think open."""
-        self._written: dict[str, dict[tuple[str, str], Part]] = {}
+        self._written: dict[str, list[Part]] = {}
 
     def apply(self, event: Event) -> None:
         """Change the state as the event says."""
@@ -84,8 +94,7 @@ class TransactionsState:
         self.names[event.producer_id] = event.name
 
     def _wrote(self, event: e.Wrote) -> None:
-        part = Part(event.topic_id, event.partitions, event.group)
-        self._written.setdefault(event.name, {})[event.topic_id, event.group] = part
+        self._written.setdefault(event.name, []).append(Part(event.topic_id, event.partitions, event.group))
 
     def _ended(self, event: e.Ended) -> None:
         holder = self.holders[event.name]
@@ -93,7 +102,7 @@ class TransactionsState:
             event.name,
             Transaction(event.producer_id, event.epoch),
             event.is_committed,
-            tuple(self._written.pop(event.name, {}).values()),
+            merged(self._written.pop(event.name, ())),
             event.groups,
             event.metadata_version,
             event.reason,
