@@ -32,6 +32,8 @@ _log: Final = logging.getLogger(__name__)
 
 LOOK_SECONDS: Final = 10.0
 """How often it is checked which logs are due. That reads nothing from disk."""
+SOON_SECONDS: Final = 0.5
+"""The same for logs that have to be cleaned within some time. They also go first."""
 RETRY_SECONDS: Final = 60.0
 """The pause after a pass that failed, for instance because the disk is full."""
 
@@ -105,12 +107,17 @@ class Cleaner:
 
     async def run(self, partitions: Callable[[], Iterable[Partition]]) -> None:
         """Clean what is due until cancelled."""
+        look_at = self._clock.monotonic() + LOOK_SECONDS
         while True:
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(min(SOON_SECONDS, LOOK_SECONDS))
             now = self._clock.monotonic()
             self._retry_at = {at: retry for at, retry in self._retry_at.items() if retry > now}
-            for partition in list(partitions()):
-                if _is_compacted(partition) and partition not in self._retry_at:
+            due = list(filter(_is_bounded, partitions()))
+            if now >= look_at:
+                look_at = now + LOOK_SECONDS
+                due += filter(_is_compacted, partitions())
+            for partition in due:
+                if partition not in self._retry_at:
                     await self._clean_if_due(partition)
 
     async def _clean_if_due(self, partition: Partition) -> None:
@@ -244,3 +251,8 @@ def _is_compacted(partition: Partition) -> bool:
         and partition.log.options.compaction is not None
         and partition.state in (State.LEADING, State.FOLLOWING)
     )
+
+
+def _is_bounded(partition: Partition) -> bool:
+    options = None if partition.log is None else partition.log.options.compaction
+    return options is not None and options.lag_ms_max is not None

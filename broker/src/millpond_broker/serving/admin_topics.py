@@ -22,6 +22,7 @@ from millpond_broker.core.cluster.companions import companions_of, new_companion
 from millpond_broker.core.cluster.internal_topics import check_not_internal, is_internal, topic_id_of
 from millpond_broker.core.metadata.apply import MetadataImage, TopicImage
 from millpond_broker.core.metadata.commands import Command, CreateTopic, DeleteTopic, SetTopicConfig
+from millpond_broker.core.metadata.queues import check_no_queue
 from millpond_broker.core.metadata.topic_config import TopicConfig, needs_level
 from millpond_broker.metadata.feed import Feed
 from millpond_broker.metadata.proposer import Proposing
@@ -155,8 +156,10 @@ class Topics:
                 f" {partitions}"
             )
         if set_config or unset or (min_insync, replicas) != (None, None):
-            self._check(TopicConfig.parse(set_config, topic.config), set_config)
+            config = TopicConfig.parse(set_config, topic.config)
+            self._check(config, set_config)
             self._check_level(set_config)
+            check_no_queue(self._metadata.image, topic, config)  # beside older brokers, `apply` does not
             changed = SetTopicConfig(
                 topic_id=topic.topic_id,
                 set=tuple(sorted(set_config.items())),

@@ -27,6 +27,7 @@ from millpond_broker.core.metadata.commands import (
     SetQueueDefaults,
 )
 from millpond_broker.core.metadata.image import TopicImage
+from millpond_broker.core.metadata.queues import check_not_compacted
 from millpond_broker.core.queues.machine import DeleteProgress, Key, Loaded, LoadProgress
 from millpond_broker.core.queues.messages import Request
 from millpond_broker.core.queues.settings import (
@@ -79,7 +80,7 @@ class QueueRegistry:
             topic = queue_topic(self._metadata.image, bytes.fromhex(topic_id), group)
             if topic is None or self._is_registered(group, topic_id):
                 return
-            _check_kept(topic)
+            check_not_compacted(self._metadata.image, topic, group)
             try:
                 await self._queues.ask(ClaimName(group, WORKERS))
             except InvalidRequest:
@@ -116,7 +117,7 @@ class QueueRegistry:
             settings.append(self._seen)
             if not may_create:
                 raise UnknownGroup(group=group)
-            _check_kept(topic)
+            check_not_compacted(self._metadata.image, topic, group)
             await self._coordinated(self._queues.ask(ClaimName(group, WORKERS)))
         await self._metadata.propose(SetQueue(topic.topic_id, group, tuple(settings), tuple(sorted(unset))))
         image = self._metadata.image
@@ -193,10 +194,3 @@ class QueueRegistry:
             raise InvalidConfig(
                 key="webhook_secret", reason="is required to sign the requests to the webhook"
             )
-
-
-def _check_kept(topic: TopicImage) -> None:
-    """Raise InvalidRequest for a topic that may drop messages which no worker has had."""
-    if topic.config.cleanup_policy != "delete":
-        reason = "is compacted: a later message with the same key would remove one that nobody has handled"
-        raise InvalidRequest(reason=f"{topic.name} {reason}")

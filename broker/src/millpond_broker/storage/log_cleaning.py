@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import errno
 
-from millpond_broker.core.storage.compaction import DIRTY_BYTES_MIN, Rules, is_due
+from millpond_broker.core.storage.compaction import DIRTY_BYTES_MIN, Rules, is_due, is_sweep_due
 from millpond_broker.storage.checkpoint import Compacted
 from millpond_broker.storage.cleaning import CleanedSegment, CleaningJob, CleaningReport
 from millpond_broker.storage.files import DISK_FULL
@@ -19,6 +19,11 @@ from millpond_broker.storage.segment import segment_path
 
 class LogCleaning(LogState):
     """See the module."""
+
+    _owed_to = 0
+    """What is below this offset is cleaned as soon as it may be, even if that is not worth a pass."""
+    _swept_ms: int | None = None
+    """When that offset was set."""
 
     @property
     def compacted(self) -> Compacted:
@@ -38,13 +43,20 @@ class LogCleaning(LogState):
         """Return what to clean now, or None if it is not worth it.
 
         `below` is the last stable offset, and all replicas have everything below `settled_below`. `unique`
-        is a name for the pass. With `is_forced`, everything is cleaned that may be. Seals the last segment if
-        much of the log is in it. Raises StorageFailed, StorageFull, CorruptBatch.
+        is a name for the pass. With `is_forced`, everything is cleaned that may be. Seals the last segment
+        then, if `lag_ms_max` asks for it, or if much of the log is in it.
+
+        Raises StorageFailed, StorageFull, CorruptBatch.
         """
         options = self.options.compaction
         if options is None:
             return None
         self.check_writable()
+        is_swept = is_forced or is_sweep_due(self._swept_ms, now_ms, options.lag_ms_min, options.lag_ms_max)
+        if is_swept and not is_dry:
+            if self._segments.last.size_bytes:
+                self._seal()
+            self._owed_to, self._swept_ms = self.log_end, now_ms
         compacted, last, sealed = self.compacted, self._segments.last, self._segments.sealed
         end = self._old_enough(min(below, self.durable_end), now_ms - options.lag_ms_min)
         clean_bytes = sum(at.size_bytes for at in sealed if at.next_offset <= compacted.cleaned_to)
@@ -56,10 +68,11 @@ class LogCleaning(LogState):
             is_forced
             or is_dry
             or is_deletion_due
+            or compacted.cleaned_to < min(self._owed_to, end, last.base_offset)
             or is_due(clean_bytes, dirty_bytes + last_bytes, options.dirty_percent)
         ):
             return None
-        if not is_dry and last_bytes >= (1 if is_forced else DIRTY_BYTES_MIN):
+        if not is_dry and last_bytes >= DIRTY_BYTES_MIN:
             self._seal()
         segments = self._segments.infos()
         if not is_dry:

@@ -16,8 +16,11 @@ class CompactionOptions:
     the time of readers that begin; more saves writing."""
     lag_ms_min: int = 0
     """How old a segment's records must be before it is cleaned."""
-    delete_retention_ms: int = 24 * 3600 * 1000
-    """How long tombstones stay after they were cleaned for the first time."""
+    lag_ms_max: int | None = None
+    """How long it may take until a record has been cleaned. None means no limit."""
+    delete_retention_ms: int | None = 24 * 3600 * 1000
+    """How long tombstones stay after they were cleaned for the first time. None means for ever: the values
+    that they delete may be in other logs."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,7 +55,8 @@ def log_options_of(config: TopicConfig) -> LogOptions:
         compaction = CompactionOptions(
             dirty_percent=config.compaction_dirty_percent,
             lag_ms_min=config.compaction_lag_ms_min,
-            delete_retention_ms=config.delete_retention_ms,
+            lag_ms_max=config.compaction_lag_ms_max,
+            delete_retention_ms=None if config.has_grown == "true" else config.delete_retention_ms,
         )
     return LogOptions(
         segment_bytes=config.segment_bytes,

@@ -9,7 +9,6 @@ import time
 import uuid
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
 from typing import Final, Literal, Self
@@ -20,13 +19,13 @@ from millpond.embedded.commits import Commits
 from millpond.embedded.logs import open_log_whole
 from millpond.embedded.offsets import GroupOffsets
 from millpond.embedded.partition import Partition, PendingAppend, RawRecord
-from millpond.embedded.settings import check_open_files, load_settings
+from millpond.embedded.settings import check_open_files, load_settings, parse_config
 from millpond.embedded.shield import Arrivals, Shield
 from millpond.embedded.spool import LOOK_S, Intake
 from millpond.embedded.stats import GroupStats, QueueStats, lag_records, partition_stats, with_shares
 from millpond.embedded.table import OnChange, Table
 from millpond.embedded.upkeep import Upkeep
-from millpond.embedded.work_queues import WorkQueues
+from millpond.embedded.work_queues import PROGRESS, WorkQueues, beside_workers
 from millpond.embedded.worker import Worker, check_options
 from millpond.wire.batch import encode_batch
 from millpond.wire.errors import (
@@ -60,10 +59,6 @@ PARTITIONS_MAX: Final = 1024
 _OFFSETS_TOPIC: Final = "__offsets"
 _OFFSETS_SEGMENT_BYTES: Final = 1 << 20
 _READ_BYTES: Final = 1 << 20
-WITHOUT_EFFECT: Final = frozenset(
-    {"catch_up_rate", "compression", "restoring", "schema", "timestamp_type", "unclean_election"}
-)
-"""Topic settings that are refused here."""
 _CLOSE_SECONDS_MAX: Final = 130.0
 """Slightly longer than a producer waits for a hanging disk, so that running calls end before."""
 
@@ -94,21 +89,13 @@ def open(  # noqa: A001 - the public name; users write embedded.open
     UnsupportedFormat if a later version created it; NotADataDirectory, InvalidConfig, StorageFull,
     StorageFailed. An existing queue is not changed by an error.
     """
-    settings = TopicConfig.parse(config or {}, base=TopicConfig(retention_ms=None))
-    for key in WITHOUT_EFFECT & (config or {}).keys():
-        raise InvalidConfig(key=key, reason="has no effect in an embedded queue")
-    if "flush" in (config or {}):
-        raise InvalidConfig(key="flush", reason="is an argument of open(), not a key of config")
-    if flush == "commit" and "flush_interval_ms" in (config or {}):
-        raise InvalidConfig(key="flush_interval_ms", reason="has no effect with flush='commit'")
-    if flush not in ("commit", "interval"):
-        raise InvalidConfig(key="flush", reason=f"must be 'commit' or 'interval', not {flush!r}")
+    settings = parse_config(config or {}, flush)
     if partitions is not None and not (isinstance(partitions, int) and 1 <= partitions <= PARTITIONS_MAX):
         raise InvalidConfig(
             key="partitions", reason=f"must be an int from 1 to {PARTITIONS_MAX}, not {partitions!r}"
         )
     check_open_files(partitions or 0)
-    return Queue(files or OsFiles(), Path(path).absolute(), partitions, replace(settings, flush=flush))
+    return Queue(files or OsFiles(), Path(path).absolute(), partitions, settings)
 
 
 class Queue:
@@ -162,6 +149,8 @@ class Queue:
             return self._directory.partitions / f"{topic}-{number}-{settings.topic_id}"
 
         inventory = self._inventory = Inventory(files, self._directory.path)
+        if files.exists(place(PROGRESS, 0)):
+            options = beside_workers(options, settings, self.path)
         # The log of offsets is created last. If it exists, all others existed too.
         was_whole = files.exists(place(_OFFSETS_TOPIC, 0))
 
@@ -190,8 +179,9 @@ class Queue:
             files,
             self.path,
             topic=TOPIC,
-            topic_id=settings.topic_id,
+            settings=settings,
             partitions=self._data,
+            is_compacted=config.cleanup_policy != "delete",
             commits=self._commits,
             intake=self._intake,
             open_log=lambda topic, options: open_log(topic, 0, options),
@@ -448,8 +438,8 @@ class Queue:
             letter. By default 5 s, 15 s, 1 min, 5 min, 15 min, then hourly, half a day in all.
         time_limit: seconds that a handler may take for one message; more is a failure.
 
-        Raises InvalidGroupName, InvalidConfig, the errors of an append, and CorruptBatch if the log of what
-        became of messages is damaged.
+        Raises InvalidGroupName, InvalidConfig (also if the queue is compacted), the errors of an append, and
+        CorruptBatch if the log of what became of messages is damaged.
         """
         check_group_name(group)
         check_options(concurrency, retries, time_limit)

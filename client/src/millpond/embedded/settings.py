@@ -1,23 +1,44 @@
-"""The settings of a queue that cannot change after its creation. They are stored beside the partitions."""
+"""The settings of a queue: those it is opened with, and those that are stored beside its partitions."""
 
 from __future__ import annotations
 
 import uuid
+from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
-from typing import Final
+from typing import Final, Literal
 
-from millpond.wire.errors import InvalidConfig, NotADataDirectory
+from millpond.wire.errors import InvalidConfig, NotADataDirectory, StorageFailed, StorageFull
+from millpond_broker.core.metadata.topic_config import TopicConfig
 from millpond_broker.storage.directory import DataDirectory
 from millpond_broker.storage.document import DocumentDamaged, read_document, write_document
-from millpond_broker.storage.files import Files, descriptors_left
+from millpond_broker.storage.files import DISK_FULL, Files, descriptors_left
 
 _DOCUMENT: Final = "queue"
-
+WITHOUT_EFFECT: Final = frozenset(
+    {"catch_up_rate", "compression", "has_grown", "restoring", "schema", "timestamp_type", "unclean_election"}
+)
+"""Topic settings that are refused here."""
 
 _FILES_BESIDE: Final = 8
 """Open files besides one per partition: the lock, files for group commits, the committed offsets, and files
 that are read or written when the queue is opened.
 """
+
+
+def parse_config(config: Mapping[str, str | int], flush: Literal["commit", "interval"]) -> TopicConfig:
+    """Return what the arguments of `open` mean. Raises InvalidConfig."""
+    settings = TopicConfig.parse(config, base=TopicConfig(retention_ms=None))
+    for key in WITHOUT_EFFECT & config.keys():
+        raise InvalidConfig(key=key, reason="has no effect in an embedded queue")
+    if "flush" in config:
+        raise InvalidConfig(key="flush", reason="is an argument of open(), not a key of config")
+    if flush == "commit" and "flush_interval_ms" in config:
+        raise InvalidConfig(key="flush_interval_ms", reason="has no effect with flush='commit'")
+    if flush not in ("commit", "interval"):
+        raise InvalidConfig(key="flush", reason=f"must be 'commit' or 'interval', not {flush!r}")
+    settings.check_together()
+    return replace(settings, flush=flush)
 
 
 def check_open_files(partitions: int) -> None:
@@ -37,10 +58,12 @@ def check_open_files(partitions: int) -> None:
 class Settings:
     """The settings that cannot change after the creation of a queue."""
 
-    def __init__(self, topic_id: str, partitions: int, flush: str) -> None:
+    def __init__(self, topic_id: str, partitions: int, flush: str, *, has_workers: bool = False) -> None:
         self.topic_id = topic_id
         self.partitions = partitions
         self.flush = flush
+        self.has_workers = has_workers
+        """It has had a worker while it was not compacted, and so never will be (rule 34)."""
 
 
 def stored_settings(files: Files, path: Path) -> Settings | None:
@@ -49,12 +72,28 @@ def stored_settings(files: Files, path: Path) -> Settings | None:
         stored = read_document(files, path / _DOCUMENT, _DOCUMENT)
     except DocumentDamaged as error:
         raise NotADataDirectory(path=str(path), reason=str(error)) from None
-    return None if stored is None else Settings(stored["topic_id"], stored["partitions"], stored["flush"])
+    if stored is None:
+        return None
+    has_workers = stored.get("has_workers", False)
+    return Settings(stored["topic_id"], stored["partitions"], stored["flush"], has_workers=has_workers)
 
 
 def store_settings(files: Files, path: Path, settings: Settings) -> None:
     """Store the settings of a new queue."""
     write_document(files, path / _DOCUMENT, _DOCUMENT, vars(settings))
+
+
+def note_workers(files: Files, path: Path, settings: Settings) -> None:
+    """Store that a queue has workers. Raises StorageFull and StorageFailed."""
+    if settings.has_workers:
+        return
+    try:
+        write_document(files, path / _DOCUMENT, _DOCUMENT, vars(settings) | {"has_workers": True})
+    except OSError as error:
+        if error.errno in DISK_FULL:
+            raise StorageFull(path=str(path)) from error
+        raise StorageFailed(path=str(path), reason=str(error)) from error
+    settings.has_workers = True
 
 
 def load_settings(files: Files, directory: DataDirectory, partitions: int | None, flush: str) -> Settings:

@@ -7,6 +7,7 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -26,6 +27,8 @@ RETENTION_SECONDS: Final = 5.0
 """How often retention runs while records are written. Until then a queue can exceed its limits."""
 COMPACTION_SECONDS: Final = 5.0
 """How often it is checked which partitions are due for compaction."""
+SOON_SECONDS: Final = 0.5
+"""The same with `compaction_lag_ms_max`."""
 SLOTS_MAX: Final = 1 << 21
 """The size of the table of keys: 24 MB, for a million and a half keys in one pass."""
 BYTES_PER_SECOND: Final = 16 << 20
@@ -62,6 +65,7 @@ class Upkeep:
         self._commits = commits
         self._retention_due = 0.0
         self._stopping = threading.Event()
+        self._is_paced = True
         self._threads: list[threading.Thread] = []
 
     def start(self) -> None:
@@ -77,10 +81,14 @@ class Upkeep:
         thread.start()
 
     def stop(self) -> None:
-        """End the threads and wait for them."""
+        """End the threads and wait for them. What has to be erased in time goes now: nothing runs later."""
         self._stopping.set()
         for thread in self._threads:
             thread.join()
+        self._is_paced = False
+        if self._config.compaction_lag_ms_max is not None:
+            for partition in self._data:
+                self._compact_rest(partition)
 
     def _flush_forever(self) -> None:
         failed: set[Partition] = set()
@@ -124,14 +132,24 @@ class Upkeep:
     # --- compaction -----------------------------------------------------------------------------------
 
     def _compact_forever(self) -> None:
-        while not self._stopping.wait(COMPACTION_SECONDS):
-            for partition in self._data:
-                try:
-                    self.compact(partition)
-                except _Stopping:
-                    return
-                except (MillpondError, OSError) as error:
-                    _logger.warning("%s was not compacted: %s", partition.log.directory, str(error))
+        seconds = COMPACTION_SECONDS if self._config.compaction_lag_ms_max is None else SOON_SECONDS
+        with suppress(_Stopping):
+            while not self._stopping.wait(seconds):
+                for partition in self._data:
+                    self._try_to_compact(partition)
+
+    def _compact_rest(self, partition: Partition) -> None:
+        """Each pass takes as many keys as its table holds."""
+        log, before = partition.log, -1
+        while before < log.compacted.cleaned_to < log.log_end:
+            before = log.compacted.cleaned_to
+            self._try_to_compact(partition, is_forced=True)
+
+    def _try_to_compact(self, partition: Partition, *, is_forced: bool = False) -> None:
+        try:
+            self.compact(partition, is_forced=is_forced)
+        except (MillpondError, OSError) as error:
+            _logger.warning("%s was not compacted: %s", partition.log.directory, str(error))
 
     def compact(self, partition: Partition, *, is_forced: bool = False) -> None:
         """Compact one partition if that is worth it. Raises OSError, StorageFailed, StorageFull."""
@@ -170,7 +188,7 @@ class Upkeep:
                     return
 
     def _pace(self, size_bytes: int) -> None:
-        if self._stopping.wait(size_bytes / BYTES_PER_SECOND):
+        if self._is_paced and self._stopping.wait(size_bytes / BYTES_PER_SECOND):
             raise _Stopping
 
 

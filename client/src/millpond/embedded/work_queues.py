@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
 from millpond.embedded.commits import Commits
 from millpond.embedded.partition import Partition, RawRecord
+from millpond.embedded.settings import Settings, note_workers
 from millpond.embedded.spool import Intake
 from millpond.embedded.work import Group, Home
 from millpond.embedded.work_log import WorkLog
 from millpond.embedded.worker import Worker
 from millpond.wire.companions import DEAD_LETTERS
-from millpond.wire.errors import CorruptBatch
+from millpond.wire.errors import CorruptBatch, InvalidConfig
 from millpond_broker.core.queues.leases import Terms
 from millpond_broker.core.queues.machine import LoadProgress
 from millpond_broker.storage.files import Files
@@ -25,6 +28,22 @@ PROGRESS: Final = "__queues"
 """The log of what became of messages."""
 _PROGRESS_SEGMENT_BYTES: Final = 1 << 20
 _READ_BYTES: Final = 1 << 20
+_WHY_NOT_BOTH: Final = "a later message with the same key would remove one that nobody has handled"
+
+_logger = logging.getLogger("millpond.embedded")
+
+
+def beside_workers(options: LogOptions, settings: Settings, path: Path) -> LogOptions:
+    """Return the options for the records of a queue that has had workers: they are not compacted (rule 34).
+
+    Raises InvalidConfig if they should be. Earlier versions allowed both, and their queues still open.
+    """
+    if options.compaction is None:
+        return options
+    if settings.has_workers or options.compaction.lag_ms_max is not None:
+        raise InvalidConfig(key="cleanup_policy", reason=f"this queue has workers, and {_WHY_NOT_BOTH}")
+    _logger.warning("%s is not compacted, because it has workers: %s", path, _WHY_NOT_BOTH)
+    return replace(options, compaction=None)
 
 
 class WorkQueues:
@@ -36,8 +55,9 @@ class WorkQueues:
         path: Path,
         *,
         topic: str,
-        topic_id: str,
+        settings: Settings,
         partitions: Sequence[Partition],
+        is_compacted: bool,
         commits: Commits,
         intake: Intake,
         open_log: Callable[[str, LogOptions], Partition],
@@ -46,7 +66,9 @@ class WorkQueues:
         self._files = files
         self._path = path
         self._letters_topic = topic + DEAD_LETTERS
-        self._topic_id = topic_id
+        self._settings = settings
+        self._topic_id = settings.topic_id
+        self._is_compacted = is_compacted
         self._partitions = partitions
         self._commits = commits
         self._intake = intake
@@ -112,6 +134,11 @@ class WorkQueues:
     ) -> Worker:
         """Return a new worker of a group."""
         with self._lock:
+            if not self._is_compacted:
+                note_workers(self._files, self._path, self._settings)
+            elif self._partitions[0].log.options.compaction is not None:
+                reason = f"a compacted queue has no workers: {_WHY_NOT_BOTH}"
+                raise InvalidConfig(key="cleanup_policy", reason=reason)
             if (group := self._groups.get(name)) is None:
                 home = Home(
                     self._files,

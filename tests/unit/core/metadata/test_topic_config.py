@@ -22,8 +22,9 @@ BOUNDS = {
     "delete_retention_ms": (0, 2**62),
     "restoring": (0, 2**62),
     "catch_up_rate": (1, 2**62),
+    "compaction_lag_ms_max": (1, 2**62),
 }
-UNLIMITED = ("retention_ms", "retention_bytes", "segment_ms", "catch_up_rate")
+UNLIMITED = ("retention_ms", "retention_bytes", "segment_ms", "catch_up_rate", "compaction_lag_ms_max")
 
 
 def test_no_settings_are_the_documented_defaults() -> None:
@@ -63,6 +64,7 @@ def test_a_value_past_a_bound_is_refused_by_key_and_says_the_bounds(key: str, en
 
 def test_every_integer_setting_has_its_bounds_tested_here() -> None:
     words = {"flush", "cleanup_policy", "compression", "timestamp_type", "unclean_election", "schema"}
+    words.add("has_grown")
     assert {field.name for field in dataclasses.fields(TopicConfig)} == BOUNDS.keys() | words
 
 

@@ -35,7 +35,7 @@ from millpond_broker.core.metadata.commands import (
 from millpond_broker.core.metadata.partition_transitions import next_leader
 from millpond_broker.core.metadata.replicas import members, running
 from millpond_broker.core.metadata.topic_config import TopicConfig
-from millpond_broker.core.metadata.topics import PARTITIONS_MAX
+from millpond_broker.core.metadata.topics import PARTITIONS_MAX, check_may_grow
 
 REPLICAS_DEFAULT_MAX: Final = 3
 """The default number of replicas for a topic, if there are as many brokers. One replica may be lost while
@@ -92,11 +92,7 @@ def new_partitions(image: MetadataImage, topic_id: bytes, partitions: int) -> Ad
     topic = image.topics.get(topic_id)
     if topic is None:
         raise UnknownTopic(topic=topic_id.hex())
-    if topic.config.cleanup_policy != "delete":
-        raise InvalidRequest(
-            reason=f"{topic.name!r} is compacted: with more partitions, most keys would go to another one,"
-            " and their old values would stay behind; create a new topic, and copy the records"
-        )
+    check_may_grow(topic)
     there = len(topic.partitions)
     if not there < partitions <= PARTITIONS_MAX:
         raise InvalidRequest(

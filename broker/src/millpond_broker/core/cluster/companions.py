@@ -28,6 +28,9 @@ def new_companion(
     """
     if name not in {owner.name + ending for ending in ENDINGS}:
         raise InvalidRequest(reason=f"{name!r} is not a companion of topic {owner.name!r}")
+    left_out = {"has_grown"}
+    if name.endswith(DEAD_LETTERS):  # all of them are kept, and whatever they are
+        left_out |= {"cleanup_policy", "compaction_lag_ms_max", "schema"}
     return new_topic(
         image,
         topic_id=companion_id(random_id, owner.topic_id),
@@ -35,12 +38,7 @@ def new_companion(
         partitions=(partitions if name.endswith(DEAD_LETTERS) else 0) or len(owner.partitions),
         replicas=owner.replicas,
         min_insync=owner.min_insync,
-        config={
-            key: value
-            for key, value in owner.config_set
-            # Of dead letters all are kept, and whatever they are.
-            if key not in ("cleanup_policy", "schema") or not name.endswith(DEAD_LETTERS)
-        },
+        config={key: value for key, value in owner.config_set if key not in left_out},
     )
 
 

@@ -12,7 +12,7 @@ from typing import Final
 
 ID_BYTES: Final = 16
 """Length of the ids of clusters, topics, incarnations and proposers."""
-FEATURE_LEVEL: Final = 6
+FEATURE_LEVEL: Final = 7
 """The latest feature level whose commands this version supports. Commands of a higher level than the
 replicated one are refused; it is raised once all brokers support the next. Level 2: brokers are fenced, and
 partitions replicated. Level 3: the number of replicas of a topic can be changed, and
@@ -20,7 +20,7 @@ brokers ask each other about work queues and the lag of consumer groups. Level 4
 which topics keep, receipts, and messages that are opened again, and messages can be scheduled. Level 5: the
 metadata have users, tokens and rights, queues have webhooks, and topics can be compacted
 and have the settings that were reserved before. Level 6: there are schemas and transactions, and topics can
-be restored from a backup."""
+be restored from a backup. Level 7: compaction has guards, and transactions can schedule messages."""
 FEATURE_LEVEL_FIRST: Final = 1
 """The level of a new cluster until it is raised."""
 REPLICATION_LEVEL: Final = 2
@@ -53,6 +53,11 @@ REBALANCE_LEVEL: Final = 6
 """The level from which topics say how fast new replicas are filled."""
 RESTORING_LEVEL: Final = 6
 """The level from which topics can be restored: older brokers would let others write to them meanwhile."""
+COMPACTION_GUARDS_LEVEL: Final = 7
+"""The level from which `apply` keeps compaction apart from work queues and from growth, topics remember that
+they have grown, and the time until a record is compacted can be bounded (rule 34)."""
+STAGED_SCHEDULES_LEVEL: Final = 7
+"""The level from which transactions can schedule messages: older brokers would post what was aborted."""
 
 Pairs = tuple[tuple[str, str], ...]
 """Settings as pairs of key and text, with unique keys."""

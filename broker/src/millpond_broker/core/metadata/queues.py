@@ -6,17 +6,25 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Final
 
+from millpond.wire.companions import PRIORITIES
 from millpond.wire.errors import InvalidConfig, InvalidRequest, UnknownGroup, UnknownTopic
 from millpond.wire.names import check_group_name
-from millpond_broker.core.metadata.commands import DeleteQueue, SetQueue, SetQueueDefaults
+from millpond_broker.core.metadata.commands import (
+    COMPACTION_GUARDS_LEVEL,
+    DeleteQueue,
+    SetQueue,
+    SetQueueDefaults,
+)
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage, frozen
 from millpond_broker.core.metadata.results import Applied
+from millpond_broker.core.metadata.topic_config import TopicConfig
 from millpond_broker.core.queues.settings import (
     DEFAULTS,
     PATTERN_CHARACTERS_MAX,
     QueueSettings,
     changed,
     new_settings,
+    queue_topic,
 )
 
 QUEUES_MAX: Final = 1000
@@ -29,6 +37,8 @@ def set_queue(image: MetadataImage, index: int, command: SetQueue) -> tuple[Meta
     before = topic.queues.get(command.group)
     if before is None:
         check_group_name(command.group)
+        if image.feature_level >= COMPACTION_GUARDS_LEVEL:
+            check_not_compacted(image, topic, command.group)
         if len(topic.queues) >= QUEUES_MAX:
             raise InvalidRequest(reason=f"{topic.name!r} has {QUEUES_MAX} queue groups, the most allowed")
     base = before or replace(new_settings(image.queue_defaults, topic.name), since=index)
@@ -36,6 +46,32 @@ def set_queue(image: MetadataImage, index: int, command: SetQueue) -> tuple[Meta
     if after == before:
         return image, Applied()
     return _with_queues(image, topic, {**topic.queues, command.group: after}), Applied()
+
+
+def check_not_compacted(image: MetadataImage, topic: TopicImage, group: str) -> None:
+    """Raise InvalidRequest if a new queue would read a topic that drops messages which no worker has had."""
+    named = (image.topic_ids.get(f"{topic.name}.{priority}") for priority in PRIORITIES)
+    others = (image.topics[each] for each in named if each and queue_topic(image, each, group) is topic)
+    for read in (topic, *others):
+        if read.config.cleanup_policy != "delete":
+            raise InvalidRequest(
+                reason=f"{read.name} is compacted: a later message with the same key would remove one that"
+                " nobody has handled"
+            )
+
+
+def check_no_queue(image: MetadataImage, topic: TopicImage, config: TopicConfig) -> None:
+    """Raise InvalidConfig if `config` would begin to compact a topic that a queue reads (rule 34)."""
+    if topic.config.cleanup_policy != "delete" or config.cleanup_policy == "delete":
+        return
+    main = queue_topic(image, topic.topic_id, "")  # priorities belong to the queues of their topic
+    assert main is not None, "the topic exists"
+    if main.queues:
+        raise InvalidConfig(
+            key="cleanup_policy",
+            reason=f"{main.name!r} has the work queue {next(iter(main.queues))!r}, and a later message with"
+            " the same key would remove one that nobody has handled; delete the queue first",
+        )
 
 
 def delete_queue(image: MetadataImage, _index: int, command: DeleteQueue) -> tuple[MetadataImage, Applied]:

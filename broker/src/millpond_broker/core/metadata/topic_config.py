@@ -16,6 +16,7 @@ from typing import Any, Final, Literal
 from millpond.wire.batch import BODY_BYTES_MAX
 from millpond.wire.errors import InvalidConfig
 from millpond_broker.core.metadata.commands import (
+    COMPACTION_GUARDS_LEVEL,
     FEATURE_LEVEL,
     REBALANCE_LEVEL,
     RESTORING_LEVEL,
@@ -80,9 +81,19 @@ class TopicConfig:
     With less, it takes less space and can be read sooner; with more, less is written."""
     compaction_lag_ms_min: int = _integer(0, 0, 2**62, level=TOPIC_SETTINGS_LEVEL)
     """How long a record stays at least, even if there is a later one with its key."""
+    compaction_lag_ms_max: int | None = _integer(
+        None, 1, 2**62, unlimited=True, level=COMPACTION_GUARDS_LEVEL
+    )
+    """How long a value that was overwritten or deleted stays on the disk of any running replica. Half of the
+    time beyond `compaction_lag_ms_min` is left for the work, so allow some seconds at least. Only for topics
+    that are compacted and have not grown."""
     delete_retention_ms: int = _integer(_DAY_MS, 0, 2**62, level=TOPIC_SETTINGS_LEVEL)
     """How long a record that deletes its key stays after it was first compacted. Readers that are further
     behind may miss it."""
+    has_grown: Literal["false", "true"] = _choice("false", "false", "true", level=COMPACTION_GUARDS_LEVEL)
+    """Set by brokers when the topic gets more partitions: a key may then have records in several. If it is
+    compacted, records that delete their keys stay for ever, and tables compare timestamps. Reset it once no
+    record from before is left."""
     compression: Literal["producer", "none", "gzip", "lz4", "zstd"] = _choice(
         "producer", "producer", "none", "gzip", "lz4", "zstd", level=TOPIC_SETTINGS_LEVEL
     )
@@ -124,6 +135,23 @@ class TopicConfig:
         """
         values: dict[str, Any] = {key: _parse(key, value, level) for key, value in settings.items()}
         return dataclasses.replace(base or cls(), **values)
+
+    def check_together(self) -> None:
+        """Raise InvalidConfig if other settings keep `compaction_lag_ms_max` from being honoured."""
+        if self.compaction_lag_ms_max is None:
+            return
+        if self.cleanup_policy == "delete":
+            reason = "needs cleanup_policy 'compact' or 'both'"
+        elif self.compaction_lag_ms_max <= self.compaction_lag_ms_min:
+            reason = "must be more than compaction_lag_ms_min"
+        elif self.has_grown == "true":
+            reason = (
+                "cannot be kept in a topic that has grown: a record does not replace one in another"
+                " partition; create a new topic, and copy the records"
+            )
+        else:
+            return
+        raise InvalidConfig(key="compaction_lag_ms_max", reason=reason)
 
 
 _FIELDS: Final = MappingProxyType({field.name: field for field in dataclasses.fields(TopicConfig)})

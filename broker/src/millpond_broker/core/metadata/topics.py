@@ -22,6 +22,7 @@ from millpond.wire.errors import (
 )
 from millpond.wire.names import check_topic_name
 from millpond_broker.core.metadata.commands import (
+    COMPACTION_GUARDS_LEVEL,
     ID_BYTES,
     REPLICATION_LEVEL,
     AddPartitions,
@@ -35,6 +36,7 @@ from millpond_broker.core.metadata.commands import (
 )
 from millpond_broker.core.metadata.image import BrokerState, MetadataImage, PartitionImage, TopicImage, frozen
 from millpond_broker.core.metadata.partition_transitions import with_cleared_elr
+from millpond_broker.core.metadata.queues import check_no_queue
 from millpond_broker.core.metadata.results import Applied, Refused, RefusedItem
 from millpond_broker.core.metadata.topic_config import TopicConfig
 
@@ -73,6 +75,7 @@ def create_topic(image: MetadataImage, _index: int, command: CreateTopic) -> tup
         config_set=config_set,
         partitions=_new_partitions(image, command.assignments, command.replicas),
     )
+    topic.config.check_together()
     changed = replace(
         image,
         topics=frozen({**image.topics, topic.topic_id: topic}),
@@ -105,7 +108,20 @@ def add_partitions(
         )
     _check_total(image, len(command.assignments))
     added = _new_partitions(image, command.assignments, topic.replicas)
+    if image.feature_level >= COMPACTION_GUARDS_LEVEL:
+        check_may_grow(topic)
+        config_set = _merged(image, topic.config_set, (("has_grown", "true"),), ())
+        topic = replace(topic, config=replace(topic.config, has_grown="true"), config_set=config_set)
     return _with_topics(image, [replace(topic, partitions=topic.partitions + added)]), Applied()
+
+
+def check_may_grow(topic: TopicImage) -> None:
+    """Raise InvalidRequest for a topic that is compacted (rule 34)."""
+    if topic.config.cleanup_policy != "delete":
+        raise InvalidRequest(
+            reason=f"{topic.name!r} is compacted: with more partitions, most keys would go to another one,"
+            " and their old values would stay behind; create a new topic, and copy the records"
+        )
 
 
 def set_topic_config(
@@ -121,6 +137,9 @@ def set_topic_config(
         raise InvalidConfig(key="flush", reason="is fixed when the topic is created")
     if config.cleanup_policy == "delete" != topic.config.cleanup_policy:
         raise InvalidConfig(key="cleanup_policy", reason="cannot go back to 'delete' once it was another")
+    config.check_together()
+    if image.feature_level >= COMPACTION_GUARDS_LEVEL:
+        check_no_queue(image, topic, config)
     replicas = topic.replicas if command.replicas is None else command.replicas
     if not 1 <= replicas <= REPLICAS_MAX:
         raise InvalidRequest(reason=f"{replicas} replicas")

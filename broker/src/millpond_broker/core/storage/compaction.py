@@ -48,6 +48,15 @@ def is_due(clean_bytes: int, dirty_bytes: int, dirty_percent: int) -> bool:
     return dirty_bytes >= DIRTY_BYTES_MIN and dirty_bytes * 100 >= dirty_percent * (clean_bytes + dirty_bytes)
 
 
+def is_sweep_due(swept_ms: int | None, now_ms: int, lag_ms_min: int, lag_ms_max: int | None) -> bool:
+    """Whether all that is in a log now has to be cleaned, however little is new. That was last so at
+    `swept_ms`; None means not since the log was opened. Half of the time allowed is left for the work.
+    """
+    if lag_ms_max is None:
+        return False
+    return swept_ms is None or not 0 <= now_ms - swept_ms < (lag_ms_max - lag_ms_min) / 2
+
+
 @dataclass(frozen=True, kw_only=True)
 class Rules:
     """What may go. All offsets are exclusive ends; times are in ms since 1970."""
@@ -59,7 +68,7 @@ class Rules:
     now_ms: int
     delete_retention_ms: int | None
     """How long a tombstone stays after it was cleaned for the first time, for readers to see it. With None
-    this is not the first time, since older values of its key may stay."""
+    it stays, since older values of its key may stay, too."""
     remembered: Collection[int] = frozenset()
     """Where the batches begin by which a producer's retries are recognized (rule 16). They stay, if need be
     without records."""
@@ -173,9 +182,10 @@ class Compaction:
         if tombstones:
             rules, delete_at = self._rules, delete_at_ms(header)
             is_settled = header.next_offset <= rules.settled_below
-            if delete_at is None:
-                if rules.delete_retention_ms is not None:
-                    delete_at = rules.now_ms + rules.delete_retention_ms
+            if rules.delete_retention_ms is None:
+                pass  # they stay as they are
+            elif delete_at is None:
+                delete_at = rules.now_ms + rules.delete_retention_ms
             elif delete_at <= rules.now_ms and is_settled:
                 kept = [index for index in kept if index not in tombstones]
                 delete_at = None

@@ -11,6 +11,7 @@ from kio.schema.errors import ErrorCode
 from millpond.errors import InvalidConfig, MillpondError
 from millpond.gateways import TopicView, find_topic, view_of
 from millpond_gateway.kafka.admin.settings import (
+    LAG_MAX,
     MIN_INSYNC,
     Shown,
     Type,
@@ -160,13 +161,16 @@ async def _change(call: Call, topic: TopicView, operations: list[tuple[int, str,
         if operation == DELETE:
             if name == MIN_INSYNC:
                 min_insync = majority_of(topic.replicas)
-            elif (ours := our_name(name)) is not None:
+            elif name != LAG_MAX and (ours := our_name(name)) is not None:
                 unset.append(ours)
         elif value is None:
             raise InvalidConfig(key=name, reason="has no value")
         else:
             given.append((name, value if operation == SET else _with_words(topic, operation, name, value)))
     wanted = from_kafka(given)
+    lag_max = "compaction_lag_ms_max"  # taken back only if it is set: older brokers do not know it
+    if any(name == LAG_MAX for _, name, _ in operations) and topic.config.get(lag_max, "-1") != "-1":
+        wanted.config.setdefault(lag_max, "-1")
     min_insync = min_insync if wanted.min_insync is None else wanted.min_insync
     if min_insync is not None and not 1 <= min_insync <= topic.replicas:
         raise InvalidConfig(

@@ -22,6 +22,7 @@ PARTITIONS: Final = 3
 REPLICAS: Final = 3
 """What a topic gets unless it asks for other numbers, or there are fewer brokers."""
 MIN_INSYNC: Final = "min.insync.replicas"
+LAG_MAX: Final = "max.compaction.lag.ms"
 OWN: Final = "millpond."
 """Settings that only we have are these words and our name for them."""
 
@@ -83,6 +84,10 @@ def _whole(value: str) -> int:
 def _unlimited(value: str) -> str:
     """A number that may be "no limit", for which Kafka has two ways to say it."""
     return "-1" if _whole(value) >= OURS_MAX else value
+
+
+def _kafka_unlimited(value: str) -> str:
+    return str(UNLIMITED) if value == "-1" else value
 
 
 def _retention_ms(value: str) -> str:
@@ -165,6 +170,7 @@ SETTINGS: Final = (
     Setting("delete.retention.ms", "delete_retention_ms", Type.LONG, str(_DAY_MS), _same, _same),
     Setting("flush.messages", "flush", Type.LONG, "commit", _flush, _flush_messages),
     Setting("flush.ms", "flush_interval_ms", Type.LONG, "1000", _flush_ms, _same),
+    Setting(LAG_MAX, "compaction_lag_ms_max", Type.LONG, "-1", _unlimited, _kafka_unlimited),
     Setting("max.message.bytes", "record_bytes_max", Type.INT, str(1 << 20), _same, _same),
     Setting("message.timestamp.type", "timestamp_type", Type.STRING, "create", *_words(_TIMES)),
     Setting("min.cleanable.dirty.ratio", "compaction_dirty_percent", Type.DOUBLE, "50", _percent, _ratio),
@@ -187,7 +193,6 @@ ONLY: Final[Mapping[str, str]] = MappingProxyType(
         "leader.replication.throttled.replicas": "",
         "local.retention.bytes": "-2",
         "local.retention.ms": "-2",
-        "max.compaction.lag.ms": str(UNLIMITED),
         "message.timestamp.after.max.ms": "3600000",
         "message.timestamp.before.max.ms": str(UNLIMITED),
         "message.timestamp.difference.max.ms": str(UNLIMITED),
@@ -220,8 +225,8 @@ def from_kafka(settings: Iterable[tuple[str, str]]) -> Wanted:
             if name == MIN_INSYNC:
                 min_insync = _whole(value)
             elif (found := _BY_NAME.get(name)) is not None:
-                if name == "flush.messages" and value == str(UNLIMITED):
-                    continue  # no number of records is asked for
+                if name in ("flush.messages", LAG_MAX) and value == str(UNLIMITED):
+                    continue  # nothing is asked for, and older brokers do not know the latter
                 config[found.ours] = found.to_ours(value)
             elif name.startswith(OWN):
                 config[name.removeprefix(OWN)] = value
@@ -314,7 +319,9 @@ def defaults(brokers: int) -> Iterator[Shown]:
         yield Shown(name, setting.to_kafka(setting.default), setting.type, is_default=True, is_read_only=True)
 
 
-_OWN_DEFAULTS: Final = MappingProxyType({"schema": "none", "catch_up_rate": "-1", "restoring": "0"})
+_OWN_DEFAULTS: Final = MappingProxyType(
+    {"schema": "none", "catch_up_rate": "-1", "restoring": "0", "has_grown": "false"}
+)
 
 
 def majority_of(replicas: int) -> int:
