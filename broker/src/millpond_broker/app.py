@@ -19,7 +19,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack
 from importlib.metadata import version
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from millpond.wire.allocator import keep_freed_memory
 from millpond.wire.errors import InvalidConfig, MillpondError
@@ -143,8 +143,8 @@ async def serve(config: Config, *, parent: int | None = None) -> None:
     files = WatchedFiles(OsFiles())
     tls = _tls_setup(config)
     setup = _cluster_setup(config, disk, files, Encryption() if tls is None else tls.peers)
-    broker = Broker(
-        _broker_options(config),
+    broker = assemble(
+        config,
         files,
         syncs=syncs,
         disk=disk,
@@ -158,7 +158,6 @@ async def serve(config: Config, *, parent: int | None = None) -> None:
         voter_role=setup,
         cleaning=ProcessCleaning(),
     )
-    metrics.gauges = broker.gauges
     encryption = Encryption() if tls is None else tls.clients
     options = RpcOptions(
         listen=config.broker.listen,
@@ -200,6 +199,15 @@ async def serve(config: Config, *, parent: int | None = None) -> None:
             for task in helpers:
                 task.cancel()
         event(_log, logging.INFO, "stopped", broker=config.broker.id)
+
+
+def assemble(config: Config, files: Files, *, metrics: BrokerMetrics, **ports: Any) -> Broker:
+    """Put together the broker of this configuration. `ports` are what it has of its machine and cluster, as
+    `Broker` takes them: the simulator passes its own.
+    """
+    broker = Broker(_broker_options(config), files, metrics=metrics, **ports)
+    metrics.gauges = broker.gauges
+    return broker
 
 
 def _tls_setup(config: Config) -> TlsSetup | None:
