@@ -545,8 +545,8 @@ class Partition:
     # --- deleting records -----------------------------------------------------------------------------
 
     def trim(self, before_offset: int) -> int:
-        """Delete the records before the offset, which is at most the high watermark. Return the new log
-        start. Records before it that were lost are no longer reported.
+        """Delete the records before the offset, which is at most the high watermark, but none behind the last
+        stable offset. Return the new log start. Records before it that were lost are no longer reported.
 
         Raises OffsetOutOfRange, StorageFailed, StorageFull.
         """
@@ -559,6 +559,7 @@ class Partition:
                 log_start=log.log_start,
                 log_end=leader.high_watermark,
             )
+        before_offset = min(before_offset, self.stable_end)
         # With flush=interval, the high watermark may exceed the durable end, and only durable records can be
         # trimmed.
         log.trim(min(before_offset, log.durable_end))
@@ -591,6 +592,6 @@ class Partition:
         log, leader = self.leading()
         if self.options.is_restoring:
             return
-        below = min(leader.high_watermark, log.durable_end)
-        log.retain(self._clock.now_ms(), below, lambda *about: is_needed(self, *about))
+        below = log.producers.transactions.kept_from(leader.high_watermark, self._monotonic_ms())
+        log.retain(self._clock.now_ms(), min(below, log.durable_end), lambda *about: is_needed(self, *about))
         self.advance()

@@ -106,3 +106,18 @@ def test_markers_and_concealed_batches_are_sound_control_batches() -> None:
         assert parsed.header.attributes & Attributes.CONTROL
         assert parsed.header.record_count == 0
     assert parsed.header.next_offset == batch.header.next_offset, "a reader sees no gap"
+
+
+def test_retention_spares_what_a_transaction_has_held_up_until_it_could_be_read() -> None:
+    """Rule 35."""
+    written = Log()
+    written.append(encode_batch([b"a"], 1))
+    written.write(FIRST)
+    assert written.transactions.kept_from(2, 0) == 1
+    written.write(SECOND)
+    written.mark(FIRST)
+    assert written.transactions.kept_from(4, 1000) == 1
+    written.mark(SECOND)
+    assert written.transactions.kept_from(5, 999 + log.READING_MS) == 1
+    assert written.transactions.kept_from(5, 1000 + log.READING_MS) == 2
+    assert written.transactions.kept_from(5, 1000 + 2 * log.READING_MS) == 5

@@ -23,6 +23,9 @@ MARKERS_MAX: Final = 4000
 """Markers whose offsets are remembered one by one, to count the records behind a reader's position. Of older
 ones every second is forgotten, again and again, and the count for a reader that far behind is an estimate.
 """
+READING_MS: Final = 30_000
+"""How long retention spares what a transaction has held up, once that has ended. Its readers could not have
+any of it before."""
 _ABORTED, _COMMITTED = 0, 1
 """The sequence of a marker. It is not part of the producer's sequence."""
 _NOTHING: Final = DecodedBatch([], None, None, [], [])
@@ -79,6 +82,10 @@ class LogTransactions:
         self._markers = array("q")
         # How many markers there are up to the one at the same position, with those that are forgotten.
         self._counts = array("q")
+        # The first offset of the transactions that have ended since `kept_from` was called, and those of
+        # earlier calls, each with the time until which it is kept.
+        self._ended_from: int | None = None
+        self._kept: list[tuple[int, int]] = []
 
     def __bool__(self) -> bool:
         return bool(self.open or self.aborted or self._markers)
@@ -88,6 +95,14 @@ class LogTransactions:
         for offsets in self.open.values():
             return min(high_watermark, next(iter(offsets)).start)
         return high_watermark
+
+    def kept_from(self, high_watermark: int, now_ms: int) -> int:
+        """The offset at which retention stops (rule 35). `now_ms` is of a clock that only goes forward."""
+        self._kept = [(offset, until_ms) for offset, until_ms in self._kept if until_ms > now_ms]
+        if self._ended_from is not None:
+            self._kept.append((self._ended_from, now_ms + READING_MS))
+            self._ended_from = None
+        return min([self.stable_end(high_watermark), *(offset for offset, _ in self._kept)])
 
     def observe(self, header: BatchHeader) -> None:
         """Record a batch that is in the log and belongs to a transaction."""
@@ -99,9 +114,12 @@ class LogTransactions:
             offsets.add(header.base_offset, header.next_offset)
             return
         offsets = self.open.pop(transaction, None)
-        if offsets is not None and header.base_sequence != _COMMITTED:
-            for part in offsets:
-                self.aborted.add(*part)
+        if offsets is not None:
+            start = next(iter(offsets)).start
+            self._ended_from = start if self._ended_from is None else min(start, self._ended_from)
+            if header.base_sequence != _COMMITTED:
+                for part in offsets:
+                    self.aborted.add(*part)
         self._note_marker(header.base_offset)
 
     def observe_empty(self, header: BatchHeader) -> None:
