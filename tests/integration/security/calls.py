@@ -187,6 +187,7 @@ REQUESTS: Final[Mapping[str, Callable[[Made], Message]]] = {
     "BackupService/RestoreRecords": lambda made: backup_pb2.RestoreRecordsRequest(topic_id=made.topic_id),
     "BackupService/RestoreProgress": _queue(backup_pb2.RestoreProgressRequest),
     "ScheduleService/Schedule": _scheduled,
+    "ScheduleService/ScheduleInTransaction": _scheduled,
     "ScheduleService/Cancel": lambda made: schedules_pb2.CancelScheduledRequest(
         topic_id=made.topic_id, id="x"
     ),

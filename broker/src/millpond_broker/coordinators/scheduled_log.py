@@ -16,12 +16,14 @@ from typing import Final, NamedTuple
 
 from millpond.wire.batch import ANONYMOUS, Batch, Producer, decode_batch, decode_values, encode_batch
 from millpond.wire.compression import Codec
-from millpond.wire.errors import MillpondError, NotLeader
+from millpond.wire.errors import MillpondError, NotLeader, RecordTooLarge
+from millpond.wire.header import Attributes, BatchHeader
 from millpond_broker.coordinators.host import READ_BYTES, RETRY_SECONDS, MachineHost, Reply, TimeSlice
 from millpond_broker.core.coordination import Call
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.core.schedules.machine import Post, Schedule, ScheduleMachine
-from millpond_broker.core.schedules.messages import NEW, Message, decode_head, decode_message
+from millpond_broker.core.schedules.messages import MESSAGE, NEW, Message, decode_head, decode_message
+from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.observe.logs import event
 from millpond_broker.replication.partition import Partition
 from millpond_broker.system import Clock
@@ -34,6 +36,8 @@ DEAD_BYTES: Final = 1 << 20
 """That are always kept: a segment."""
 TRIM_BYTES: Final = 1 << 20
 """Gone through before the log is trimmed, which waits for the disk."""
+RELEASE_BYTES: Final = 3072
+"""What a staged batch grows by when it is released. There has to be room for that once it is committed."""
 BACKLOG_MESSAGES: Final = 1000
 PATIENCE_SECONDS: Final = 60.0
 """While more than BACKLOG_MESSAGES are due, trimming the log is put off for up to this long: most of the
@@ -91,13 +95,46 @@ class ScheduledLog(MachineHost):
         rows = enumerate(zip(messages, replaced, strict=True), first)
         return [Stored(number, message.due_ms, was_there) for number, (message, was_there) in rows]
 
+    async def stage(self, producer: Producer, records: Sequence[bytes]) -> int:
+        """Store records as a batch of a transaction, without any effect, once they were not `repeated`.
+        Return the offset of the first. Raises as `schedule`, RecordTooLarge, and ProducerFenced if the
+        transaction has ended.
+        """
+        self.check_serving()
+        size_bytes, limit = sum(map(len, records)), self.partition.options.limits.batch_bytes_max
+        if size_bytes > limit - RELEASE_BYTES:
+            raise RecordTooLarge(size_bytes=size_bytes, limit_bytes=limit - RELEASE_BYTES)
+        now_ms = self._clock.now_ms()
+        batch = encode_batch(records, now_ms, producer=producer, codec=Codec.LZ4, is_transactional=True)
+        appended = self.partition.produce(bytes(batch.data), Acks.ALL, None)
+        self._note_staged(batch.header._replace(base_offset=appended.base_offset))
+        await self.ask(Post())
+        return appended.base_offset
+
+    def _note_staged(self, header: BatchHeader) -> None:
+        transaction = Transaction(header.producer_id, header.producer_epoch)
+        self.messages.staged.setdefault(transaction, []).append(header.base_offset)
+
+    def next_committed(self) -> tuple[Transaction, int, Sequence[bytes]] | None:
+        """The next batch to be released, with its offset and records; None: there is none. What was aborted
+        is forgotten. Raises as `check_serving` and `Partition.read`.
+        """
+        self.check_serving()
+        transactions, staged = self.partition.leading()[0].producers.transactions, self.messages.staged
+        while (transaction := self.messages.next_ended(transactions.open)) is not None:
+            offset = staged[transaction][0]
+            if offset not in transactions.aborted:
+                return transaction, offset, _values(self._batch_at(offset))
+            del staged[transaction]
+        return None
+
     async def repeated(self, producer: Producer, count: int) -> list[Stored] | None:
         """What an earlier attempt with the same producer id and sequence has stored, whose answer was lost;
         None: there was none (rule S1). Raises as `ask`.
         """
         self.check_serving()
         known = self.partition.leading()[0].producers.get(producer.producer_id)
-        for seen in () if known is None else known.batches:
+        for seen in () if known is None or known.epoch != producer.epoch else known.batches:
             size = (seen.last_sequence - seen.first_sequence) % (1 << 31) + 1
             if seen.first_sequence == producer.base_sequence and size == count:
                 await self.ask(Post())
@@ -108,7 +145,7 @@ class ScheduledLog(MachineHost):
         """What is known of messages that may have been posted since."""
         log_start = self.partition.bounds().log_start
         there = self.records(offset for offset in offsets if offset >= log_start)
-        dues = {offset: decode_head(data).due_ms for offset, data in there.items()}
+        dues = {offset: decode_head(data).due_ms for offset, data in there.items() if data[0] == MESSAGE}
         return [Stored(offset, dues.get(offset, 0), replaced=False) for offset in offsets]
 
     def _append(self, events: Sequence[bytes]) -> int:
@@ -135,6 +172,10 @@ class ScheduledLog(MachineHost):
                 raise NotLeader(topic=self.partition.name.topic, partition=self.partition.name.partition)
             await self._change()
 
+    async def moved(self) -> None:
+        """Wait until the high watermark moves, or the leadership ends."""
+        await self._change()
+
     def records(self, offsets: Iterable[int]) -> dict[int, bytes]:
         """The records at these offsets, which are not trimmed. They are committed, or copies of records that
         are. Raises as `Partition.read`.
@@ -145,13 +186,15 @@ class ScheduledLog(MachineHost):
         """The same, with their offsets, one batch of the log at a time."""
         wanted, at = sorted(offsets), 0
         while at < len(wanted):
-            log = self.partition.leading()[0]
-            stored = self.partition.read(wanted[at], 1) or log.read(wanted[at], 1, log.log_end)
-            batch = stored[0].batch
+            batch = self._batch_at(wanted[at])
             first, end = batch.header.base_offset, bisect_left(wanted, batch.header.next_offset, at)
             part, at = wanted[at:end], end
             values = decode_values(batch, [offset - first for offset in part])
             yield list(zip(part, _not_none(values), strict=True))
+
+    def _batch_at(self, offset: int) -> Batch:
+        log = self.partition.leading()[0]
+        return (self.partition.read(offset, 1) or log.read(offset, 1, log.log_end))[0].batch
 
     def waiting(self, offset: int | None) -> tuple[dict[int, Message], int | None]:
         """Messages in a piece of the log that are not known to be posted, by number, and where the next
@@ -184,11 +227,15 @@ class ScheduledLog(MachineHost):
         offset = max(self._restored_to, log.log_start)
         while self.is_leading and offset < end:
             for found in self.partition.read(offset, READ_BYTES):
-                machine.next_offset = found.batch.header.base_offset
-                records = _values(found.batch)
-                machine.load(records)
-                self._count(records, found.batch)
-                offset = self._restored_to = machine.next_offset
+                header = found.batch.header
+                if not header.attributes & Attributes.TRANSACTIONAL:
+                    machine.next_offset = header.base_offset
+                    records = _values(found.batch)
+                    machine.load(records)
+                    self._count(records, found.batch)
+                elif header.record_count:  # else it is a marker
+                    self._note_staged(header)
+                offset = self._restored_to = header.next_offset
                 await turn.over()
         return self.is_leading
 
@@ -217,22 +264,30 @@ class ScheduledLog(MachineHost):
     @property
     def _is_trim_due(self) -> bool:
         log = self.partition.leading()[0]
+        if self._trim_end <= log.log_start:
+            return False
         live_bytes = self.messages.live_bytes * self._stored_bytes / self._record_bytes
         if not live_bytes and not self.messages.batches:
             return log.size_bytes > TRIM_BYTES // 16
         return log.size_bytes * (1 - DEAD_SHARE) > live_bytes + DEAD_BYTES
 
+    @property
+    def _trim_end(self) -> int:
+        """What is staged stays where it is, until it is released or aborted (rule S4)."""
+        firsts = (offsets[0] for offsets in self.messages.staged.values())
+        return min(firsts, default=self.partition.leading()[0].log_end)
+
     async def _trim(self) -> None:
         """Write again what is needed of the first part of the log, and remove that part."""
-        offset, done = self.partition.bounds().log_start, 0
+        offset, end, done = self.partition.bounds().log_start, self._trim_end, 0
         if not self.messages.pending and not self.messages.batches:
-            offset = self.partition.leading()[0].log_end  # without a look at what is there
-        while done < TRIM_BYTES and offset < self.leader.high_watermark:
+            offset = end  # without a look at what is there
+        while done < TRIM_BYTES and offset < min(end, self.leader.high_watermark):
             offset, size = self._rewrite(offset)
             done += size
             await asyncio.sleep(0)
         await self.committed(self.partition.leading()[0].log_end)
-        self.partition.trim(offset)
+        self.partition.trim(min(offset, end))
 
     def _rewrite(self, offset: int) -> tuple[int, int]:
         """One piece of it. Return where the next one begins, and the size of what was read."""
@@ -249,7 +304,7 @@ class ScheduledLog(MachineHost):
 
 
 def _values(batch: Batch) -> Sequence[bytes]:
-    return _not_none(decode_batch(batch).values)
+    return _not_none(decode_batch(batch).values) if batch.header.record_count else ()
 
 
 def _not_none(values: Sequence[bytes | None]) -> Sequence[bytes]:

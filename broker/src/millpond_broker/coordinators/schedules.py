@@ -13,19 +13,21 @@ from typing import Final, NamedTuple
 from millpond.wire.batch import Producer
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, UnknownPartition, UnknownTopic
 from millpond.wire.schedules import MadeId, made_id, partition_of
+from millpond_broker.coordinators.host import RETRY_SECONDS
 from millpond_broker.coordinators.outbox import Outbox
 from millpond_broker.coordinators.pace import Pace
 from millpond_broker.coordinators.posting import Posting
-from millpond_broker.coordinators.scheduled_log import ScheduledLog
+from millpond_broker.coordinators.scheduled_log import ScheduledLog, Stored
 from millpond_broker.coordinators.topic import Coordinators
 from millpond_broker.core.cluster.internal_topics import SCHEDULED, check_not_internal
 from millpond_broker.core.coordination import Call
-from millpond_broker.core.metadata.commands import SCHEDULES_LEVEL
-from millpond_broker.core.metadata.image import TopicImage
+from millpond_broker.core.metadata.commands import SCHEDULES_LEVEL, STAGED_SCHEDULES_LEVEL
+from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 from millpond_broker.core.schedules.agenda import Entry, due_ms_of
 from millpond_broker.core.schedules.cron import next_run
-from millpond_broker.core.schedules.machine import Post, Remove, Schedule, ScheduleMachine
-from millpond_broker.core.schedules.messages import NEW, Message, decode_message
+from millpond_broker.core.schedules.events import CODEC, Cancelling
+from millpond_broker.core.schedules.machine import Post, Release, Remove, Schedule, ScheduleMachine
+from millpond_broker.core.schedules.messages import NEW, Message, decode_message, encode_message
 from millpond_broker.core.schedules.requests import NewMessage, accepted
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.observe.logs import event
@@ -99,6 +101,7 @@ class ScheduleCoordinator:
         if posted is not None:
             self.host.posted = posted
         self._number = partition.name.partition
+        self._released_to = 0
         self._metadata = metadata
         self._clock = clock
         self._posting = Posting(
@@ -118,6 +121,38 @@ class ScheduleCoordinator:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._posting.run(), name="posting")
             tasks.create_task(self._watch_clock(), name="clock")
+            tasks.create_task(self._release_forever(), name="releasing")
+
+    async def _release_forever(self) -> None:
+        while True:
+            try:
+                await self._release()
+            except MillpondError:  # such as too few replicas in sync; it stays staged
+                await asyncio.sleep(RETRY_SECONDS)
+            else:
+                await self.host.moved()
+
+    async def _release(self) -> None:
+        """Let what committed transactions have staged have its effect (rule S4). Every request waits for
+        this, so that it sees the commits before it. Raises as `MachineHost.serve`.
+        """
+        while self._machine.staged and (found := self.host.next_committed()) is not None:
+            transaction, offset, records = found
+            request = self._wanted(offset, records)
+            self.host.serve([Call(None, Release(transaction, offset, request))])
+            self._released_to = self._machine.next_offset
+            if isinstance(request, Schedule):
+                self._posting.scheduled(min(message.due_ms for message in request.messages))
+            await asyncio.sleep(0)
+
+    def _wanted(self, offset: int, records: Sequence[bytes]) -> Schedule | Remove:
+        """What a staged batch asks for, as things are now."""
+        if isinstance(first := CODEC.decode(records[0]), Cancelling):
+            entry = self._find(bytes.fromhex(first.topic_id), first.id)
+            return Remove([], []) if entry is None else self._removal(entry)
+        now_ms = self._clock.now_ms()
+        messages = [decode_message(data)._replace(number=at) for at, data in enumerate(records, offset)]
+        return Schedule([self._declared(each, now_ms) if each.cron else each for each in messages])
 
     async def _watch_clock(self) -> None:
         """A clock that is set back leaves cron schedules with next runs that are too late, by as much as it
@@ -160,10 +195,35 @@ class ScheduleCoordinator:
         """Returns once they are durable. A repeated request schedules nothing. Raises RefusedMessage, and as
         `ScheduledLog.schedule`.
         """
+        await self._release()
         found = await self.host.repeated(producer, len(messages))
         if found is None:
-            found = await self.host.schedule(producer, self._accepted(messages))
+            now_ms = self._clock.now_ms()
+            new = [self._declared(each, now_ms) if each.cron else each for each in self._accepted(messages)]
+            found = await self.host.schedule(producer, new)
             self._posting.scheduled(min(each.due_ms for each in found))
+        return self._ids(messages, found)
+
+    async def stage(self, producer: Producer, messages: Sequence[NewMessage]) -> list[ScheduledId]:
+        """As `schedule`, in the transaction that `producer` names. Also raises as `ScheduledLog.stage`."""
+        await self._release()
+        if len(messages) == 1 and messages[0].is_cancellation:
+            return [await self._stage_cancellation(producer, messages[0])]
+        found = await self.host.repeated(producer, len(messages))
+        if found is None:
+            new = self._accepted(messages)
+            replaces = [self._machine.named(each.topic_id, each.id) is not None for each in new]
+            first = await self.host.stage(producer, [encode_message(each) for each in new])
+            found = [Stored(first + at, each.due_ms, replaces[at]) for at, each in enumerate(new)]
+        return self._ids(messages, found)
+
+    async def _stage_cancellation(self, producer: Producer, named: NewMessage) -> ScheduledId:
+        is_there = self._find(named.topic_id, named.id) is not None
+        if await self.host.repeated(producer, 1) is None:
+            await self.host.stage(producer, [CODEC.encode(Cancelling(named.topic_id.hex(), named.id))])
+        return ScheduledId(named.id, 0, is_there)
+
+    def _ids(self, messages: Sequence[NewMessage], found: Sequence[Stored]) -> list[ScheduledId]:
         return [
             ScheduledId(
                 new.id or str(MadeId(self._number, each.number, each.due_ms)), each.due_ms, each.replaced
@@ -181,8 +241,7 @@ class ScheduleCoordinator:
                 topic = topic_of(self._metadata, new.topic_id)
                 if new.id and partition_of(topic.name, new.id) != self._number:
                     raise InvalidRequest(reason=f"id {new.id!r} does not belong to this partition")
-                message = accepted(new, topic, now_ms, limits.batch_bytes_max)
-                stored.append(self._declared(message, now_ms) if message.cron else message)
+                stored.append(accepted(new, topic, now_ms, limits.batch_bytes_max))
             except MillpondError as error:
                 raise RefusedMessage(position, error) from None
         return stored
@@ -199,17 +258,22 @@ class ScheduleCoordinator:
             return message
         if before.last_run_ms:
             message = message.after(before.last_run_ms)
-        return message._replace(due_ms=before.due_ms) if before.due_ms <= now_ms else message
+        if before.due_ms <= now_ms:
+            return message._replace(due_ms=before.due_ms)
+        if message.number != NEW and message.due_ms <= before.last_run_ms:  # posted while this was staged
+            with suppress(InvalidRequest):  # this broker does not know its time zone
+                return message._replace(due_ms=next_run(message.cron, message.timezone, before.last_run_ms))
+        return message
 
     async def cancel(self, topic_id: bytes, message_id: str, *, repeated: bool) -> bool:
         """Whether there was such a message, which will not be posted now. If the request is `repeated`, it
         may have been cancelled before. Raises as `MachineHost.ask`.
         """
+        await self._release()
         self.host.check_serving()
         while (entry := self._find(topic_id, message_id)) is not None:
             if entry.offset < self.host.leader.high_watermark:
-                size = len(self.host.records([entry.offset])[entry.offset])
-                return bool(await self.host.ask(Remove([entry], [size])))
+                return bool(await self.host.ask(self._removal(entry)))
             await self.host.committed(entry.offset + 1)
         made = made_id(message_id)
         name = topic_id + message_id.encode() if made is None else (made.due_ms, made.number)
@@ -218,23 +282,33 @@ class ScheduleCoordinator:
             return True
         return False
 
+    def _removal(self, entry: Entry) -> Remove:
+        return Remove([entry], [len(self.host.records([entry.offset])[entry.offset])])
+
     def _find(self, topic_id: bytes, message_id: str) -> Entry | None:
         made = made_id(message_id)
         if made is None:
             return self._machine.named(topic_id, message_id)
         return self._machine.numbered(topic_id, made.due_ms, made.number)
 
+    async def settled(self) -> None:
+        """Wait until all that was committed by now can be read. Raises as `MachineHost.ask`."""
+        await self._release()
+        self.host.check_serving()
+        await self.host.committed(self._released_to)
+
     async def list(self, topic_id: bytes, limit: int) -> list[Listed]:
         """The first messages for a topic, by the time they are due. Those that are being posted are not among
         them.
         """
+        await self._release()
         self.host.check_serving()
         found = []
         targets = self._machine.targets_of(topic_id)
         for entry in self._machine.pending.of_targets(targets, limit):
             offset = self._machine.pending.find(entry.when, entry.number)
-            if offset is None or offset >= self.host.leader.high_watermark:
-                continue  # it was posted or cancelled meanwhile, or is not durable yet
+            if offset is None or entry.number >= self.host.leader.high_watermark:
+                continue  # it was posted or cancelled meanwhile, or its first copy is not durable yet
             message = decode_message(self.host.records([offset])[offset])
             made = MadeId(self._number, entry.number, message.due_ms)
             found.append(Listed(message.id or str(made), message, self._posting.reason(entry, message)))
@@ -297,10 +371,16 @@ class Schedules:
         self, partition: int, producer: Producer, messages: Sequence[NewMessage]
     ) -> list[ScheduledId]:
         """As `ScheduleCoordinator.schedule`, and raises as `Coordinators.at`."""
-        if not 1 <= len(messages) <= REQUEST_MESSAGES_MAX:
-            count = f"{len(messages)} messages in a request"
-            raise InvalidRequest(reason=f"{count}; 1 to {REQUEST_MESSAGES_MAX} are allowed")
+        _check_count(messages)
         return await self._at(partition).schedule(producer, messages)
+
+    async def stage(
+        self, partition: int, producer: Producer, messages: Sequence[NewMessage]
+    ) -> list[ScheduledId]:
+        """As `ScheduleCoordinator.stage`, and raises as `Coordinators.at`."""
+        _check_count(messages)
+        check_can_stage(self._metadata.image)
+        return await self._at(partition).stage(producer, messages)
 
     async def cancel(self, partition: int, topic_id: bytes, message_id: str, *, repeated: bool) -> bool:
         """As `ScheduleCoordinator.cancel`, and raises as `Coordinators.at`."""
@@ -316,9 +396,11 @@ class Schedules:
             found += await coordinator.list(topic_id, limit)
         return sorted(found, key=lambda each: (each.message.due_ms, each.id))[:limit]
 
-    def waiting(self, partition: int, offset: int | None) -> tuple[dict[int, Message], int | None]:
+    async def waiting(self, partition: int, offset: int | None) -> tuple[dict[int, Message], int | None]:
         """As `ScheduledLog.waiting`, and raises as `Coordinators.at`."""
-        return self._at(partition).host.waiting(offset)
+        coordinator = self._at(partition)
+        await coordinator.settled()
+        return coordinator.host.waiting(offset)
 
     def gauges(self) -> Iterator[Gauge]:
         """Yield metrics by topic, of the messages that this broker coordinates."""
@@ -342,6 +424,18 @@ class Schedules:
         if partition >= SCHEDULED.partitions:
             raise UnknownPartition(topic=SCHEDULED.name, partition=partition, partitions=SCHEDULED.partitions)
         return self._coordinators.at(partition)
+
+
+def check_can_stage(image: MetadataImage) -> None:
+    """Raise BrokerNotReady while there are brokers that know no transactions in `__scheduled`."""
+    if image.feature_level < STAGED_SCHEDULES_LEVEL:
+        raise BrokerNotReady(reason="transactions can schedule messages once all brokers have been upgraded")
+
+
+def _check_count(messages: Sequence[NewMessage]) -> None:
+    if not 1 <= len(messages) <= REQUEST_MESSAGES_MAX:
+        count = f"{len(messages)} messages in a request"
+        raise InvalidRequest(reason=f"{count}; 1 to {REQUEST_MESSAGES_MAX} are allowed")
 
 
 def topic_of(metadata: Proposing, topic_id: bytes) -> TopicImage:

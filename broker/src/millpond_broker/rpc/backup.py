@@ -78,7 +78,7 @@ class BackupService:
 
     async def _read_scheduled(self, request: pb.ReadScheduledRequest) -> pb.StoredScheduled:
         offset = request.offset if request.HasField("offset") else None
-        found, next_offset = self._broker.schedules().waiting(request.partition, offset)
+        found, next_offset = await self._broker.schedules().waiting(request.partition, offset)
         messages = [
             pb.WaitingMessage(number=number, message=_message(message)) for number, message in found.items()
         ]

@@ -120,6 +120,7 @@ ROWS: Final[Mapping[str, Row]] = MappingProxyType(
         "BackupService/RestoreRecords": _ADMINISTRATOR,
         "BackupService/RestoreProgress": _ADMINISTRATOR,
         "ScheduleService/Schedule": Row(each=_WRITE),
+        "ScheduleService/ScheduleInTransaction": Row(each=_WRITE),
         "ScheduleService/Cancel": Row((_topic(_WRITE, "topic_id"),)),
         "ScheduleService/List": Row((_topic(_READ, "topic_id"),)),
         "SchemaService/Register": Row(

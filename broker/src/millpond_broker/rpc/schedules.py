@@ -13,6 +13,7 @@ from millpond.wire.errors import InvalidRecord, InvalidRequest, MillpondError
 from millpond_broker.coordinators.schedules import Listed, RefusedMessage
 from millpond_broker.core.schedules.messages import NORMAL
 from millpond_broker.core.schedules.requests import NewMessage
+from millpond_broker.core.transactions.machine import EPOCH_MAX
 from millpond_broker.rpc.calls import MESSAGE_BYTES_MAX, unary
 from millpond_broker.rpc.convert import error_detail
 from millpond_broker.rpc.gate import WRITE_RATE, meter, topics_admitted
@@ -31,18 +32,24 @@ class ScheduleService:
         """Its methods by name."""
         return {
             "Schedule": unary(pb.ScheduleRequest, self._schedule, MESSAGE_BYTES_MAX),
+            "ScheduleInTransaction": unary(pb.ScheduleRequest, self._stage, MESSAGE_BYTES_MAX),
             "Cancel": unary(pb.CancelScheduledRequest, self._cancel),
             "List": unary(pb.ListScheduledRequest, self._list),
         }
 
-    async def _schedule(self, request: pb.ScheduleRequest) -> pb.ScheduleResponse:
+    async def _stage(self, request: pb.ScheduleRequest) -> pb.ScheduleResponse:
+        if not 0 <= request.producer_epoch <= EPOCH_MAX:
+            raise InvalidRequest(reason=f"the epoch of a transaction must be from 0 to {EPOCH_MAX}")
+        return await self._schedule(request, is_staged=True)
+
+    async def _schedule(self, request: pb.ScheduleRequest, *, is_staged: bool = False) -> pb.ScheduleResponse:
         if request.producer_id < 0 or not 0 <= request.sequence <= SEQUENCE_MAX:
             raise InvalidRequest(reason="the producer id and the sequence must be at least 0")
         if (its := meter()) is not None:
             if seconds := its.wait_seconds(WRITE_RATE):
                 await asyncio.sleep(seconds)
             its.take(WRITE_RATE, request.ByteSize())
-        producer = Producer(request.producer_id, 0, request.sequence)
+        producer = Producer(request.producer_id, request.producer_epoch if is_staged else 0, request.sequence)
         if (without_right := _refused(request)) is not None:
             return without_right
         messages = [_new_message(message) for message in request.messages]
@@ -54,8 +61,12 @@ class ScheduleService:
                     await checks.check(message.topic_id, bytes(batch))
                 except InvalidRecord as error:
                     return pb.ScheduleResponse(refused=position, error=error_detail(error))
+        schedules = self._broker.schedules()
         try:
-            found = await self._broker.schedules().schedule(request.partition, producer, messages)
+            if is_staged:
+                found = await schedules.stage(request.partition, producer, messages)
+            else:
+                found = await schedules.schedule(request.partition, producer, messages)
         except RefusedMessage as refused:
             return pb.ScheduleResponse(refused=refused.position, error=error_detail(refused.error))
         return pb.ScheduleResponse(scheduled=[pb.ScheduledId(**each._asdict()) for each in found])
@@ -96,6 +107,7 @@ def _new_message(message: pb.MessageToSchedule) -> NewMessage:
         message.delay_ms if when == "delay_ms" else None,
         message.cron.expression if when == "cron" else "",
         message.cron.timezone if when == "cron" else "",
+        is_cancellation=when == "cancel",
     )
 
 

@@ -10,9 +10,10 @@ import grpc
 from millpond.v1 import transactions_pb2 as pb
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, UnknownTopic
 from millpond_broker.coordinators.open_transactions import OpenTransaction
+from millpond_broker.coordinators.schedules import check_can_stage
 from millpond_broker.coordinators.transactions import Transactions
 from millpond_broker.core.access.principal import ANONYMOUS
-from millpond_broker.core.cluster.internal_topics import check_not_internal
+from millpond_broker.core.cluster.internal_topics import SCHEDULED, check_not_internal
 from millpond_broker.core.transactions import requests as r
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.core.transactions.state import Part
@@ -71,6 +72,9 @@ class TransactionService:
     async def _end(self, request: pb.EndTransactionRequest) -> pb.EndTransactionResponse:
         admit = topics_admitted()
         for topic in request.written:
+            if topic.topic_id == SCHEDULED.topic_id:  # the rights were checked for each message
+                check_can_stage(self._broker.metadata())
+                continue
             check_not_internal(topic.topic_id)
             if admit is not None:
                 with suppress(UnknownTopic):  # it was deleted meanwhile, with what was written there

@@ -8,24 +8,27 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class ScheduleRequest(_message.Message):
-    __slots__ = ("partition", "producer_id", "sequence", "messages")
+    __slots__ = ("partition", "producer_id", "sequence", "messages", "producer_epoch")
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     PRODUCER_ID_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    PRODUCER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     partition: int
     producer_id: int
     sequence: int
     messages: _containers.RepeatedCompositeFieldContainer[MessageToSchedule]
-    def __init__(self, partition: _Optional[int] = ..., producer_id: _Optional[int] = ..., sequence: _Optional[int] = ..., messages: _Optional[_Iterable[_Union[MessageToSchedule, _Mapping]]] = ...) -> None: ...
+    producer_epoch: int
+    def __init__(self, partition: _Optional[int] = ..., producer_id: _Optional[int] = ..., sequence: _Optional[int] = ..., messages: _Optional[_Iterable[_Union[MessageToSchedule, _Mapping]]] = ..., producer_epoch: _Optional[int] = ...) -> None: ...
 
 class MessageToSchedule(_message.Message):
-    __slots__ = ("topic_id", "id", "at_ms", "delay_ms", "cron", "key", "value", "headers", "priority")
+    __slots__ = ("topic_id", "id", "at_ms", "delay_ms", "cron", "cancel", "key", "value", "headers", "priority")
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     AT_MS_FIELD_NUMBER: _ClassVar[int]
     DELAY_MS_FIELD_NUMBER: _ClassVar[int]
     CRON_FIELD_NUMBER: _ClassVar[int]
+    CANCEL_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     HEADERS_FIELD_NUMBER: _ClassVar[int]
@@ -35,11 +38,12 @@ class MessageToSchedule(_message.Message):
     at_ms: int
     delay_ms: int
     cron: CronTimes
+    cancel: bool
     key: bytes
     value: bytes
     headers: _containers.RepeatedCompositeFieldContainer[ScheduledHeader]
     priority: int
-    def __init__(self, topic_id: _Optional[bytes] = ..., id: _Optional[str] = ..., at_ms: _Optional[int] = ..., delay_ms: _Optional[int] = ..., cron: _Optional[_Union[CronTimes, _Mapping]] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., headers: _Optional[_Iterable[_Union[ScheduledHeader, _Mapping]]] = ..., priority: _Optional[int] = ...) -> None: ...
+    def __init__(self, topic_id: _Optional[bytes] = ..., id: _Optional[str] = ..., at_ms: _Optional[int] = ..., delay_ms: _Optional[int] = ..., cron: _Optional[_Union[CronTimes, _Mapping]] = ..., cancel: bool = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., headers: _Optional[_Iterable[_Union[ScheduledHeader, _Mapping]]] = ..., priority: _Optional[int] = ...) -> None: ...
 
 class CronTimes(_message.Message):
     __slots__ = ("expression", "timezone")

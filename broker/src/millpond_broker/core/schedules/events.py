@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from millpond_broker.core.coordination import Event, EventCodec
+from millpond_broker.core.metadata.commands import STAGED_SCHEDULES_LEVEL
 from millpond_broker.core.schedules.messages import MESSAGE
 
 
@@ -54,6 +55,21 @@ class Closed(NamedTuple):
     partition: int
 
 
+class Cancelling(NamedTuple):
+    """A transaction cancels this message. Stored only in a batch of that transaction, and never applied."""
+
+    topic_id: str
+    id: str
+
+
+class Released(NamedTuple):
+    """The batch at this offset, of a committed transaction, has had its effect (rule S4)."""
+
+    producer_id: int
+    epoch: int
+    offset: int
+
+
 class ScheduleCodec(EventCodec):
     """Encodes events as bytes. Messages have their own format, because there are so many of them."""
 
@@ -68,5 +84,8 @@ class ScheduleCodec(EventCodec):
 
 _MESSAGE: Final = bytes((MESSAGE,))
 
-CODEC: Final = ScheduleCodec({"removed": Removed, "opened": Opened, "closed": Closed})
+CODEC: Final = ScheduleCodec(
+    {"removed": Removed, "opened": Opened, "closed": Closed, "cancelling": Cancelling, "released": Released},
+    {"cancelling": STAGED_SCHEDULES_LEVEL, "released": STAGED_SCHEDULES_LEVEL},
+)
 """These names are stored."""

@@ -7,7 +7,7 @@ stored after all copies of it, so that the log makes the same state from whereve
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar, Final, NamedTuple
 
@@ -28,6 +28,7 @@ from millpond_broker.core.schedules.messages import (
     numbered,
     plain_head,
 )
+from millpond_broker.core.transactions.log import Transaction
 
 REMOVED_MAX: Final = 10_000
 """Messages that are known to have been removed, for those who ask again because they got no answer."""
@@ -84,6 +85,14 @@ class Rewrite(NamedTuple):
     batches: Mapping[Place, Sequence[tuple[int, bytes]]]
 
 
+class Release(NamedTuple):
+    """Do what a batch of a committed transaction asks for (rule S4). Its messages have their numbers."""
+
+    transaction: Transaction
+    offset: int
+    request: Schedule | Remove
+
+
 @dataclass(frozen=True, slots=True)
 class Batch:
     """A batch that is being posted. `offsets`: where its messages are, by number."""
@@ -112,6 +121,9 @@ class ScheduleMachine:
         self.pending: Final = Pending()
         self.targets: Final[list[Target]] = []
         self.batches: Final[dict[Place, Batch]] = {}
+        self.staged: Final[dict[Transaction, list[int]]] = {}
+        """The offsets of the batches of transactions that have had no effect yet, in order. The host adds
+        them, and drops those that were aborted."""
         self.next_offset = 0
         self.live_bytes = 0
         """The size of the records of pending messages."""
@@ -173,6 +185,16 @@ class ScheduleMachine:
     def _entry(self, when: int, number: int) -> Entry | None:
         offset = self.pending.find(when, number)
         return None if offset is None else Entry(when, number, offset)
+
+    def next_ended(self, still_open: Container[Transaction]) -> Transaction | None:
+        """The next staged transaction that has ended, as all earlier ones of its producer have."""
+        waiting = set()
+        for transaction in self.staged:
+            if transaction in still_open:
+                waiting.add(transaction.producer_id)
+            elif transaction.producer_id not in waiting:
+                return transaction
+        return None
 
     def was_removed(self, name: Name) -> bool:
         """Whether a message was there and was cancelled lately."""
@@ -240,6 +262,10 @@ class ScheduleMachine:
         again = [e.Scheduled(encode_message(message)) for message in request.again]
         return Decision([*closed, *request.opened, *again])
 
+    def _decide_release(self, request: Release) -> Decision:
+        events = self._deciders[type(request.request)](self, request.request).events
+        return Decision([*events, e.Released(*request.transaction, request.offset)])
+
     def _decide_rewrite(self, request: Rewrite) -> Decision:
         events: list[Event] = [e.Scheduled(numbered(data, offset)) for offset, data in request.records]
         for place, records in request.batches.items():
@@ -259,6 +285,7 @@ class ScheduleMachine:
         Schedule: _decide_schedule,
         Remove: _decide_remove,
         Post: _decide_post,
+        Release: _decide_release,
         Rewrite: _decide_rewrite,
     }
 
@@ -347,9 +374,18 @@ class ScheduleMachine:
             for number in batch.opened.numbers:
                 del self._posting[number]
 
+    def _released(self, event: e.Released) -> None:
+        transaction = Transaction(event.producer_id, event.epoch)
+        offsets = self.staged.get(transaction, ())
+        if offsets and offsets[0] == event.offset:  # else the log begins behind that batch
+            del self.staged[transaction][0]
+            if not offsets:
+                del self.staged[transaction]
+
     _appliers: ClassVar[Mapping[type, Callable[[ScheduleMachine, Any], None]]] = {
         e.Scheduled: _scheduled,
         e.Removed: _removed,
         e.Opened: _opened,
         e.Closed: _closed,
+        e.Released: _released,
     }

@@ -35,6 +35,8 @@ class NewMessage(NamedTuple):
     delay_ms: int | None = None
     cron: str = ""
     timezone: str = ""
+    is_cancellation: bool = False
+    """It has none of them: a transaction cancels the message with this id."""
 
 
 def accepted(new: NewMessage, topic: TopicImage, now_ms: int, batch_bytes_max: int) -> Message:
