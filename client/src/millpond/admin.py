@@ -263,8 +263,8 @@ class Admin(
         """Delete the records before an offset, a time or the end, in one partition or in all.
 
         Returns the new log start of each partition. A log that already starts after `before` does not change.
-        The deletion is durable when the call returns. Raises OffsetOutOfRange for an offset past the high
-        watermark.
+        The deletion stops at the first open transaction, and is durable when the call returns. Raises
+        OffsetOutOfRange for an offset past the high watermark.
         """
         deadline = self._connection.deadline(timeout)
         await catch_up(self._connection, deadline)
@@ -288,9 +288,9 @@ class Admin(
         """Compact a topic now, in one partition or in all, and return what was removed from each.
 
         Topics with `cleanup_policy=compact` or `both` are compacted by themselves once enough was written.
-        With `dry_run`, nothing changes, and the result is what would be removed. The leaders of the
-        partitions do this; their other replicas follow later. Raises InvalidRequest if the topic is not
-        compacted.
+        With `dry_run`, nothing changes, and the result is what the leaders would remove. Every replica in
+        sync has been compacted when this returns; any other that was not is named in a warning of the log.
+        Raises InvalidRequest if the topic is not compacted.
         """
         deadline = self._connection.deadline(timeout)
         topic = await self._connection.topic(name, deadline)

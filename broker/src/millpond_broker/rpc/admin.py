@@ -88,7 +88,7 @@ class AdminService:
 
     async def _compact(self, request: admin_pb2.CompactTopicRequest) -> admin_pb2.CompactTopicResponse:
         results = await self._broker.topics().compact(
-            request.topic_id, tuple(request.partitions), is_dry=request.dry_run
+            request.topic_id, tuple(request.partitions), request.stable_ends, is_dry=request.dry_run
         )
         return admin_pb2.CompactTopicResponse(
             partitions=[
@@ -97,8 +97,9 @@ class AdminService:
                     size_bytes=result.size_bytes,
                     removed_bytes=max(0, result.removed_bytes),
                     removed_records=result.records_removed,
+                    stable_end=stable_end,
                 )
-                for number, result in results.items()
+                for number, (result, stable_end) in results.items()
             ]
         )
 

@@ -231,19 +231,24 @@ class Topics:
         return self._local.find(topic_id, number).leading()[1].replica_ends()
 
     async def compact(
-        self, topic_id: bytes, numbers: Sequence[int], *, is_dry: bool
-    ) -> dict[int, PassResult]:
-        """Compact partitions that are led here, one after the other, or tell what that would remove.
+        self, topic_id: bytes, numbers: Sequence[int], stable_ends: Mapping[int, int], *, is_dry: bool
+    ) -> dict[int, tuple[PassResult, int]]:
+        """Compact partitions one after the other, or tell what that would remove. Each result comes with the
+        last stable offset. They have to be led here, unless `stable_ends` has that of their leader.
 
-        Raises the errors of `Partition.leading` and `Cleaner.clean`.
+        Raises the errors of `Partition.leading` and `Cleaner.clean`, and BrokerNotReady if it is behind.
         """
         results = {}
         for number in numbers:
             partition = self._local.find(topic_id, number)
-            partition.leading()
+            stable_end = partition.stable_end
+            if number not in stable_ends:
+                partition.leading()
+            elif not (partition.leader or partition.following) or stable_end < stable_ends[number]:
+                raise BrokerNotReady(reason=f"this replica of {partition.name.topic}-{number} is behind")
             result = await self._local.cleaner.clean(partition, is_forced=True, is_dry=is_dry)
             assert result is not None, "it was told to"
-            results[number] = result
+            results[number] = result, stable_end
         return results
 
     def _check_level(self, config: Mapping[str, str]) -> None:

@@ -103,14 +103,23 @@ class TrimTopicResponse(_message.Message):
     def __init__(self, log_starts: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
 class CompactTopicRequest(_message.Message):
-    __slots__ = ("topic_id", "partitions", "dry_run")
+    __slots__ = ("topic_id", "partitions", "dry_run", "stable_ends")
+    class StableEndsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
+    STABLE_ENDS_FIELD_NUMBER: _ClassVar[int]
     topic_id: bytes
     partitions: _containers.RepeatedScalarFieldContainer[int]
     dry_run: bool
-    def __init__(self, topic_id: _Optional[bytes] = ..., partitions: _Optional[_Iterable[int]] = ..., dry_run: bool = ...) -> None: ...
+    stable_ends: _containers.ScalarMap[int, int]
+    def __init__(self, topic_id: _Optional[bytes] = ..., partitions: _Optional[_Iterable[int]] = ..., dry_run: bool = ..., stable_ends: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
 class CompactTopicResponse(_message.Message):
     __slots__ = ("partitions",)
@@ -119,16 +128,18 @@ class CompactTopicResponse(_message.Message):
     def __init__(self, partitions: _Optional[_Iterable[_Union[CompactedPartition, _Mapping]]] = ...) -> None: ...
 
 class CompactedPartition(_message.Message):
-    __slots__ = ("partition", "size_bytes", "removed_bytes", "removed_records")
+    __slots__ = ("partition", "size_bytes", "removed_bytes", "removed_records", "stable_end")
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
     REMOVED_BYTES_FIELD_NUMBER: _ClassVar[int]
     REMOVED_RECORDS_FIELD_NUMBER: _ClassVar[int]
+    STABLE_END_FIELD_NUMBER: _ClassVar[int]
     partition: int
     size_bytes: int
     removed_bytes: int
     removed_records: int
-    def __init__(self, partition: _Optional[int] = ..., size_bytes: _Optional[int] = ..., removed_bytes: _Optional[int] = ..., removed_records: _Optional[int] = ...) -> None: ...
+    stable_end: int
+    def __init__(self, partition: _Optional[int] = ..., size_bytes: _Optional[int] = ..., removed_bytes: _Optional[int] = ..., removed_records: _Optional[int] = ..., stable_end: _Optional[int] = ...) -> None: ...
 
 class ReassignPartitionsRequest(_message.Message):
     __slots__ = ("name", "partitions")

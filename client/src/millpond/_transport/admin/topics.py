@@ -6,18 +6,21 @@ Each change returns once the connection's view includes it.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
-from millpond._core.cluster_view import BrokerView, ClusterView, TopicView
+from millpond._core.cluster_view import BrokerView, ClusterView, PartitionView, TopicView
 from millpond._core.retry import Deadline
 from millpond._transport.admin.metadata import current, newest
 from millpond._transport.admin.offsets import by_leader, pause_or_raise
 from millpond._transport.connection import ATTEMPT_S, NOTHING, Connection
 from millpond._transport.convert import broker_of, topic_of
 from millpond.v1 import admin_pb2, metadata_pb2
-from millpond.wire.errors import MillpondError, TopicExists, UnknownTopic
+from millpond.wire.errors import MillpondError, NotLeader, TopicExists, UnknownTopic
 from millpond.wire.record import TopicPartition
+
+_log: Final = logging.getLogger("millpond")
 
 
 class CompactedPartition(NamedTuple):
@@ -272,10 +275,11 @@ async def compact_topic(
 ) -> dict[int, CompactedPartition]:
     """Compact partitions now, or with `dry_run` only find out what that would remove.
 
-    Leaders work side by side. One that changes meanwhile is asked again.
+    Leaders work side by side. One that changes meanwhile is asked again. Then the other replicas follow.
     """
     waiting = {TopicPartition(topic.name, partition): partition for partition in partitions}
-    results: dict[int, CompactedPartition] = {}
+    results: dict[int, admin_pb2.CompactedPartition] = {}
+    leaders: dict[int, int] = {}
     failures = 0
     while waiting:
         groups, error = by_leader(connection, waiting)
@@ -285,8 +289,9 @@ async def compact_topic(
                 for broker, group in groups.items()
             )
         )
-        for compacted, failed in answers:
+        for broker, (compacted, failed) in zip(groups, answers, strict=True):
             results |= compacted
+            leaders |= dict.fromkeys(compacted, broker)
             if failed is not None and (error is None or not failed.retriable):
                 error = failed
         waiting = {key: number for key, number in waiting.items() if number not in results}
@@ -294,7 +299,62 @@ async def compact_topic(
             assert error is not None, "every partition that was not compacted has an error"
             failures += 1
             await pause_or_raise(connection, error, failures, deadline, [topic])
-    return results
+    if not dry_run:
+        ends = {number: result.stable_end for number, result in results.items()}
+        await _compact_followers(connection, topic, ends, leaders, deadline)
+    return {
+        number: CompactedPartition(result.size_bytes, result.removed_bytes, result.removed_records)
+        for number, result in results.items()
+    }
+
+
+async def _compact_followers(
+    connection: Connection,
+    topic: TopicView,
+    stable_ends: Mapping[int, int],
+    leaders: Mapping[int, int],
+    deadline: Deadline,
+) -> None:
+    """Have the replicas compacted that did not lead. Brokers work side by side."""
+
+    async def on(broker: int) -> None:
+        for number, stable_end in stable_ends.items():
+            if broker != leaders[number]:
+                await _compact_follower(connection, broker, topic, number, deadline, end=stable_end)
+
+    for ended in await asyncio.gather(*map(on, connection.view.brokers), return_exceptions=True):
+        if ended is not None:
+            raise ended
+
+
+async def _compact_follower(
+    connection: Connection, broker: int, topic: TopicView, number: int, deadline: Deadline, *, end: int
+) -> None:
+    """One that is in sync is waited for. One that is away, behind or of an older version is reported."""
+    request = admin_pb2.CompactTopicRequest(
+        topic_id=topic.topic_id, partitions=[number], stable_ends={number: end}
+    )
+    failures = 0
+    while broker in _partition(connection, topic, number).replicas:
+        try:
+            await connection.link(broker).call(ADMIN, "CompactTopic", request, connection.left_s(deadline))
+        except MillpondError as error:
+            is_in_sync = broker in _partition(connection, topic, number).isr
+            if is_in_sync and not isinstance(error, NotLeader):
+                failures += 1
+                await pause_or_raise(connection, error, failures, deadline, [topic])
+                continue
+            why = "is of an older version" if is_in_sync else "is not in sync"
+            _log.warning("%s-%d was not compacted on broker %d, which %s", topic.name, number, broker, why)
+        return
+
+
+def _partition(connection: Connection, topic: TopicView, number: int) -> PartitionView:
+    """The latest that is known of it. Raises UnknownTopic."""
+    found = connection.view.topics.get(topic.name)
+    if found is None or found.topic_id != topic.topic_id:
+        raise UnknownTopic(topic=topic.name)
+    return found.partitions[number]
 
 
 async def _compact(
@@ -305,7 +365,7 @@ async def _compact(
     deadline: Deadline,
     *,
     dry_run: bool,
-) -> tuple[dict[int, CompactedPartition], MillpondError | None]:
+) -> tuple[dict[int, admin_pb2.CompactedPartition], MillpondError | None]:
     request = admin_pb2.CompactTopicRequest(
         topic_id=topic.topic_id, partitions=group.values(), dry_run=dry_run
     )
@@ -314,7 +374,4 @@ async def _compact(
         response = await link.call(ADMIN, "CompactTopic", request, connection.left_s(deadline))
     except MillpondError as error:
         return {}, error
-    return {
-        part.partition: CompactedPartition(part.size_bytes, part.removed_bytes, part.removed_records)
-        for part in response.partitions
-    }, None
+    return {part.partition: part for part in response.partitions}, None

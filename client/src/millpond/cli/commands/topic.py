@@ -277,7 +277,8 @@ def compact(common: CommonOptions, name: str, *, dry_run: bool, partition: int |
     """Remove records of the topic NAME that a later one with the same key has replaced.
 
     The topic needs the setting cleanup_policy=compact or both. It is compacted by itself once half of it is
-    new; this does it now, and waits for it. Prints the size of each partition and what was removed from it.
+    new; this does it now, on every replica, and waits for it. Prints the size of each partition and what was
+    removed from it, and a warning for each replica that could not be compacted.
 
     Examples:
       millpond topic compact settings --dry-run
