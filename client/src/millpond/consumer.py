@@ -20,14 +20,17 @@ from millpond._core.cluster_view import ClusterView
 from millpond._core.consumer.cursor import Cursor
 from millpond._core.consumer.fetch_buffer import FetchedDivergence, FetchedGap
 from millpond._core.consumer.fetcher import Fetcher
+from millpond._core.consumer.options import check_choice, check_limits, checked_start, subscription_of
 from millpond._core.consumer.reader import RecordReader
 from millpond._core.consumer.record_batch import Reading, RecordBatch
-from millpond._core.consumer.subscription import Start, Subscription, assign
+from millpond._core.consumer.subscription import Start, assign
 from millpond._core.retry import Deadline
 from millpond._core.serdes import Deserializer, decode_with
-from millpond._core.timestamps import check_number, milliseconds
+from millpond._core.timestamps import milliseconds
+from millpond._transport.admin.ends import find_ends
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, check_partition, list_offsets
 from millpond._transport.connection import Connection
+from millpond._transport.consumer.beginnings import start_offset
 from millpond._transport.consumer.rack import rack_of
 from millpond._transport.consumer.stream import Fetching
 from millpond._transport.opening import Openable
@@ -89,7 +92,9 @@ class Consumer(Openable, Generic[K, V]):
     partitions: the partition numbers to read in each topic; by default all, including new ones.
     start: the position at which each partition starts: "beginning", "end", an offset, or a time (an aware
         datetime). Partitions created later are read from their beginning.
-    stop: with "end", iteration ends at the last record that could be read when the consumer was opened.
+    stop: with "end", iteration ends behind everything that was committed when the consumer was opened.
+        Opening waits for open transactions, and raises OperationTimeout if one holds up other records for
+        longer than the client's timeout.
     on_bad_record: what happens if a deserializer fails. "raise": DeserializationError is raised, and the
         position is past the record. "deliver": the record is returned with its raw bytes, and with `error`
         set.
@@ -129,21 +134,16 @@ class Consumer(Openable, Generic[K, V]):
         value_deserializer: Deserializer[V] | None = None,
     ) -> None:
         assert group is None, "a GroupConsumer has one"
-        _choice("commit", commit, ("auto", "manual"))
+        check_choice("commit", commit, ("auto", "manual"))
         if commit == "manual":
             _log.warning("commit='manual' has no effect without group=: this consumer keeps no position")
-        _choice("stop", stop, (None, "end"))
-        _choice("on_bad_record", on_bad_record, ("raise", "deliver"))
-        _choice("on_gap", on_gap, ("warn", "raise"))
-        _choice("isolation", isolation, ("committed", "uncommitted"))
-        check_number(buffer_bytes, "buffer_bytes")
-        check_number(trouble_timeout, "trouble_timeout")
-        if buffer_bytes < 1:
-            raise InvalidConfig(key="buffer_bytes", reason=f"must be at least 1, not {buffer_bytes}")
-        if not trouble_timeout > 0:
-            raise InvalidConfig(key="trouble_timeout", reason=f"must be above 0, not {trouble_timeout}")
-        self._subscription = _subscription(topics, pattern, partitions)
-        self._start = _checked_start(start)
+        check_choice("stop", stop, (None, "end"))
+        check_choice("on_bad_record", on_bad_record, ("raise", "deliver"))
+        check_choice("on_gap", on_gap, ("warn", "raise"))
+        check_choice("isolation", isolation, ("committed", "uncommitted"))
+        check_limits(buffer_bytes, trouble_timeout)
+        self._subscription = subscription_of(topics, pattern, partitions)
+        self._start = checked_start(start)
         self._stop = stop
         self._is_uncommitted = isolation == "uncommitted"
         self._connection = connection
@@ -172,7 +172,7 @@ class Consumer(Openable, Generic[K, V]):
         """The index in `_hand.records` up to which iteration need not let other tasks run."""
         self._since_yield = 0
         self.records_skipped = 0
-        """The number of offsets that retention deleted before they were read."""
+        """The number of records that retention deleted before they were read."""
 
     # --- opening and closing ---------------------------------------------------------------------------
 
@@ -210,10 +210,11 @@ class Consumer(Openable, Generic[K, V]):
                 )
                 for key in wanted
             ]
-            answers = await list_offsets(self._connection, questions, deadline)
+            ask = list_offsets if self._stop is None else find_ends
+            answers = await ask(self._connection, questions, deadline)
         for key in wanted:
             answer = answers.get(key)
-            offset = _start_offset(start, answer)
+            offset = start_offset(start, answer)
             if answer is not None and offset > answer.log_end:
                 # The broker would raise the same error, but with `stop` it would not be asked.
                 raise OffsetOutOfRange(
@@ -389,7 +390,7 @@ class Consumer(Openable, Generic[K, V]):
         self._check()
         if (offset is None) + (timestamp is None) + (to is None) != 2:
             raise TypeError("seek() takes exactly one of offset=, timestamp= and to=")
-        _choice("to", to, (None, "beginning", "end"))
+        check_choice("to", to, (None, "beginning", "end"))
         cursor = self._cursor_of(topic, partition)
         if offset is None:
             view = await self._connection.topic(topic, self._connection.deadline(timeout))
@@ -413,6 +414,42 @@ class Consumer(Openable, Generic[K, V]):
         self._until = 0
         self._fetching.moved()
 
+    def pause(self, *partitions: TopicPartition) -> None:
+        """Return no records of these partitions until `resume`; without any, of all that are read now.
+
+        Their positions stay, and other partitions go on. In a group, a pause ends when the consumer loses the
+        partition, and one that it does not read now is ignored. Raises as `position`.
+        """
+        for cursor in self._cursors_of(partitions):
+            self._hand.pause(cursor)
+        self._until = 0
+
+    def resume(self, *partitions: TopicPartition) -> None:
+        """Go on where these partitions were paused; without any, in all. Raises as `pause`."""
+        for cursor in self._cursors_of(partitions):
+            cursor.paused = False
+
+    @property
+    def paused(self) -> list[TopicPartition]:
+        """The partitions that are paused."""
+        return sorted(key for key, cursor in self._fetcher.cursors.items() if cursor.paused)
+
+    def _cursors_of(self, partitions: Sequence[TopicPartition]) -> list[Cursor]:
+        """The cursors to pause or resume. Subscriptions are planned again once the caller has done so."""
+        self._check()
+        assert self._fetching is not None, "checked"
+        found = []
+        for key in partitions or self.assignment:
+            if not isinstance(key, tuple) or len(key) != 2:
+                raise TypeError(f"{key!r} is not a partition, as TopicPartition('orders', 0) is")
+            try:
+                found.append(self._cursor_of(*key))
+            except InvalidRequest:
+                if not self._has_group:  # which may take a partition away at any moment
+                    raise
+        self._fetching.moved()
+        return found
+
     def _cursor_of(self, topic: str, partition: int) -> Cursor:
         cursor = self._fetcher.cursors.get(TopicPartition(topic, partition))
         if cursor is None:
@@ -430,8 +467,8 @@ class Consumer(Openable, Generic[K, V]):
         self._check()
         hand = self._hand
         if hand.at < len(hand.records):
-            await self._yield()
-        elif not await self._load(None, wait=True):
+            await self._yield()  # another task may seek or pause meanwhile
+        if hand.at >= len(hand.records) and not await self._load(None, wait=True):
             return False
         self._until = min(len(hand.records), hand.at + YIELD_RECORDS)
         self._since_yield += self._until - hand.at
@@ -546,55 +583,3 @@ class Batches(Generic[K, V]):
         if batch is None:
             raise StopAsyncIteration
         return batch
-
-
-def _choice(name: str, value: object, choices: tuple[object, ...]) -> None:
-    if value not in choices:
-        words = " or ".join(repr(choice) for choice in choices)
-        raise ValueError(f"{name}={value!r}; it takes {words}")
-
-
-def _subscription(
-    topics: tuple[str, ...], pattern: str | re.Pattern[str] | None, partitions: Sequence[int] | None
-) -> Subscription:
-    if isinstance(pattern, bytes) or (isinstance(pattern, re.Pattern) and isinstance(pattern.pattern, bytes)):
-        raise TypeError("pattern must be a str, or made of one, not bytes")
-    if not topics and pattern is None:
-        raise TypeError("a consumer takes topics, or pattern=")
-    for topic in topics:
-        if not isinstance(topic, str):
-            raise TypeError(f"topics must be str, not {type(topic).__name__}; pass each as its own argument")
-    try:
-        compiled = re.compile(pattern) if isinstance(pattern, str) else pattern
-    except re.error as error:
-        raise InvalidConfig(key="pattern", reason=str(error)) from None
-    if partitions is not None and not partitions:
-        raise ValueError("partitions=[] reads nothing; leave it out to read all")
-    for partition in partitions or ():
-        if type(partition) is not int:
-            raise TypeError(f"partitions must be int, not {type(partition).__name__}")
-    return Subscription(
-        tuple(dict.fromkeys(topics)),
-        compiled,
-        None if partitions is None else tuple(dict.fromkeys(partitions)),
-    )
-
-
-def _checked_start(start: Start) -> Start:
-    if isinstance(start, datetime):
-        milliseconds(start, "start")
-    elif isinstance(start, int) and not isinstance(start, bool):
-        if start < 0:
-            raise ValueError(f"start={start} is negative")
-    else:
-        _choice("start", start, ("beginning", "end"))
-    return start
-
-
-def _start_offset(start: Start, answer: OffsetAnswer | None) -> int:
-    if isinstance(start, int):
-        return start
-    if start == "beginning":
-        return 0 if answer is None else answer.log_start
-    assert answer is not None, "the leader was asked"
-    return answer.high_watermark if start == "end" else answer.of_time

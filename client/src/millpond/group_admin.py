@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from datetime import datetime
 from itertools import chain
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 from millpond._core.cluster_view import TopicView
 from millpond._core.retry import Deadline
@@ -25,6 +25,9 @@ from millpond._transport.connection import Connection
 from millpond.wire.errors import GroupNotEmpty, InvalidRequest, UnknownPartition, UnknownTopic
 from millpond.wire.names import check_group_name
 from millpond.wire.record import TopicPartition
+
+SHIFT_MAX: Final = 1 << 62
+"""More than any log has, and less than a request can carry."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -215,6 +218,11 @@ class GroupAdmin:
         timestamp = milliseconds(to, "to") if isinstance(to, datetime) else None
         numbers = range(len(view.partitions)) if partitions is None else partitions
         questions = [OffsetQuestion(view, number, timestamp) for number in numbers]
+        if shift is not None:
+            records = max(-SHIFT_MAX, min(shift, SHIFT_MAX))
+            questions = [
+                each._replace(next_offset=committed.get(each.partition), shift=records) for each in questions
+            ]
         answers = await list_offsets(self._connection, questions, deadline)
         offsets = {
             key: _target(answer, to, shift, committed.get(key.partition)) for key, answer in answers.items()
@@ -316,7 +324,9 @@ def _lag(end: OffsetAnswer, next_offset: int) -> int:
 
 
 def _target(answer: OffsetAnswer, to: object, shift: int | None, committed: int | None) -> int:
-    if shift is not None:
+    if shift is not None and answer.offset is not None:
+        wanted = answer.offset
+    elif shift is not None:  # a broker of an earlier version, which does not count records
         wanted = (answer.log_start if committed is None else committed) + shift
     elif isinstance(to, int):
         wanted = to

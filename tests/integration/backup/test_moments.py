@@ -8,6 +8,8 @@ import pytest
 import pytest_asyncio
 
 import millpond
+from millpond._transport.admin import ends
+from millpond._transport.backup import cut
 from millpond.backup import back_up, opened, restore, writing
 from millpond.errors import InvalidRequest, OperationTimeout, TopicExists
 from tests.integration.broker.serving import serving
@@ -27,17 +29,25 @@ async def values(client, topic):
         return [record.value async for record in consumer]
 
 
-async def test_what_was_committed_behind_an_open_transaction_is_waited_for_or_named(
+async def restored(client, store, *topics):
+    for topic in topics:
+        await client.admin.delete_topic(topic)
+    await restore(client, store)
+    return [await values(client, topic) for topic in topics]
+
+
+async def test_what_was_committed_behind_an_open_transaction_is_waited_for_or_the_backup_fails(
     client, tmp_path, monkeypatch
 ):
     await client.admin.create_topic("invoices", partitions=1)
-    logs, looks, has_looked = writing._Run._logs, [], asyncio.Event()
+    wait, waits = ends._wait, asyncio.Event()
 
-    async def counted(run, **options):
-        looks.append(await logs(run, **options))
-        if len(looks) == 2:
-            has_looked.set()
-        return looks[-1]
+    async def at_once(*arguments, until):
+        return await wait(*arguments, until=0.0)
+
+    async def noticed(*arguments, until):
+        waits.set()
+        return await wait(*arguments, until=until)
 
     async with (
         opened(str(tmp_path), is_new=True) as store,
@@ -47,19 +57,74 @@ async def test_what_was_committed_behind_an_open_transaction_is_waited_for_or_na
         async with slow.transaction() as transaction:
             await slow.send("invoices", b"aborted")
             await other.send("invoices", b"acknowledged")
-            monkeypatch.setattr(writing, "TRANSACTION_SECONDS_MAX", 0.0)
-            (note,) = (await back_up(client, store, topics=["invoices"])).notes
-            assert "follow an open transaction in invoices-0" in note
+            monkeypatch.setattr(ends, "_wait", at_once)
+            with pytest.raises(OperationTimeout, match="open in invoices-0"):
+                await back_up(client, store, topics=["invoices"])
+            assert await writing.snapshots(store) == []
 
-            monkeypatch.setattr(writing, "TRANSACTION_SECONDS_MAX", 60.0)
-            monkeypatch.setattr(writing._Run, "_logs", counted)
+            monkeypatch.setattr(ends, "_wait", noticed)
             saving = asyncio.create_task(back_up(client, store, topics=["invoices"]))
-            await asyncio.wait_for(has_looked.wait(), 60)
+            await asyncio.wait_for(waits.wait(), 60)
             await transaction.abort()
         assert (await saving).notes == ()
-        await client.admin.delete_topic("invoices")
-        await restore(client, store)
-    assert await values(client, "invoices") == [b"acknowledged"]
+        assert await restored(client, store, "invoices") == [[b"acknowledged"]]
+
+
+async def test_a_transaction_that_the_ends_divide_is_left_out_and_is_in_the_next_snapshot(
+    client, tmp_path, monkeypatch
+):
+    """Rule 25: one leader tells its end before a commit, and the other one after it."""
+    topics, find = ["debits", "credits"], cut.find_ends
+    for topic in topics:
+        await client.admin.create_topic(topic, partitions=1)
+    async with opened(str(tmp_path), is_new=True) as store, client.producer(transactional_id="bank") as bank:
+
+        async def pay(value):
+            async with bank.transaction():
+                for topic in topics:
+                    await bank.send(topic, value)
+
+        async def divided(connection, questions, deadline):
+            early = await find(connection, questions[:1], deadline)
+            await pay(b"meanwhile")
+            return early | await find(connection, questions[1:], deadline)
+
+        await pay(b"before")
+        with monkeypatch.context() as patched:
+            patched.setattr(cut, "find_ends", divided)
+            first = await back_up(client, store, topics=topics)
+        await back_up(client, store, topics=topics)
+        assert await restored(client, store, *topics) == 2 * [[b"before", b"meanwhile"]]
+        for topic in topics:
+            await client.admin.delete_topic(topic)
+        await restore(client, store, snapshot=first.id)
+    assert [await values(client, topic) for topic in topics] == 2 * [[b"before"]]
+
+
+@pytest.mark.parametrize("is_half_copied", [False, True])
+async def test_a_backup_has_every_key_although_compaction_passes_its_end(
+    client, tmp_path, monkeypatch, is_half_copied
+):
+    """Half way, compaction also joins batches that are copied with others that are not."""
+    topic, keys = f"balances-{is_half_copied}", [b"%d" % number for number in range(100)]
+    await client.admin.create_topic(topic, partitions=1, config={"cleanup_policy": "compact"})
+    copy, copies = writing._Run._copy, []
+
+    async def overtaken(run, key, end, at):
+        if not copies:
+            copies.append(await copy(run, key, 50, at) if is_half_copied else None)
+            await producer.send_many(topic, [b"new"] * 40, keys=keys[30:70])
+            await client.admin.compact_topic(topic)
+        await copy(run, key, end, at)
+
+    async with opened(str(tmp_path), is_new=True) as store, client.producer() as producer:
+        for start in range(0, 100, 5):
+            await producer.send_many(topic, [b"old"] * 5, keys=keys[start : start + 5])
+        monkeypatch.setattr(writing._Run, "_copy", overtaken)
+        await back_up(client, store, topics=[topic])
+        await restored(client, store, topic)
+    async with client.table(topic) as table:
+        assert table.copy() == dict.fromkeys(keys, b"old") | dict.fromkeys(keys[30:70], b"new")
 
 
 async def test_a_restore_that_was_interrupted_while_it_opened_topics_is_completed(

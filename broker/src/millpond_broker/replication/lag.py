@@ -50,19 +50,18 @@ def lag_at(partition: Partition, next_offset: int) -> Lag:
 def _lag_at(partition: Partition, next_offset: int, known: _SameTime | None) -> tuple[Lag, _SameTime | None]:
     bounds, _ = partition.offsets(None)
     offset = max(next_offset, bounds.log_start)
-    records = max(0, bounds.high_watermark - offset)
-    transactions = partition.leading()[0].producers.transactions
-    if records and transactions:
-        records = max(0, records - transactions.count_hidden(offset, bounds.high_watermark))
+    records = partition.leading()[0].producers.transactions.count_records(offset, bounds.high_watermark)
     if not records:
         return Lag(0, None), known
     if known is None or not known.start <= offset < known.end:
-        known = _time_at(partition, offset)
+        _, known = _first_record(partition, offset)
     return Lag(records, None if known is None else known.timestamp), known
 
 
-def _time_at(partition: Partition, offset: int) -> _SameTime | None:
-    """The first record from this offset on, and those behind it that are known to have its timestamp."""
+def _first_record(partition: Partition, offset: int) -> tuple[int, _SameTime | None]:
+    """The offset of the first record from this one on, and those behind it that are known to have its
+    timestamp. If none is found: how far there is none, and None.
+    """
     transactions = partition.leading()[0].producers.transactions
     decoded = 0
     for _ in range(PASSED_MAX):
@@ -72,17 +71,47 @@ def _time_at(partition: Partition, offset: int) -> _SameTime | None:
                 offset = header.next_offset
                 continue
             if (decoded := decoded + 1) > BATCHES_MAX:
-                return None
+                return offset, None
             try:
                 timestamps, offsets = decode_times(stored.batch)
             except CorruptBatch:  # its producer encoded it so; the header was checked
-                return _SameTime(offset, header.next_offset, header.base_timestamp)
+                return offset, _SameTime(offset, header.next_offset, header.base_timestamp)
             first = bisect_left(offsets, offset)
             if first < len(offsets):
                 is_same = min(timestamps) == max(timestamps)
-                return _SameTime(offset, header.next_offset if is_same else offset + 1, timestamps[first])
+                end = header.next_offset if is_same else offset + 1
+                return offsets[first], _SameTime(offset, end, timestamps[first])
             offset = header.next_offset
-    return None
+    return offset, None
+
+
+class Counter:
+    """Counts the records of a partition for one request. Raises as `lag_at`."""
+
+    def __init__(self, partition: Partition, now_ms: int) -> None:
+        self._partition = partition
+        self._now_ms = now_ms
+        self._transactions = partition.leading()[0].producers.transactions
+        self._bounds = partition.bounds()
+
+    def waiting(self, next_offset: int) -> tuple[int, int, int]:
+        """The age in ms of the first record from this offset on, their number, and up to where there is
+        none.
+        """
+        offset, end = max(next_offset, self._bounds.log_start), self._bounds.high_watermark
+        if not (records := self._transactions.count_records(offset, end)):
+            return 0, 0, max(offset, end)
+        first, known = _first_record(self._partition, offset)
+        lag = Lag(records, None if known is None else known.timestamp)
+        return round(lag.seconds(self._now_ms) * 1000), records, first
+
+    def held(self) -> int:
+        """How many records only wait for open transactions before them."""
+        return self._transactions.count_held(self._bounds.high_watermark)
+
+    def shifted(self, offset: int, records: int) -> int:
+        """The position that is so many records later, or earlier if negative, within what can be read."""
+        return self._transactions.shifted(offset, records, self._bounds.log_start, self._partition.stable_end)
 
 
 class LagReader:

@@ -75,4 +75,6 @@ def _fetched(fetched: Fetched) -> fetch_pb2.Fetched:
         log_start=0 if bounds is None else bounds.log_start,
         error=None if fetched.error is None else error_detail(fetched.error),
         diverged_at=fetched.diverged_at,
+        compacted_to=fetched.compacted_to or None,
+        hidden_offsets=fetched.hidden_offsets or None,
     )

@@ -55,11 +55,13 @@ class OffsetService:
                 bounds, offset = self._broker.offsets(*asked, timestamp)
             else:
                 self._broker.queues().transactions.check_sure(*asked)
-            waiting_ms, records = (
-                self._broker.waiting(*asked, query.next_offset)
-                if query.HasField("next_offset")
-                else (None, None)
+            counter = self._broker.counter(*asked)
+            waiting_ms, records, next_record = (
+                counter.waiting(query.next_offset) if query.HasField("next_offset") else (None, None, None)
             )
+            if query.HasField("shift"):
+                position = max(0, query.next_offset) if query.HasField("next_offset") else stable.log_start
+                offset = counter.shifted(position, query.shift)
             replica_ends = (
                 self._broker.topics().replica_ends(query.topic_id, query.partition)
                 if query.with_replicas
@@ -77,6 +79,8 @@ class OffsetService:
             waiting_records=records,
             last_stable=stable.high_watermark,
             replica_ends=replica_ends,
+            held_records=counter.held(),
+            next_record=next_record,
         )
 
     def _written(self, query: offsets_pb2.OffsetQuery, offset: int) -> offsets_pb2.WrittenTimes:

@@ -36,7 +36,7 @@ from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import BrokerMetrics, Gauge
 from millpond_broker.peers.port import Peer, PeerStreams, Purpose
 from millpond_broker.replication.cleaner import Cleaning
-from millpond_broker.replication.lag import lag_at
+from millpond_broker.replication.lag import Counter
 from millpond_broker.replication.partition import Bounds
 from millpond_broker.replication.replica_manager import Partitions, PartitionsOptions
 from millpond_broker.replication.troubles import LOOK_SECONDS, Troubles
@@ -547,12 +547,9 @@ class Broker:
         """See `Partition.offsets`. Raises as `Partitions.find` and `Log.find_time`."""
         return self._serving().find(topic_id, number).offsets(timestamp, is_committed=is_committed)
 
-    def waiting(self, topic_id: bytes, number: int, next_offset: int) -> tuple[int, int]:
-        """Return the age in ms of the first record from this offset on, and how many there are; 0 without
-        any. Raises as `lag_at`.
-        """
-        lag = lag_at(self._serving().find(topic_id, number), next_offset)
-        return round(lag.seconds(self._clock.now_ms()) * 1000), lag.records
+    def counter(self, topic_id: bytes, number: int) -> Counter:
+        """Return what counts the records of a partition. Raises as `Partitions.find`, and NotLeader."""
+        return Counter(self._serving().find(topic_id, number), self._clock.now_ms())
 
     async def new_producer_id(self) -> int:
         """Return an id that no other producer of this cluster has ever had."""

@@ -15,9 +15,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from millpond.wire.errors import InvalidRequest, MillpondError
+from millpond.wire.errors import InvalidRequest, MillpondError, OffsetOutOfRange
 from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.replication.follower_reads import read_as_follower
+from millpond_broker.replication.lag import hidden_in
 from millpond_broker.replication.partition import Bounds, Partition
 from millpond_broker.replication.replica_manager import Partitions
 from millpond_broker.serving.quotas import Hold
@@ -48,6 +49,10 @@ class Fetched(NamedTuple):
     error: MillpondError | None
     diverged_at: int | None = None
     """The offset from which the log lacks records that the consumer has read."""
+    compacted_to: int = 0
+    """A reader that stops before this offset may lack keys (rule 24)."""
+    hidden_offsets: int = 0
+    """Of the offsets between the subscription and a later log start, those that were no records."""
 
 
 class FetchMessage(NamedTuple):
@@ -213,9 +218,15 @@ class FetchSession:
         self._error = error
         self._wake.set()
 
-    def _end(self, handle: int, error: MillpondError | None, diverged_at: int | None = None) -> None:
+    def _end(
+        self,
+        handle: int,
+        error: MillpondError | None,
+        diverged_at: int | None = None,
+        hidden_offsets: int = 0,
+    ) -> None:
         self._subscriptions.pop(handle, None)
-        self._ends.append(Fetched(handle, b"", None, error, diverged_at))
+        self._ends.append(Fetched(handle, b"", None, error, diverged_at, hidden_offsets=hidden_offsets))
         self._wake.set()
 
     # --- answers --------------------------------------------------------------------------------------
@@ -272,7 +283,12 @@ class FetchSession:
                     is_uncommitted=subscription.is_uncommitted,
                 )
         except MillpondError as error:
-            self._end(subscription.handle, error)
+            hidden = (
+                hidden_in(partition)(error.offset, error.log_start)
+                if isinstance(error, OffsetOutOfRange)
+                else 0
+            )
+            self._end(subscription.handle, error, hidden_offsets=hidden)
             return None
         if not stored:
             partition.watch(subscription)
@@ -291,7 +307,14 @@ class FetchSession:
         else:
             partition.watch(subscription)
         self._metrics.fetched(partition.name.topic, len(stored), len(batches))
-        return Fetched(subscription.handle, batches, bounds, None)
+        return Fetched(
+            subscription.handle,
+            batches,
+            bounds,
+            None,
+            None,
+            min(_compacted_to(partition), bounds.high_watermark),
+        )
 
     def close(self) -> None:
         """Release all subscriptions after the stream has ended."""
@@ -299,3 +322,11 @@ class FetchSession:
             subscription.partition.unwatch(subscription)
         self._subscriptions.clear()
         self._ready.clear()
+
+
+def _compacted_to(partition: Partition) -> int:
+    """What a leader has copied as a follower may have been compacted elsewhere."""
+    log, leader = partition.log, partition.leader
+    if log is None or log.options.compaction is None:
+        return 0
+    return log.compacted_to if leader is None else max(log.compacted_to, leader.epoch_start)

@@ -146,6 +146,7 @@ class LogCleaning(LogState):
         compacted, clean_end = self.compacted, job.rules.clean_end
         settled_below = max(compacted.settled_below, job.rules.settled_below)
         self._noted_high_watermark = max(self._noted_high_watermark, clean_end)
+        self.compacted_to = max(self.compacted_to, clean_end)
         with self._health.safely():
             if (
                 settled_below != compacted.settled_below

@@ -40,6 +40,9 @@ class LogState:
         # The log end after the latest truncation: of the batches appended before, only those below it were
         # kept.
         self.generation_start = 0
+        # Compaction may have removed records in favour of later ones below this offset (rule 24). A pass
+        # stores a high watermark that covers it before it replaces anything.
+        self.compacted_to = found.checkpoint.high_watermark if found.checkpoint.may_have_gaps else 0
         self.epochs = found.epochs
         self.producers = found.producers
         self._files = files

@@ -339,7 +339,7 @@ class _Restore:
             parts = (
                 nothing_in(bounds.log_end, copy.end)
                 if piece is None
-                else parts_of(await self._read(piece), bounds.log_end)
+                else parts_of(await self._read(piece), bounds.log_end, {*self._snapshot.left_out})
             )
             bounds = await self._append(key, bounds, parts)
         if bounds.log_start < copy.log_start:

@@ -2,7 +2,8 @@
 
 What groups and queues have committed is read first, then where the logs end, and then the records up to
 there. So no position of a snapshot lies past its records. Only what earlier snapshots lack is copied, and a
-run that was interrupted goes on where it was.
+run that was interrupted goes on where it was. If compaction passes an end meanwhile, all of this is done
+again, for what has come since (rule 25).
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 from crc32c import crc32c
@@ -29,8 +31,9 @@ from millpond._core.backup.snapshot import (
     encode,
 )
 from millpond._core.queue_lanes import dead_letters, lanes
-from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, list_offsets
+from millpond._transport.admin.offsets import OffsetQuestion
 from millpond._transport.backup import calls
+from millpond._transport.backup.cut import Cut, find_cut
 from millpond._transport.backup.records import Diverged, RecordReader
 from millpond.backup.schemas import read_schemas
 from millpond.backup.store import (
@@ -44,7 +47,7 @@ from millpond.backup.store import (
     sizes_in,
 )
 from millpond.client import Client
-from millpond.wire.errors import CorruptBatch, OffsetOutOfRange, UnknownTopic
+from millpond.wire.errors import BrokerNotReady, CorruptBatch, OffsetOutOfRange, UnknownTopic
 from millpond.wire.record import TopicPartition
 from millpond.wire.schedules import PARTITIONS, SCHEDULED_TOPIC
 from millpond.wire.schemas import SCHEMAS_TOPIC
@@ -58,9 +61,8 @@ SAVE_SECONDS: Final = 30.0
 """Between two notes of how far a run is."""
 LAST_NOTE_SECONDS: Final = 10.0
 """That a run which has failed may take to save how far it was."""
-TRANSACTION_SECONDS_MAX: Final = 10.0
-"""How long open transactions are waited for. One that hangs must not prevent backups."""
-LOOK_SECONDS: Final = 0.2
+ROUNDS_MAX: Final = 20
+"""How often a run reads on because compaction has passed its ends. Each round has less to copy."""
 
 
 class Progress(Protocol):
@@ -150,8 +152,8 @@ async def back_up(
     many snapshots stay of those with the same topics; earlier ones go first, which makes room on a full disk.
     With `dry_run`, nothing is written, and the result says what would be.
 
-    The client needs the right to administer the cluster. Raises UnknownTopic, OSError, and what the brokers
-    report.
+    The client needs the right to administer the cluster. Raises UnknownTopic, OSError, what the brokers
+    report, and OperationTimeout if committed records wait behind a transaction that does not end.
     """
     if keep is not None and not dry_run:
         await prune(store, keep, _choice(topics))
@@ -222,23 +224,30 @@ class _Run:
         connection = self._connection
         stored = await calls.read_metadata(connection, connection.deadline(None))
         self._topics = self._chosen(stored.topics, topics)
-        # In this order: see the module.
-        positions = await calls.read_positions(connection, connection.deadline(None))
-        queues = await self._read_queues(stored.requests.get("queues", ()))
-        scheduled, waiting = ((), 0) if is_dry else await self._read_scheduled()
-        wanted = await self._plan(before, files)
-        new_records = sum(each.end - each.copy.end for each in wanted.values())
+        new_records = rounds = 0
+        while True:
+            rounds += 1
+            # In this order: see the module.
+            positions = await calls.read_positions(connection, connection.deadline(None))
+            queues = await self._read_queues(stored.requests.get("queues", ()))
+            scheduled, waiting = ((), 0) if is_dry else await self._read_scheduled()
+            cut = await self._cut()
+            wanted = self._plan(cut, before, files)
+            new_records += sum(max(0, each.end - each.copy.end) for each in wanted.values())
+            if is_dry:
+                break
+            if rounds == 1:
+                self._progress.begin(new_records)
+            await self._copy_all(wanted, cut)
+            if not cut.is_spoilt:
+                break
+            if rounds == ROUNDS_MAX:
+                await self._save_progress()
+                raise BrokerNotReady(
+                    reason="topics are compacted or trimmed faster than the backup reads them"
+                )
         requests = {**stored.requests}
         if not is_dry:
-            self._progress.begin(new_records)
-            try:
-                await self._copy_all(wanted)
-                await self._writer.flush()
-            except BaseException:  # of any kind, also an interrupt: re-raised
-                with suppress(OSError, TimeoutError):
-                    async with asyncio.timeout(LAST_NOTE_SECONDS):
-                        await self._save_progress()
-                raise
             self._leave_out_deleted()
             wanted = {key: each for key, each in wanted.items() if key.topic in self._topics}
             if SCHEMAS_TOPIC in connection.view.topics:  # last, because records name them
@@ -250,6 +259,7 @@ class _Run:
             queues=tuple(each for each in queues if each.topic in self._topics),
             scheduled=scheduled,
             requests=requests,
+            left_out=cut.late.left_out(),
         )
         if not is_dry:
             await self._store.write(f"{SNAPSHOTS}/{self._id}", encode(snapshot))
@@ -348,7 +358,7 @@ class _Run:
 
     async def _read_scheduled(self) -> tuple[tuple[Piece, ...], int]:
         """Write the messages that wait to files. Return their pieces, and how many there are."""
-        pieces, count = [], 0
+        pieces, waiting = [], 0
         there = SCHEDULED_TOPIC in self._connection.view.topics
         for partition in range(PARTITIONS if there else 0):
             offset: int | None = None
@@ -356,50 +366,34 @@ class _Run:
                 data, messages, offset = await calls.read_scheduled(self._connection, partition, offset)
                 if messages:
                     pieces.append(await self._writer.add([data], partition, partition + 1))
-                    count += messages
+                    waiting += messages
                 if offset is None:
                     break
-        return tuple(pieces), count
+        return tuple(pieces), waiting
 
-    async def _logs(self, *, uncommitted: bool = False) -> dict[TopicPartition, OffsetAnswer]:
-        connection = self._connection
+    async def _cut(self) -> Cut:
         self._leave_out_deleted()
-        answers = None
-        while answers is None:
-            known = {name: connection.view.topics[name] for name in self._topics}
+        while True:
             questions = [
-                OffsetQuestion(known[name], partition, uncommitted=uncommitted)
+                OffsetQuestion(self._connection.view.topics[name], partition)
                 for name, topic in self._topics.items()
                 for partition in range(topic.request["partitions"])  # later ones are for the next snapshot
             ]
             try:
-                answers = await list_offsets(connection, questions, connection.deadline(None))
+                return await find_cut(self._connection, questions)
             except UnknownTopic:
                 if not self._leave_out_deleted():
                     raise
-        return answers
 
-    async def _decided_logs(self) -> dict[TopicPartition, OffsetAnswer]:
-        """The logs, once the transactions that are open now have ended. Behind one of those may lie the
-        output of another, whose offsets were read already: a restore without it would lose these records.
-        """
-        written, until = await self._logs(uncommitted=True), time.monotonic() + TRANSACTION_SECONDS_MAX
-        while True:
-            logs = await self._logs()
-            held = [key for key, log in logs.items() if log.high_watermark < written[key].high_watermark]
-            if not held:
-                return logs
-            if time.monotonic() >= until:
-                where = ", ".join(f"{key.topic}-{key.partition}" for key in sorted(held))
-                self._notes.append(f"left out: records that follow an open transaction in {where}")
-                return logs
-            await asyncio.sleep(LOOK_SECONDS)
-
-    async def _plan(self, before: Mapping[str, TopicCopy], files: set[str]) -> dict[TopicPartition, _Wanted]:
-        answers = await self._decided_logs()
+    def _plan(
+        self, cut: Cut, before: Mapping[str, TopicCopy], files: set[str]
+    ) -> dict[TopicPartition, _Wanted]:
         self._leave_out_deleted()
         known, wanted = self._connection.view.topics, {}
-        for key, answer in sorted(item for item in answers.items() if item[0].topic in self._topics):
+        for key, answer in sorted(item for item in cut.ends.items() if item[0].topic in self._topics):
+            if (own := self._copies.get(key)) is not None and answer.log_start <= own.end:
+                wanted[key] = _Wanted(own.from_here_on(answer.log_start), answer.high_watermark)
+                continue
             topic, copied = known[key.topic], before.get(known[key.topic].topic_id.hex())
             has_copy = copied is not None and key.partition < len(copied.partitions)
             copy = usable(
@@ -431,19 +425,27 @@ class _Run:
 
     # --- copying --------------------------------------------------------------------------------------
 
-    async def _copy_all(self, wanted: Mapping[TopicPartition, _Wanted]) -> None:
+    async def _copy_all(self, wanted: Mapping[TopicPartition, _Wanted], cut: Cut) -> None:
         self._copies = {key: each.copy for key, each in wanted.items()}
 
-        async def copy(key: TopicPartition) -> None:
+        async def unless_deleted(work: Callable[[TopicPartition], Any], key: TopicPartition) -> None:
             try:
-                await self._copy(key, wanted[key].end)
+                await work(key)
             except UnknownTopic:
                 if not self._is_deleted(key.topic):
                     raise
 
-        await side_by_side(copy, wanted)
+        try:
+            for work in (cut.scan, lambda key: self._copy(key, wanted[key].end, cut)):
+                await side_by_side(partial(unless_deleted, work), wanted)
+            await self._writer.flush()
+        except BaseException:  # of any kind, also an interrupt: re-raised
+            with suppress(OSError, TimeoutError):
+                async with asyncio.timeout(LAST_NOTE_SECONDS):
+                    await self._save_progress()
+            raise
 
-    async def _copy(self, key: TopicPartition, end: int) -> None:
+    async def _copy(self, key: TopicPartition, end: int, cut: Cut) -> None:
         """Copy what a partition lacks. What the log has lost or dropped meanwhile is left out."""
         topic = calls.topic_of(self._connection, key.topic)
         term = topic.partitions[key.partition].leader_epoch
@@ -461,7 +463,8 @@ class _Run:
                     last_epoch=copy.last_epoch,
                 ) as reader:
                     await self._read(key, reader)
-                self._copies[key] = replace(self._copies[key], end=end, term=term)
+                cut.check(key, reader)
+                self._copies[key] = replace(self._copies[key], end=max(end, reader.offset), term=term)
             except Diverged as error:
                 self._copies[key] = self._copies[key].up_to(error.offset)
             except OffsetOutOfRange as error:

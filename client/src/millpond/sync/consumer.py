@@ -76,7 +76,7 @@ class Consumer(Closing, Generic[K, V]):
 
     @property
     def records_skipped(self) -> int:
-        """The number of offsets that retention deleted before they were read."""
+        """The number of records that retention deleted before they were read."""
         return self._inner.records_skipped
 
     def commit(
@@ -121,6 +121,22 @@ class Consumer(Closing, Generic[K, V]):
             self._inner.seek, topic, partition, offset=offset, timestamp=timestamp, to=to, timeout=timeout
         )
         self._thread.run(seek)
+
+    def pause(self, *partitions: TopicPartition) -> None:
+        """Return no records of these partitions until `resume`; without any, of all that are read now."""
+        self._check()
+        self._thread.call(lambda: self._inner.pause(*partitions))
+
+    def resume(self, *partitions: TopicPartition) -> None:
+        """Go on where these partitions were paused; without any, in all."""
+        self._check()
+        self._thread.call(lambda: self._inner.resume(*partitions))
+
+    @property
+    def paused(self) -> list[TopicPartition]:
+        """The partitions that are paused."""
+        self._check()
+        return self._thread.call(lambda: self._inner.paused)
 
     def close(self, timeout: float | None = None) -> None:
         """End its streams and tasks, within `timeout` seconds if given. Closing again does nothing."""

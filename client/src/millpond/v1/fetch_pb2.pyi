@@ -46,17 +46,21 @@ class FetchResponse(_message.Message):
     def __init__(self, fetched: _Optional[_Iterable[_Union[Fetched, _Mapping]]] = ..., pong: _Optional[int] = ...) -> None: ...
 
 class Fetched(_message.Message):
-    __slots__ = ("handle", "batches", "high_watermark", "log_start", "error", "diverged_at")
+    __slots__ = ("handle", "batches", "high_watermark", "log_start", "error", "diverged_at", "compacted_to", "hidden_offsets")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     BATCHES_FIELD_NUMBER: _ClassVar[int]
     HIGH_WATERMARK_FIELD_NUMBER: _ClassVar[int]
     LOG_START_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     DIVERGED_AT_FIELD_NUMBER: _ClassVar[int]
+    COMPACTED_TO_FIELD_NUMBER: _ClassVar[int]
+    HIDDEN_OFFSETS_FIELD_NUMBER: _ClassVar[int]
     handle: int
     batches: bytes
     high_watermark: int
     log_start: int
     error: _errors_pb2.ErrorDetail
     diverged_at: int
-    def __init__(self, handle: _Optional[int] = ..., batches: _Optional[bytes] = ..., high_watermark: _Optional[int] = ..., log_start: _Optional[int] = ..., error: _Optional[_Union[_errors_pb2.ErrorDetail, _Mapping]] = ..., diverged_at: _Optional[int] = ...) -> None: ...
+    compacted_to: int
+    hidden_offsets: int
+    def __init__(self, handle: _Optional[int] = ..., batches: _Optional[bytes] = ..., high_watermark: _Optional[int] = ..., log_start: _Optional[int] = ..., error: _Optional[_Union[_errors_pb2.ErrorDetail, _Mapping]] = ..., diverged_at: _Optional[int] = ..., compacted_to: _Optional[int] = ..., hidden_offsets: _Optional[int] = ...) -> None: ...

@@ -14,7 +14,7 @@ class ListOffsetsRequest(_message.Message):
     def __init__(self, queries: _Optional[_Iterable[_Union[OffsetQuery, _Mapping]]] = ...) -> None: ...
 
 class OffsetQuery(_message.Message):
-    __slots__ = ("topic_id", "partition", "timestamp", "next_offset", "written", "uncommitted", "with_replicas")
+    __slots__ = ("topic_id", "partition", "timestamp", "next_offset", "written", "uncommitted", "with_replicas", "shift")
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     TIMESTAMP_FIELD_NUMBER: _ClassVar[int]
@@ -22,6 +22,7 @@ class OffsetQuery(_message.Message):
     WRITTEN_FIELD_NUMBER: _ClassVar[int]
     UNCOMMITTED_FIELD_NUMBER: _ClassVar[int]
     WITH_REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    SHIFT_FIELD_NUMBER: _ClassVar[int]
     topic_id: bytes
     partition: int
     timestamp: int
@@ -29,7 +30,8 @@ class OffsetQuery(_message.Message):
     written: _containers.RepeatedScalarFieldContainer[int]
     uncommitted: bool
     with_replicas: bool
-    def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., timestamp: _Optional[int] = ..., next_offset: _Optional[int] = ..., written: _Optional[_Iterable[int]] = ..., uncommitted: bool = ..., with_replicas: bool = ...) -> None: ...
+    shift: int
+    def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., timestamp: _Optional[int] = ..., next_offset: _Optional[int] = ..., written: _Optional[_Iterable[int]] = ..., uncommitted: bool = ..., with_replicas: bool = ..., shift: _Optional[int] = ...) -> None: ...
 
 class ListOffsetsResponse(_message.Message):
     __slots__ = ("offsets",)
@@ -38,7 +40,7 @@ class ListOffsetsResponse(_message.Message):
     def __init__(self, offsets: _Optional[_Iterable[_Union[PartitionOffsets, _Mapping]]] = ...) -> None: ...
 
 class PartitionOffsets(_message.Message):
-    __slots__ = ("log_start", "high_watermark", "log_end", "offset", "error", "waiting_ms", "written", "waiting_records", "last_stable", "replica_ends")
+    __slots__ = ("log_start", "high_watermark", "log_end", "offset", "error", "waiting_ms", "written", "waiting_records", "last_stable", "replica_ends", "held_records", "next_record")
     class ReplicaEndsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -56,6 +58,8 @@ class PartitionOffsets(_message.Message):
     WAITING_RECORDS_FIELD_NUMBER: _ClassVar[int]
     LAST_STABLE_FIELD_NUMBER: _ClassVar[int]
     REPLICA_ENDS_FIELD_NUMBER: _ClassVar[int]
+    HELD_RECORDS_FIELD_NUMBER: _ClassVar[int]
+    NEXT_RECORD_FIELD_NUMBER: _ClassVar[int]
     log_start: int
     high_watermark: int
     log_end: int
@@ -66,7 +70,9 @@ class PartitionOffsets(_message.Message):
     waiting_records: int
     last_stable: int
     replica_ends: _containers.ScalarMap[int, int]
-    def __init__(self, log_start: _Optional[int] = ..., high_watermark: _Optional[int] = ..., log_end: _Optional[int] = ..., offset: _Optional[int] = ..., error: _Optional[_Union[_errors_pb2.ErrorDetail, _Mapping]] = ..., waiting_ms: _Optional[int] = ..., written: _Optional[_Iterable[_Union[WrittenTimes, _Mapping]]] = ..., waiting_records: _Optional[int] = ..., last_stable: _Optional[int] = ..., replica_ends: _Optional[_Mapping[int, int]] = ...) -> None: ...
+    held_records: int
+    next_record: int
+    def __init__(self, log_start: _Optional[int] = ..., high_watermark: _Optional[int] = ..., log_end: _Optional[int] = ..., offset: _Optional[int] = ..., error: _Optional[_Union[_errors_pb2.ErrorDetail, _Mapping]] = ..., waiting_ms: _Optional[int] = ..., written: _Optional[_Iterable[_Union[WrittenTimes, _Mapping]]] = ..., waiting_records: _Optional[int] = ..., last_stable: _Optional[int] = ..., replica_ends: _Optional[_Mapping[int, int]] = ..., held_records: _Optional[int] = ..., next_record: _Optional[int] = ...) -> None: ...
 
 class WrittenTimes(_message.Message):
     __slots__ = ("received_ms", "appended_us", "acknowledged_us")

@@ -121,3 +121,22 @@ def test_retention_spares_what_a_transaction_has_held_up_until_it_could_be_read(
     assert written.transactions.kept_from(5, 999 + log.READING_MS) == 1
     assert written.transactions.kept_from(5, 1000 + log.READING_MS) == 2
     assert written.transactions.kept_from(5, 1000 + 2 * log.READING_MS) == 5
+
+
+def test_a_record_among_forgotten_markers_is_never_taken_for_one() -> None:
+    written = Log()
+    for epoch in range(2 * log.MARKERS_MAX):
+        transaction = FIRST._replace(epoch=epoch)
+        written.write(transaction)
+        written.mark(transaction, is_committed=True)
+    assert all(written.transactions.count_records(at, at + 2) for at in range(written.end - 1))
+
+
+def test_the_latest_aborted_offsets_are_remembered_after_they_have_gone() -> None:
+    written = Log()
+    for epoch in range(log.GONE_RANGES_MAX + 5):
+        transaction = FIRST._replace(epoch=epoch)
+        written.write(transaction)
+        written.mark(transaction, is_committed=False)
+    written.transactions.forget_before(written.end)
+    assert written.transactions.count_records(0, written.end) == 5

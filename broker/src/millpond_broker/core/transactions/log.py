@@ -11,6 +11,7 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from millpond.wire.batch import Batch, DecodedBatch, seal
@@ -21,7 +22,11 @@ from millpond_broker.core.queues.offsets import OffsetSet, Range
 
 MARKERS_MAX: Final = 4000
 """Markers whose offsets are remembered one by one, to count the records behind a reader's position. Of older
-ones every second is forgotten, again and again, and the count for a reader that far behind is an estimate.
+ones every second is forgotten, again and again, and a reader that far behind may be told a few more.
+"""
+GONE_RANGES_MAX: Final = 1000
+"""Ranges of aborted offsets that are remembered after their batches have gone, so that a reader is not told
+that it has missed them.
 """
 READING_MS: Final = 30_000
 """How long retention spares what a transaction has held up, once that has ended. Its readers could not have
@@ -140,21 +145,43 @@ class LogTransactions:
             self._counts = self._counts[:half:2] + self._counts[half:]
 
     def count_hidden(self, start: int, end: int) -> int:
-        """How many of these offsets are not records for readers: those of markers and of aborted batches."""
+        """How many of these offsets are not records for readers: those of markers and of aborted batches.
+        Never too many, so that no lost record passes for a marker.
+        """
         aborted = sum(part.end - part.start for part in self.aborted.within(start, end))
-        return aborted + self._markers_before(end) - self._markers_before(start)
+        first, last = bisect_left(self._markers, start), bisect_left(self._markers, end) - 1
+        return aborted + (self._counts[last] - self._counts[first] + 1 if first <= last else 0)
 
-    def _markers_before(self, offset: int) -> int:
-        at = bisect_left(self._markers, offset)
-        return self._counts[at - 1] if at else 0
+    def count_records(self, start: int, end: int) -> int:
+        """How many of these offsets are records for readers, or will be if their transactions commit."""
+        return max(0, end - start - self.count_hidden(start, end))
+
+    def count_held(self, high_watermark: int) -> int:
+        """How many records only wait for open transactions before them."""
+        start = self.stable_end(high_watermark)
+        undecided = (part for offsets in self.open.values() for part in offsets.within(start, high_watermark))
+        return max(
+            0, self.count_records(start, high_watermark) - sum(end - first for first, end in undecided)
+        )
+
+    def shifted(self, offset: int, records: int, start: int, end: int) -> int:
+        """The nearest offset that is so many records later, or earlier if negative, from `start` to `end`."""
+        if records < 0:
+            earlier = range(offset, start, -1)
+            found = offset - bisect_left(earlier, -records, key=lambda at: self.count_records(at, offset))
+        else:
+            found = offset + bisect_left(range(offset, end), records, key=partial(self.count_records, offset))
+        return min(max(found, start), end)
 
     def is_aborted(self, header: BatchHeader) -> bool:
         """Whether a batch belongs to an aborted transaction."""
         return bool(header.attributes & Attributes.TRANSACTIONAL) and header.base_offset in self.aborted
 
-    def forget_before(self, log_start: int) -> None:
-        """The log begins there now."""
-        self.aborted.discard(0, log_start)
+    def forget_before(self, offset: int) -> None:
+        """The log has no aborted batches before this offset any more."""
+        gone = list(self.aborted.within(0, offset))
+        if len(gone) > GONE_RANGES_MAX:
+            self.aborted.discard(0, gone[-GONE_RANGES_MAX - 1].end)
 
     # --- snapshots ------------------------------------------------------------------------------------
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from bisect import bisect_left
+from collections.abc import Container, Iterator
 from typing import Final, NamedTuple
 
-from millpond.wire.batch import ANONYMOUS, DecodedBatch, parse_batch, seal
-from millpond.wire.compacted import rewritten
+from millpond.wire.batch import ANONYMOUS, Batch, DecodedBatch, decode_batch, parse_batch, seal
+from millpond.wire.compacted import delete_at_ms, rewritten
 from millpond.wire.compression import Codec
 from millpond.wire.errors import CorruptBatch
 from millpond.wire.header import (
@@ -35,9 +36,9 @@ class Part(NamedTuple):
     end: int
 
 
-def parts_of(data: bytes, offset: int) -> Iterator[Part]:
+def parts_of(data: bytes, offset: int, left_out: Container[tuple[int, int]] = ()) -> Iterator[Part]:
     """Yield the batches from this offset on, as much at a time as one request has. Their checksums are
-    verified.
+    verified. Those of the transactions `left_out` come as if they were aborted.
 
     They lose the ids of their producers: the other cluster may give the same ids to others, whose batches it
     would take for repeated ones. Raises CorruptBatch, also for a batch that begins before `offset` and ends
@@ -60,7 +61,11 @@ def parts_of(data: bytes, offset: int) -> Iterator[Part]:
             yield Part(b"".join(found), start, end)
             found, size = [], 0
         start = start if found else header.base_offset
-        found.append(whole if header.producer_id == NO_PRODUCER_ID else _anonymous(header, whole))
+        is_left_out = (header.producer_id, header.producer_epoch) in left_out
+        if is_left_out and header.attributes & Attributes.TRANSACTIONAL:
+            found.append(_aborted(header))
+        else:
+            found.append(whole if header.producer_id == NO_PRODUCER_ID else _anonymous(header, whole))
         size, end = size + len(whole), header.next_offset
     if found:
         yield Part(b"".join(found), start, end)
@@ -78,6 +83,30 @@ def _anonymous(header: BatchHeader, whole: memoryview) -> bytes | memoryview:
         attributes=header.attributes & ~Attributes.TRANSACTIONAL,
     )
     return seal(header, whole[HEADER_BYTES:]).data
+
+
+def _aborted(header: BatchHeader) -> bytes | memoryview:
+    """A control batch without records or a producer, as brokers send in place of an aborted one."""
+    producer_id, epoch, sequence = ANONYMOUS
+    header = header._replace(producer_id=producer_id, producer_epoch=epoch, base_sequence=sequence)
+    empty = rewritten(header, _NOTHING, Codec.NONE)
+    header = empty.header._replace(attributes=empty.header.attributes | Attributes.CONTROL)
+    return seal(header, memoryview(empty.data)[HEADER_BYTES:]).data
+
+
+def rest_of(batch: Batch, offset: int) -> bytes | memoryview:
+    """The part of a batch from this offset on. Compaction has joined it with some that are copied already."""
+    header, whole = batch.header, decode_batch(batch)
+    first = bisect_left(whole.offsets, offset)
+    rest = DecodedBatch(
+        whole.values[first:],
+        None if whole.keys is None else whole.keys[first:],
+        None if whole.headers is None else whole.headers[first:],
+        whole.timestamps[first:],
+        whole.offsets[first:],
+    )
+    shorter = header._replace(base_offset=offset, last_offset_delta=header.next_offset - offset - 1)
+    return rewritten(shorter, rest if rest.values else _NOTHING, header.codec, delete_at_ms(header)).data
 
 
 def nothing_in(start: int, end: int) -> Iterator[Part]:

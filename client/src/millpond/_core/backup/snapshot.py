@@ -109,6 +109,8 @@ class Snapshot:
     """The topics that were asked for; none: all of them."""
     requests: Mapping[str, Any] = field(default_factory=dict)
     """What else the metadata had, as requests that would make it again."""
+    left_out: tuple[tuple[int, int], ...] = ()
+    """Transactions, by producer id and epoch, whose batches in the pieces do not belong to this snapshot."""
 
     @property
     def files(self) -> set[str]:
@@ -127,7 +129,10 @@ class Snapshot:
 
 def encode(snapshot: Snapshot) -> bytes:
     """The bytes of its file."""
-    body = json.dumps(asdict(snapshot), separators=(",", ":")).encode()
+    values = asdict(snapshot)
+    if not snapshot.left_out:
+        del values["left_out"]  # so that earlier versions can restore it
+    body = json.dumps(values, separators=(",", ":")).encode()
     return f"{MAGIC} {FORMAT} {len(body)} {crc32c(body):08x}\n".encode() + body
 
 
@@ -159,6 +164,7 @@ def decode(data: bytes) -> Snapshot:
             "queues": tuple(QueueProgress(*each) for each in values["queues"]),
             "scheduled": tuple(Piece(*piece) for piece in values["scheduled"]),
             "choice": tuple(values.get("choice", ())),
+            "left_out": tuple(map(tuple, values.get("left_out", ()))),
         }
     )
 

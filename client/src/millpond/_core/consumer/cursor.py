@@ -75,6 +75,10 @@ class Cursor:
     """The time of the first such error."""
     halted: bool = False
     """Whether an error of the partition is in the buffer. It is not subscribed again until that is raised."""
+    paused: bool = False
+    """Whether the program wants no records of it for now."""
+    compacted_to: int = 0
+    """Records that were left out may have successors up to here: a reader that stops earlier lacks keys."""
     log_start: int = 0
     high_watermark: int = -1
     """The last value from the leader; -1 if there is none yet."""
@@ -83,6 +87,11 @@ class Cursor:
     def fetched_all(self) -> bool:
         """Whether all records up to `stop_at` were fetched."""
         return self.stop_at is not None and self.fetch_offset >= self.stop_at
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether nothing is to be fetched now."""
+        return self.halted or self.paused or self.fetched_all
 
 
 class FetchFrom(NamedTuple):
@@ -116,6 +125,10 @@ class FetchedPart(NamedTuple):
     error: MillpondError | None
     diverged_at: int | None = None
     """The leader's log lacks records that were read, from this offset on."""
+    compacted_to: int = 0
+    """See `Cursor`."""
+    hidden_offsets: int = 0
+    """With OffsetOutOfRange: how many offsets before the log start were markers, or aborted."""
 
 
 @dataclass(slots=True, eq=False)

@@ -36,7 +36,7 @@ class FetchedBatch(NamedTuple):
 
 
 class FetchedGap(NamedTuple):
-    """Retention deleted unread records: `skipped` offsets are missing before `resumed_at`."""
+    """The log begins at `resumed_at`, and `skipped` unread records are gone. With 0, only markers were."""
 
     cursor: Cursor
     generation: int

@@ -130,6 +130,15 @@ class Fetcher:
         cursor.retry_at = 0.0
         cursor.trouble = None
 
+    def pause(self, key: TopicPartition, offset: int) -> None:
+        """Fetch nothing until `paused` is cleared, and then from `offset` on. What was fetched is dropped,
+        since it would take the room of other partitions.
+        """
+        cursor = self.cursors[key]
+        cursor.fetched_epoch = cursor.read_epoch
+        self.seek(key, offset, floating=cursor.floating)
+        cursor.paused = True
+
     def go_on(self) -> None:
         """Read on behind the ends at which reading has stopped."""
         for cursor in self.cursors.values():
@@ -159,7 +168,7 @@ class Fetcher:
         self._brokers = max(1, len(view.brokers))
         live = {session.broker: session for session in self.sessions.values() if not session.closing}
         for cursor in self.cursors.values():
-            if cursor.halted or cursor.fetched_all:
+            if cursor.is_idle:
                 self._detach(cursor)
                 continue
             leader = view.leader(*cursor.key)
@@ -199,7 +208,7 @@ class Fetcher:
         waiting = [
             cursor.retry_at if cursor.session is None else cursor.nearest_at
             for cursor in self.cursors.values()
-            if not cursor.halted and not cursor.fetched_all and (cursor.session is None or cursor.nearest_at)
+            if not cursor.is_idle and (cursor.session is None or cursor.nearest_at)
         ]
         return min(waiting, default=None)
 
@@ -219,7 +228,7 @@ class Fetcher:
     def troubled(self, now: float, since_s: float) -> MillpondError | None:
         """The same as `overdue`, but without restarting the time. 0.0 finds any current error."""
         for cursor in self.cursors.values():
-            if cursor.halted or cursor.fetched_all or cursor.trouble is None:
+            if cursor.is_idle or cursor.trouble is None:
                 continue
             if now - cursor.troubled_at >= since_s:
                 return cursor.trouble
@@ -331,13 +340,16 @@ class Fetcher:
             if part.batches:
                 self._take_batches(session, cursor, part, now)
             if part.error is not None and cursor.session == session.id and cursor.handle == part.handle:
-                self._ended(session, cursor, part.error, now)
+                self._ended(session, cursor, part.error, part.hidden_offsets, now)
         for cursor in session.cursors.values():
             if now - cursor.attached_at >= SETTLED_S:
                 self._sound(cursor)
 
     def _told(self, cursor: Cursor, part: FetchedPart) -> None:
         """Note where the log begins and ends. A follower may know less than another one did."""
+        cursor.compacted_to = max(cursor.compacted_to, part.compacted_to)
+        if cursor.stop_at is not None and part.compacted_to > cursor.stop_at:
+            cursor.stop_at = part.high_watermark  # rule 24
         if cursor.follows:
             cursor.high_watermark = max(cursor.high_watermark, part.high_watermark)
             return
@@ -418,17 +430,20 @@ class Fetcher:
         resumed_at = min(header.base_offset, log_start)
         if resumed_at <= cursor.fetch_offset or cursor.floating:
             return True
-        return self._gap(cursor, resumed_at, cursor.fetch_offset, log_start, header.next_offset)
+        return self._gap(cursor, resumed_at, 0, log_start, header.next_offset)
 
-    def _gap(self, cursor: Cursor, resumed_at: int, offset: int, log_start: int, log_end: int) -> bool:
-        if self._raise_on_gap:
+    def _gap(self, cursor: Cursor, resumed_at: int, hidden: int, log_start: int, log_end: int) -> bool:
+        """`hidden`: how many of the missing offsets were no records."""
+        offset = cursor.fetch_offset
+        skipped = resumed_at - offset - hidden
+        if skipped and self._raise_on_gap:
             key = cursor.key
             error = OffsetOutOfRange(
                 topic=key.topic, partition=key.partition, offset=offset, log_start=log_start, log_end=log_end
             )
             self._halt(cursor, error)
             return False
-        self.buffer.push(FetchedGap(cursor, cursor.generation, resumed_at - offset, resumed_at))
+        self.buffer.push(FetchedGap(cursor, cursor.generation, skipped, resumed_at))
         cursor.fetch_offset = resumed_at
         return True
 
@@ -453,14 +468,14 @@ class Fetcher:
         cursor.corrupt = 0
         self._halt(cursor, CorruptBatch(reason=error.reason, offset=cursor.fetch_offset))
 
-    def _ended(self, session: Session, cursor: Cursor, error: MillpondError, now: float) -> None:
+    def _ended(self, session: Session, cursor: Cursor, error: MillpondError, hidden: int, now: float) -> None:
         """Handle a subscription that the leader ended."""
         del session.cursors[cursor.handle]
         cursor.session = None
         if isinstance(error, OffsetOutOfRange) and error.log_start > cursor.fetch_offset:
             if cursor.floating:
                 cursor.fetch_offset = cursor.next_offset = error.log_start
-            elif not self._gap(cursor, error.log_start, cursor.fetch_offset, error.log_start, error.log_end):
+            elif not self._gap(cursor, error.log_start, hidden, error.log_start, error.log_end):
                 return
             cursor.retry_at = now
             cursor.place = None

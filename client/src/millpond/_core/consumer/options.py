@@ -1,10 +1,14 @@
-"""Checks the times that a consumer of a group is opened with."""
+"""Checks the options that a consumer is opened with."""
 
 from __future__ import annotations
 
+import re
+from collections.abc import Sequence
+from datetime import datetime
 from typing import Final
 
-from millpond._core.timestamps import check_number
+from millpond._core.consumer.subscription import Start, Subscription
+from millpond._core.timestamps import check_number, milliseconds
 from millpond.wire.errors import InvalidConfig
 
 SESSION_S_MIN: Final = 1.0
@@ -21,3 +25,59 @@ def check_times(session_timeout: float, commit_interval: float) -> None:
         raise InvalidConfig(key="session_timeout", reason=reason)
     if not commit_interval > 0:
         raise InvalidConfig(key="commit_interval", reason=f"must be greater than 0, not {commit_interval}")
+
+
+def check_choice(name: str, value: object, choices: tuple[object, ...]) -> None:
+    """Raises ValueError."""
+    if value not in choices:
+        words = " or ".join(repr(choice) for choice in choices)
+        raise ValueError(f"{name}={value!r}; it takes {words}")
+
+
+def subscription_of(
+    topics: tuple[str, ...], pattern: str | re.Pattern[str] | None, partitions: Sequence[int] | None
+) -> Subscription:
+    """What to read. Raises TypeError, ValueError and InvalidConfig."""
+    if isinstance(pattern, bytes) or (isinstance(pattern, re.Pattern) and isinstance(pattern.pattern, bytes)):
+        raise TypeError("pattern must be a str, or made of one, not bytes")
+    if not topics and pattern is None:
+        raise TypeError("a consumer takes topics, or pattern=")
+    for topic in topics:
+        if not isinstance(topic, str):
+            raise TypeError(f"topics must be str, not {type(topic).__name__}; pass each as its own argument")
+    try:
+        compiled = re.compile(pattern) if isinstance(pattern, str) else pattern
+    except re.error as error:
+        raise InvalidConfig(key="pattern", reason=str(error)) from None
+    if partitions is not None and not partitions:
+        raise ValueError("partitions=[] reads nothing; leave it out to read all")
+    for partition in partitions or ():
+        if type(partition) is not int:
+            raise TypeError(f"partitions must be int, not {type(partition).__name__}")
+    return Subscription(
+        tuple(dict.fromkeys(topics)),
+        compiled,
+        None if partitions is None else tuple(dict.fromkeys(partitions)),
+    )
+
+
+def checked_start(start: Start) -> Start:
+    """Where to begin. Raises ValueError."""
+    if isinstance(start, datetime):
+        milliseconds(start, "start")
+    elif isinstance(start, int) and not isinstance(start, bool):
+        if start < 0:
+            raise ValueError(f"start={start} is negative")
+    else:
+        check_choice("start", start, ("beginning", "end"))
+    return start
+
+
+def check_limits(buffer_bytes: int, trouble_timeout: float) -> None:
+    """Raises InvalidConfig."""
+    check_number(buffer_bytes, "buffer_bytes")
+    check_number(trouble_timeout, "trouble_timeout")
+    if buffer_bytes < 1:
+        raise InvalidConfig(key="buffer_bytes", reason=f"must be at least 1, not {buffer_bytes}")
+    if not trouble_timeout > 0:
+        raise InvalidConfig(key="trouble_timeout", reason=f"must be above 0, not {trouble_timeout}")

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from millpond._core.consumer.cursor import Cursor
-from millpond._core.consumer.fetch_buffer import FetchBuffer, Fetched, FetchedBatch, FetchedError
+from millpond._core.consumer.fetch_buffer import FetchBuffer, Fetched, FetchedBatch, FetchedError, FetchedGap
 from millpond._core.consumer.fetcher import Fetcher
 from millpond.wire.batch import Batch
 from millpond.wire.errors import MillpondError
@@ -35,6 +35,8 @@ class PartitionBuffer(FetchBuffer):
             assert isinstance(item, FetchedError), "all others belong to a partition"
             self.failed = item.error
             return
+        if isinstance(item, FetchedGap):
+            return  # only markers are gone: a gap in the records is an error here
         self._by_cursor.setdefault(item.cursor, deque()).append(item)
         if isinstance(item, FetchedBatch):
             self.bytes += len(item.batch.data)

@@ -122,6 +122,13 @@ class RecordReader(Generic[K, V]):
             self.records, self.at = [], 0
             self._batch = self._cursor = None
 
+    def pause(self, cursor: Cursor) -> None:
+        """Hand out no more records of a partition. Those that the program has got stay in hand."""
+        self._fetcher.pause(cursor.key, self.position(cursor))
+        if cursor is self._cursor:
+            self._parts.clear()
+            self.records, self._batch = self.records[: self.at], None
+
     def _leave(self) -> None:
         """Finish the current batch and update the partition's position."""
         if self._batch is not None and self._cursor is not None:
@@ -138,7 +145,8 @@ class RecordReader(Generic[K, V]):
             raise item.error
         if isinstance(item, FetchedGap):
             item.cursor.next_offset = item.resumed_at
-            self._on_gap(item)
+            if item.skipped:
+                self._on_gap(item)
             return True
         if isinstance(item, FetchedDivergence):
             item.cursor.next_offset = item.resumed_at

@@ -35,7 +35,8 @@ class OffsetQuestion(NamedTuple):
     """A request for one partition. `timestamp` (ms UTC) also asks for the first record from that time on, and
     `next_offset` for how long records have waited for a reader that goes on there. `written` are offsets of
     records, and ask when these were written and replicated. `uncommitted`: the high watermark is that of all
-    records, and not the last stable offset. `with_replicas` asks how far each replica is.
+    records, and not the last stable offset. `with_replicas` asks how far each replica is. `shift` asks for
+    the offset that is so many records from `next_offset`.
     """
 
     topic: TopicView
@@ -45,6 +46,7 @@ class OffsetQuestion(NamedTuple):
     written: Sequence[int] = ()
     uncommitted: bool = False
     with_replicas: bool = False
+    shift: int | None = None
 
 
 class WrittenTimes(NamedTuple):
@@ -74,6 +76,15 @@ class OffsetAnswer(NamedTuple):
     last_stable: int | None = None
     replica_ends: Mapping[int, int] = MappingProxyType({})
     """By broker id, if that was asked."""
+    held_records: int = 0
+    """Records that only wait for open transactions before them."""
+    next_record: int | None = None
+    """There is no record from `next_offset` up to here. None: not asked, or the broker is too old."""
+
+    @property
+    def stable_end(self) -> int:
+        """Where the records end that a reader of committed ones gets now."""
+        return self.high_watermark if self.last_stable is None else self.last_stable
 
     @property
     def of_time(self) -> int:
@@ -219,6 +230,7 @@ async def _ask(
                 written=question.written,
                 uncommitted=question.uncommitted,
                 with_replicas=question.with_replicas,
+                shift=question.shift,
             )
             for question in group.values()
         ]
@@ -253,5 +265,7 @@ async def _ask(
                 told.waiting_records if told.HasField("waiting_records") else None,
                 told.last_stable if told.HasField("last_stable") else None,
                 dict(told.replica_ends),
+                told.held_records,
+                told.next_record if told.HasField("next_record") else None,
             )
     return answers, failed

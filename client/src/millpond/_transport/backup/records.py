@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple, Self
 
 import grpc.aio
 
+from millpond._core.backup.batches import rest_of
 from millpond._core.cluster_view import TopicView
 from millpond._transport.admin.offsets import pause_or_raise
 from millpond._transport.channel import WRITE_ERRORS, Link, read_within
@@ -54,10 +55,14 @@ class RecordReader:
         start: int,
         end: int,
         last_epoch: int | None,
+        is_uncommitted: bool = False,
     ) -> None:
         """`last_epoch`: the leader epoch of the record before `start`, if it was read."""
         self.offset = start
         self.last_epoch = last_epoch
+        self.compacted_to = 0
+        """Records that were left out may have successors up to here (rule 24)."""
+        self._is_uncommitted = is_uncommitted
         self._end = end
         self._topic = topic
         self._partition = partition
@@ -111,6 +116,7 @@ class RecordReader:
             if part.HasField("error"):
                 raise error_of(part.error)
             self._has_begun = True
+            self.compacted_to = max(self.compacted_to, part.compacted_to)
             if part.batches:
                 with suppress(*WRITE_ERRORS):  # the next read says why
                     await call.write(pb.FetchRequest(credit_bytes=len(part.batches)))
@@ -119,6 +125,10 @@ class RecordReader:
 
     def _checked(self, data: bytes) -> Taken | None:
         """Leave out what is past the end. Raises CorruptBatch."""
+        first = parse_header(data, 0)
+        if self.last_epoch is not None and first.base_offset < self.offset:
+            rest = rest_of(parse_batch(data[: first.size_bytes]), self.offset)
+            data = b"".join((rest, data[first.size_bytes :]))
         at, start, view = 0, None, memoryview(data)
         while at < len(data) and self.offset < self._end:
             header = parse_header(view, at)
@@ -141,6 +151,7 @@ class RecordReader:
             partition=self._partition,
             offset=self.offset,
             leader_epoch=self.last_epoch,
+            uncommitted=self._is_uncommitted,
         )
         with suppress(*WRITE_ERRORS):
             await call.write(pb.FetchRequest(credit_bytes=CREDIT_BYTES, start=[start]))

@@ -125,3 +125,13 @@ class Beginnings:
         ]
         deadline = self._connection.deadline(min(ATTEMPT_S, self._trouble_timeout))
         return await list_offsets(self._connection, questions, deadline)
+
+
+def start_offset(start: Start, answer: OffsetAnswer | None) -> int:
+    """What `start` means in a partition. "end" and a time need the answer of its leader."""
+    if isinstance(start, int):
+        return start
+    if start == "beginning":
+        return 0 if answer is None else answer.log_start
+    assert answer is not None, "the leader was asked"
+    return answer.high_watermark if start == "end" else answer.of_time

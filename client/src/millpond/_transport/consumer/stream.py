@@ -180,6 +180,8 @@ class Fetching:
                         part.log_start,
                         error_of(part.error) if part.HasField("error") else None,
                         part.diverged_at if part.HasField("diverged_at") else None,
+                        part.compacted_to,
+                        part.hidden_offsets,
                     )
                     for part in response.fetched
                 ]

@@ -8,6 +8,7 @@ from typing import Final
 
 from millpond._core.worker.companions import topics_of
 from millpond._core.worker.desk import Desk
+from millpond._transport.admin.ends import find_ends
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond._transport.connection import Connection
 from millpond._transport.worker.streams import QUEUES
@@ -60,12 +61,16 @@ class QueueEnd:
         return not (answer.ready or answer.leased)
 
 
-async def queue_end(connection: Connection, group: str, topics: Sequence[str], desk: Desk) -> QueueEnd:
-    """Ask the leaders where the topics and their companions end now."""
+async def queue_end(
+    connection: Connection, group: str, topics: Sequence[str], desk: Desk, *, stops: bool
+) -> QueueEnd:
+    """Ask the leaders where the topics and their companions end now. A worker that `stops` there waits for
+    open transactions.
+    """
     view = connection.view
     found = [view.topics[name] for lane in desk.lanes for name in topics_of(view, topics, lane.priority)]
     questions = [OffsetQuestion(topic, number) for topic in found for number in range(len(topic.partitions))]
-    answers = await list_offsets(connection, questions, connection.deadline(None))
+    answers = await (find_ends if stops else list_offsets)(connection, questions, connection.deadline(None))
     offsets = {
         (topic.topic_id, number): answers[topic.name, number].high_watermark  # type: ignore[index]  # a NamedTuple
         for topic in found

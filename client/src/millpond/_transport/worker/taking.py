@@ -85,7 +85,7 @@ class Taking:
     async def open(self, *, begins_at_end: bool, stops_at_end: bool) -> None:
         """Begin to take messages."""
         if begins_at_end or stops_at_end:
-            end = await queue_end(self._connection, self._group, self._topics, self._desk)
+            end = await queue_end(self._connection, self._group, self._topics, self._desk, stops=stops_at_end)
             if begins_at_end:
                 self._working.begin = end.offsets
             if stops_at_end:

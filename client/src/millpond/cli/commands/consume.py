@@ -115,8 +115,8 @@ def command(
     With --group, --from only counts where the group has not read anything yet. What was printed is committed
     every second and at the end.
 
-    Without --follow, it stops at the end that the topic had when the command started. With --follow, it
-    continues after the cluster was unreachable, unless that takes longer than --timeout.
+    Without --follow, it waits for open transactions, and stops behind what was committed at its start. With
+    --follow, it continues after the cluster was unreachable, unless that takes longer than --timeout.
 
     Examples:
       millpond consume orders
@@ -151,7 +151,7 @@ def command(
     async def work(client: Client) -> None:
         ends: dict[int, int] | None = None
         if until is not None:
-            ends = await _ends(client, topic, start, until, partitions)
+            ends = await _ends(client, topic, start, until, partitions, isolation=isolation)
             if not ends:
                 return
             options["partitions"] = tuple(ends)
@@ -174,15 +174,24 @@ def patience_s(common: CommonOptions, *, follow: bool) -> float:
 
 
 async def _ends(
-    client: Client, topic: str, start: Start, until: Until, partitions: tuple[int, ...]
+    client: Client, topic: str, start: Start, until: Until, partitions: tuple[int, ...], *, isolation: Any
 ) -> dict[int, int]:
     """Return the first offset that is not printed for each partition that has something to print."""
 
     async def offsets(at: Start) -> dict[int, int]:
+        if at == "end":
+            return ends
         found = await client.admin.list_offsets(topic, at=at, partitions=partitions or None)
-        return {each.partition: offset for each, offset in found.items()}
+        return {
+            each.partition: min(offset, ends[each.partition])
+            for each, offset in found.items()
+            if each.partition in ends
+        }
 
-    ends = await offsets("end")
+    async with client.consumer(
+        topic, partitions=partitions or None, start="end", stop="end", isolation=isolation
+    ) as at_end:
+        ends = {each.partition: at_end.position(*each) for each in at_end.assignment}
     if isinstance(until, int):
         if until > max(ends.values(), default=0) and (time := as_time(until)):
             say(f"millpond: {topic} ends before offset {until}; if you mean a time, write --until {time}")

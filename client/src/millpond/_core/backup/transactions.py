@@ -1,0 +1,59 @@
+"""Decides which transactions a snapshot leaves out, so that it has none in part (rule 25).
+
+Partitions end at different instants, and transactions overlap, so that there may be no offsets which divide
+them neatly. One that has written behind the cut is therefore left out everywhere, and so is what may build on
+it. All of these were committed after the snapshot began.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+
+from millpond.wire.header import Attributes, BatchHeader
+
+Transaction = tuple[int, int]
+"""Producer id and epoch."""
+_COMMITTED = 1
+"""The sequence of a marker that commits."""
+
+
+class LateTransactions:
+    """Is shown the batches around the cut, those of each partition in order."""
+
+    def __init__(self) -> None:
+        self._late: set[Transaction] = set()
+        self._written: dict[Transaction, dict[Hashable, int]] = {}
+        """The offset of the last batch in each partition."""
+        self._commits: dict[Transaction, dict[Hashable, int]] = {}
+        """The offset of the marker in each partition."""
+
+    def see(self, partition: Hashable, header: BatchHeader, cut: int) -> None:
+        """Note a batch of a partition that is cut at this offset."""
+        if not header.attributes & Attributes.TRANSACTIONAL:
+            return
+        transaction = header.producer_id, header.producer_epoch
+        if not header.attributes & Attributes.CONTROL:
+            self._written.setdefault(transaction, {})[partition] = header.base_offset
+            if header.next_offset > cut:
+                self._late.add(transaction)
+        elif header.base_sequence == _COMMITTED:
+            self._commits.setdefault(transaction, {})[partition] = header.base_offset
+
+    def left_out(self) -> tuple[Transaction, ...]:
+        """Those behind the cut, later ones of their producers, and those that wrote after their markers."""
+        found, new = set(self._late), self._late
+        epochs: dict[int, int] = {}
+        markers: dict[Hashable, int] = {}
+        while committed := new & self._commits.keys():
+            for producer_id, epoch in committed:
+                epochs[producer_id] = min(epoch, epochs.get(producer_id, epoch))
+                for partition, offset in self._commits[producer_id, epoch].items():
+                    markers[partition] = min(offset, markers.get(partition, offset))
+            new = {
+                (producer_id, epoch)
+                for (producer_id, epoch), written in self._written.items()
+                if epoch > epochs.get(producer_id, epoch)
+                or any(offset > markers.get(partition, offset) for partition, offset in written.items())
+            } - found
+            found |= new
+        return tuple(sorted(found))

@@ -1,0 +1,162 @@
+"""What "the end" is for all that read up to it, and that markers are no records (rule 24)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+from typing import Any
+
+import pytest
+import pytest_asyncio
+
+from millpond._transport.admin import ends
+from millpond.client import Client
+from millpond.errors import OffsetOutOfRange, OperationTimeout
+from millpond.producer import Producer
+from millpond.testing import LocalCluster
+
+
+@pytest_asyncio.fixture
+async def client(millpond_cluster: LocalCluster) -> AsyncIterator[Client]:
+    async with asyncio.timeout(100), millpond_cluster.client(timeout=60.0) as made:
+        yield made
+
+
+@pytest.fixture
+def topic(millpond_topic: str) -> str:
+    return millpond_topic
+
+
+@pytest.fixture
+def waiting(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
+    """Set when somebody waits for an open transaction."""
+    wait, event = ends._wait, asyncio.Event()
+
+    async def noticed(*arguments: Any, **named: Any) -> Any:
+        event.set()
+        return await wait(*arguments, **named)
+
+    monkeypatch.setattr(ends, "_wait", noticed)
+    return event
+
+
+async def write(producer: Producer, topic: str, *values: bytes, aborts: bool = False) -> None:
+    """One transaction, with a value for each partition in turn."""
+    with suppress(ZeroDivisionError):
+        async with producer.transaction():
+            for number, value in enumerate(values):
+                await producer.send(topic, value, key=value, partition=number)
+            if aborts:
+                raise ZeroDivisionError
+
+
+async def by_consumer(client: Client, topic: str, **options: Any) -> set[Any]:
+    async with client.consumer(topic, stop="end", **options) as consumer:
+        return {record.value async for record in consumer}
+
+
+async def by_group(client: Client, topic: str) -> set[Any]:
+    return await by_consumer(client, topic, group=topic)
+
+
+async def by_worker(client: Client, topic: str) -> set[Any]:
+    found = set()
+    async with client.worker(topic, group=topic, stop="end") as worker:
+        async for message in worker:
+            found.add(message.value)
+            await message.ack()
+    return found
+
+
+async def by_table(client: Client, topic: str) -> set[Any]:
+    async with client.table(topic) as table:
+        return set(table)
+
+
+@pytest.mark.parametrize("read", [by_consumer, by_worker, by_table])
+async def test_a_committed_transaction_is_read_whole_although_an_older_one_is_open(
+    client: Client, topic: str, waiting: asyncio.Event, read: Callable[[Client, str], Awaitable[set[Any]]]
+) -> None:
+    policy = "compact" if read is by_table else "delete"
+    await client.admin.create_topic(topic, partitions=2, config={"cleanup_policy": policy})
+    async with (
+        client.producer(transactional_id=f"{topic}-slow") as slow,
+        client.producer(transactional_id=topic) as bank,
+    ):
+        async with slow.transaction():
+            await slow.send(topic, b"first", key=b"first", partition=0)
+            await write(bank, topic, b"debit", b"credit")
+            reading = asyncio.ensure_future(read(client, topic))
+            await waiting.wait()
+            await slow.send(topic, b"second", key=b"second", partition=1)
+        assert await reading == {b"first", b"second", b"debit", b"credit"}
+
+
+async def test_a_transaction_that_stays_open_is_an_error_only_if_it_holds_up_other_records(
+    millpond_cluster: LocalCluster, client: Client, topic: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ends, "OPEN_S", 0.0)
+    await client.admin.create_topic(topic, partitions=2)
+    async with (
+        client.producer(transactional_id=f"{topic}-slow", transaction_timeout=300) as slow,
+        client.producer(transactional_id=topic) as bank,
+    ):
+        await write(bank, topic, b"before")
+        async with slow.transaction():
+            await slow.send(topic, b"open", partition=0)
+            await write(bank, topic, b"aborted", aborts=True)
+            assert await by_consumer(client, topic) == {b"before"}
+            await write(bank, topic, b"debit", b"credit")
+            assert b"open" in await by_consumer(client, topic, isolation="uncommitted")
+            async with millpond_cluster.client(timeout=2.0) as hasty:
+                with pytest.raises(OperationTimeout, match=f"open in {topic}-0 at offset 2"):
+                    await by_consumer(hasty, topic)
+
+
+async def test_a_reader_goes_on_if_compaction_has_passed_its_end(client: Client, topic: str) -> None:
+    await client.admin.create_topic(topic, partitions=1, config={"cleanup_policy": "compact"})
+    keys = [b"%d" % number for number in range(100)]
+    async with client.producer() as producer:
+        await producer.send_many(topic, [b"old"] * 100, keys=keys)
+        async with client.consumer(topic, stop="end") as consumer:
+            consumer.pause()
+            await producer.send_many(topic, [b"new"] * 30, keys=keys[:30])
+            await client.admin.compact_topic(topic)
+            consumer.resume()
+            assert {record.key async for record in consumer} == set(keys)
+
+
+@pytest.mark.parametrize("unread", [0, 1])
+async def test_of_what_was_trimmed_only_records_count_as_skipped(
+    client: Client, topic: str, unread: int
+) -> None:
+    await client.admin.create_topic(topic, partitions=1)
+    async with client.producer(transactional_id=topic) as producer:
+        await write(producer, topic, b"read")
+        await write(producer, topic, b"aborted", aborts=True)
+        for _ in range(unread):
+            await write(producer, topic, b"missed")
+        await client.admin.trim_topic(topic, before="end")
+        await write(producer, topic, b"new")
+    async with client.consumer(topic, start=1, stop="end") as consumer:
+        assert [record.value async for record in consumer] == [b"new"]
+        assert consumer.records_skipped == unread
+    if unread:
+        with pytest.raises(OffsetOutOfRange):
+            await by_consumer(client, topic, start=1, on_gap="raise")
+    else:
+        assert await by_consumer(client, topic, start=1, on_gap="raise") == {b"new"}
+
+
+async def test_a_shift_counts_records(client: Client, topic: str) -> None:
+    await client.admin.create_topic(topic, partitions=1)
+    async with client.producer(transactional_id=topic) as producer:
+        for value in (b"a", b"b", b"aborted", b"c", b"d"):
+            await write(producer, topic, value, aborts=value == b"aborted")
+    await by_group(client, topic)
+    await client.admin.reset_offsets(topic, topic, shift=-3)
+    assert await by_group(client, topic) == {b"b", b"c", b"d"}
+    await client.admin.reset_offsets(topic, topic, shift=-(10**30))
+    await client.admin.reset_offsets(topic, topic, shift=3)
+    assert await by_group(client, topic) == {b"d"}
