@@ -9,30 +9,62 @@ from typing import Any
 
 import pytest
 
+from millpond import TopicPartition
 from millpond._transport.channel import Link
 from millpond.client import Client
 from millpond.errors import TransactionAborted
+from millpond.gateways import transaction_delegate
 from millpond.testing import LocalCluster
 
 PARTITIONS = 500
 
 
-async def test_a_transaction_over_500_partitions_outlives_one_of_its_topics() -> None:
+async def test_a_transaction_over_500_partitions_is_whole() -> None:
     async with asyncio.timeout(100), LocalCluster() as cluster, cluster.client(timeout=60.0) as client:
         await client.admin.create_topic("wide", partitions=PARTITIONS)
-        await client.admin.create_topic("passing", partitions=3)
         async with client.producer(transactional_id="x") as producer:
             for _ in range(2):
                 async with producer.transaction():
                     for number in range(PARTITIONS):
                         await producer.enqueue("wide", b"%d" % number, partition=number)
-                    if "passing" in [topic.name for topic in await client.admin.list_topics()]:
-                        await producer.send("passing", b"gone")
-                        await client.admin.delete_topic("passing")
-        async with client.consumer("wide", stop="end") as consumer:
-            values = [record.value async for record in consumer]
+        values = await read(client, "wide")
     assert len(values) == 2 * PARTITIONS
     assert len(set(values)) == PARTITIONS
+
+
+@pytest.mark.parametrize("is_made_anew", [False, True])
+@pytest.mark.parametrize("through", ["producer", "gateway"])
+async def test_a_transaction_is_aborted_if_one_of_its_topics_is_deleted(
+    millpond_cluster: LocalCluster, millpond_topic: str, is_made_anew: bool, through: str
+) -> None:
+    stays, passing = millpond_topic, f"{millpond_topic}-passing"
+
+    async def delete() -> None:
+        await client.admin.delete_topic(passing)
+        if is_made_anew:
+            await client.admin.create_topic(passing, partitions=1)
+
+    async with asyncio.timeout(60), millpond_cluster.client() as client:
+        for topic in (stays, passing):
+            await client.admin.create_topic(topic, partitions=1)
+        if through == "gateway":
+            delegate = transaction_delegate(client, stays, timeout_ms=60_000)
+            await delegate.take()
+            delegate.add_topics([passing])
+            await delete()
+            with pytest.raises(TransactionAborted, match="deleted"):
+                await delegate.end([TopicPartition(passing, 0)], commit=True)
+            return
+        async with client.producer(transactional_id=stays) as producer:
+            async with producer.transaction() as transaction:
+                await producer.send(stays, b"half")
+                await producer.send(passing, b"the other half")
+                await delete()
+                with pytest.raises(TransactionAborted, match="deleted"):
+                    await transaction.commit()
+            async with producer.transaction():
+                await producer.send(stays, b"next")
+        assert await read(client, stays) == [b"next"]
 
 
 async def read(client: Client, topic: str) -> list[bytes | None]:

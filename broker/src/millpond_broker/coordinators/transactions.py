@@ -371,6 +371,10 @@ class Transactions:
         """See `OpenTransactions`. Raises NotLeader if the partition is on another broker."""
         await self.open.acknowledged(self._partitions.find(topic_id, number), transaction, records)
 
+    def has_topics(self, topic_ids: Sequence[bytes]) -> bool:
+        """Whether all of these exist, as far as this broker knows."""
+        return all(topic_id in self._metadata.image.topics for topic_id in topic_ids)
+
     def check_sure(self, topic_id: bytes, number: int) -> None:
         """See `OpenTransactions`."""
         self.open.check_sure(self._partitions.find(topic_id, number))

@@ -89,6 +89,7 @@ class TransactionService:
             for partition, records in zip(topic.partitions, topic.records, strict=False):
                 if records:
                     await transactions.acknowledged(topic.topic_id, partition, transaction, records)
+        topic_ids = [topic.topic_id for topic in (*request.written, *request.acknowledged)]
         following = await coordinator.end(
             r.End(
                 name,
@@ -105,6 +106,9 @@ class TransactionService:
                 ),
                 tuple(request.groups),
                 request.metadata_version,
+                refusal=""
+                if transactions.has_topics(topic_ids)
+                else "one of its topics was deleted meanwhile",
             )
         )
         return pb.EndTransactionResponse(next=None if following is None else _name(following))

@@ -278,12 +278,18 @@ class OutOfOrderSequence(MillpondError, code=ErrorCode.OUT_OF_ORDER_SEQUENCE, st
 
 
 class ProducerFenced(MillpondError, code=ErrorCode.PRODUCER_FENCED, status="FAILED_PRECONDITION"):
-    """A newer epoch of this producer exists (rule 18)."""
+    """A newer epoch of this producer exists (rule 18): another producer has taken its `transactional_id`."""
 
     producer_id: int
     epoch: int
     outcome: Outcome = Outcome.NOT_WRITTEN
+    transactional_id: str = ""
     message = "producer {producer_id} epoch {epoch} was replaced by a newer one"
+
+    def __str__(self) -> str:
+        if self.transactional_id:
+            return f"another producer has taken the transactional id {self.transactional_id!r}"
+        return super().__str__()
 
 
 class TransactionAborted(MillpondError, code=ErrorCode.TRANSACTION_ABORTED, status="ABORTED"):

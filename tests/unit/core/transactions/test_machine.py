@@ -223,3 +223,31 @@ def test_a_transaction_keeps_every_partition_of_a_queue_also_through_a_load(host
         loaded = TransactionMachine()
         load(loaded, records)
         assert loaded.state.untold[first].written == whole
+
+
+def test_a_refused_commit_is_an_abort_but_a_repeated_commit_stays_one(host: Host) -> None:
+    first = host.take()
+    second = host.end(first)
+    refused = r.End("copy", "one", first, True, host.new_id(), WRITTEN, refusal="a topic is gone")
+    assert host.ask(refused) == second
+    for _ in range(2):
+        with pytest.raises(TransactionAborted, match="'copy' was aborted: a topic is gone"):
+            host.ask(refused._replace(transaction=second))
+    decision = host.machine.state.untold[second]
+    assert (decision.is_committed, decision.written) == (False, WRITTEN)
+
+
+def test_a_producer_that_aborts_hears_why_the_cluster_had_done_so(host: Host) -> None:
+    first = host.take()
+    host.inquire(first, 60_000)
+    with pytest.raises(TransactionAborted, match="60 s"):
+        host.end(first, is_committed=False)
+
+
+def test_a_producer_whose_id_was_forgotten_is_not_fenced(host: Host) -> None:
+    first = host.take()
+    host.now_ms += 1000
+    assert host.ask(r.Forget(1000, frozenset())) == ("copy",)
+    with pytest.raises(TransactionAborted, match="forgot"):
+        host.end(first)
+    assert host.end(host.take(is_again=True)) is not None

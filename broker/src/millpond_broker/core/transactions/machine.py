@@ -31,6 +31,8 @@ GROUPS_MAX: Final = 1000
 IDS_MAX: Final = 10_000
 """Transactional ids of one coordinator, about. There are sixteen."""
 
+_FORGOTTEN: Final = "its transactional id had not been used for so long that the cluster forgot it"
+
 
 class TransactionMachine:
     """The transactional ids of one partition of `__transactions`. Implements `StateMachine`."""
@@ -65,7 +67,7 @@ class TransactionMachine:
                     principal=request.principal, operation="use", resource=f"transactional id {name!r}"
                 )
             if request.is_again and request.instance != holder.instance:
-                raise _fenced(holder)
+                raise _fenced(name, holder)
             transaction = _after(holder.transaction, request.new_producer_id)
         elif len(self.state.holders) >= IDS_MAX:
             events += self._make_room(request.principal)
@@ -102,33 +104,40 @@ class TransactionMachine:
             raise InvalidRequest(reason=f"a transaction may have up to {GROUPS_MAX} groups")
         holder = self.state.holders.get(request.name)
         if holder is None:
-            raise ProducerFenced(producer_id=request.transaction.producer_id, epoch=request.transaction.epoch)
+            raise TransactionAborted(transactional_id=request.name, reason=_FORGOTTEN)
+        if (repeated := self._end_again(holder, request)) is not None:
+            return repeated
+        if holder.instance != request.instance or holder.transaction != request.transaction:
+            raise _fenced(request.name, holder)
+        refusal = request.refusal if request.is_committed else ""
+        decision = s.Decision(
+            request.name,
+            request.transaction,
+            request.is_committed and not refusal,
+            s.merged(request.written),
+            request.groups,
+            request.metadata_version,
+            refusal,
+        )
+        following = _after(holder.transaction, request.new_producer_id)
+        events = [*_told(request.told), *s.ended(decision, following, now_ms)]
+        return Decision(events, _why_aborted(decision) if refusal else following, [decision])
+
+    def _end_again(self, holder: Holder, request: r.End) -> Decision | None:
+        """The answer if the transaction has ended already: the request is repeated, or comes too late."""
         is_holder = holder.instance == request.instance
         last = holder.last
-        if last is not None and last.transaction == request.transaction:  # asked again, or it was too late
-            if last.is_committed != request.is_committed and request.is_committed:
-                raise TransactionAborted(transactional_id=request.name, reason=last.reason)
-            if last.is_committed != request.is_committed:
-                raise InvalidRequest(reason="this transaction was committed")
+        if last is not None and last.transaction == request.transaction:
+            if last.is_committed and not request.is_committed:
+                raise InvalidRequest(reason=f"this transaction of {request.name!r} was committed")
+            if last.is_committed != request.is_committed or (last.reason and is_holder):
+                raise _why_aborted(last)
             return Decision(reply=holder.transaction if is_holder else None)
         if (known := self.state.untold.get(request.transaction)) is not None and known.name == request.name:
             if known.is_committed == request.is_committed:
                 return Decision()  # its answer was lost, and the id is another producer's now
-            raise TransactionAborted(transactional_id=request.name, reason=known.reason or "its producer has")
-        if not is_holder or holder.transaction != request.transaction:
-            raise _fenced(holder)
-        decision = s.Decision(
-            request.name,
-            request.transaction,
-            request.is_committed,
-            s.merged(request.written),
-            request.groups,
-            request.metadata_version,
-            "",
-        )
-        following = _after(holder.transaction, request.new_producer_id)
-        events = [*_told(request.told), *s.ended(decision, following, now_ms)]
-        return Decision(events, following, [decision])
+            raise _why_aborted(known)
+        return None
 
     # --- participants with an open transaction ----------------------------------------------------------
 
@@ -231,8 +240,14 @@ def _after(transaction: Transaction, new_producer_id: int) -> Transaction:
     return Transaction(transaction.producer_id, transaction.epoch + 1)
 
 
-def _fenced(holder: Holder) -> ProducerFenced:
-    return ProducerFenced(producer_id=holder.transaction.producer_id, epoch=holder.transaction.epoch)
+def _fenced(name: str, holder: Holder) -> ProducerFenced:
+    producer_id, epoch = holder.transaction
+    return ProducerFenced(producer_id=producer_id, epoch=epoch, transactional_id=name)
+
+
+def _why_aborted(decision: s.Decision) -> TransactionAborted:
+    reason = decision.reason or "its producer has aborted it"
+    return TransactionAborted(transactional_id=decision.name, reason=reason)
 
 
 def _outcome(decision: s.Decision, inquiry: r.Inquiry) -> r.Outcome:

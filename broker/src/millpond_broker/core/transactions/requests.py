@@ -45,6 +45,8 @@ class End(NamedTuple):
     groups: tuple[str, ...] = ()
     metadata_version: int = 0
     told: Told = Told()
+    refusal: str = ""
+    """Why it cannot be committed, unless it has been already."""
 
 
 class Outcome(enum.StrEnum):

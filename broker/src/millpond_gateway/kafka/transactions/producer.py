@@ -78,6 +78,7 @@ class Delegate(Protocol):
 
     @property
     def name(self) -> TransactionName | None: ...
+    def add_topics(self, topics: Iterable[str]) -> None: ...
     async def take(self, *, timeout: float | None = None) -> TransactionName: ...
     async def end(
         self,
@@ -149,6 +150,7 @@ class TransactionalProducer:
         await self.begin()
         for partition in partitions:
             self._partitions.setdefault(partition, None)
+            self._delegate.add_topics([partition.topic])
 
     async def add_group(self, group: str) -> None:
         """The client is going to commit offsets of this group. Raises Refused."""

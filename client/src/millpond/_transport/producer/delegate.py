@@ -49,6 +49,14 @@ class TransactionDelegate:
         self._timeout_ms = timeout_ms
         self._instance = uuid.uuid4().hex if before is None else _instance_of(before)
         self._has_taken = before is not None
+        self._topic_ids: dict[str, bytes] = {}
+        """Of the open transaction's topics, as they were when they were added."""
+
+    def add_topics(self, topics: Iterable[str]) -> None:
+        """The transaction is going to write to these. It is aborted if one is deleted before it ends."""
+        known = self._connection.view.topics
+        for name in known.keys() & topics:
+            self._topic_ids.setdefault(name, known[name].topic_id)
 
     async def take(self, *, timeout: float | None = None) -> TransactionName:
         """Take the id from the producer that had it, and abort what is open under it. Return the next name.
@@ -69,7 +77,7 @@ class TransactionDelegate:
                 return name
 
     async def _take(self, timeout: float | None) -> TransactionName:
-        self.name = None
+        self.name, self._topic_ids = None, {}
         request = pb.TakeTransactionalIdRequest(
             transactional_id=self.id,
             instance=self._instance,
@@ -97,9 +105,10 @@ class TransactionDelegate:
         name, view = self.name, self._connection.view
         assert name is not None, "it was taken"
         numbers: dict[bytes, list[int]] = {}
+        self.add_topics(key.topic for key in partitions)
         for key in sorted(partitions):
-            if key.topic in view.topics:  # otherwise it was deleted, with what was written there
-                numbers.setdefault(view.topics[key.topic].topic_id, []).append(key.partition)
+            if key.topic in self._topic_ids:
+                numbers.setdefault(self._topic_ids[key.topic], []).append(key.partition)
         request = pb.EndTransactionRequest(
             transactional_id=self.id,
             instance=self._instance,
@@ -114,7 +123,7 @@ class TransactionDelegate:
         except (TransactionAborted, ProducerFenced):
             self.name = None
             raise
-        following = answer.next
+        following, self._topic_ids = answer.next, {}
         self.name = (
             TransactionName(following.producer_id, following.producer_epoch)
             if answer.HasField("next")

@@ -24,6 +24,9 @@ class Delegate:
         self.ends = []
         self.errors = []
 
+    def add_topics(self, topics):
+        """No topic is deleted here."""
+
     async def take(self, *, timeout):
         if self.errors:
             raise self.errors.pop(0)
