@@ -67,6 +67,7 @@ PAGES: Final = (
             Part("producer.Producer", "producer", made="client.producer"),
             Part("producer.BoundTopic", "topic", shows=("send", "enqueue", "send_nowait", "send_many")),
             Part("transaction.Transaction", "transaction"),
+            Part("changes.Changes", "transaction"),
             Part("producer.Ack"),
             Part("producer.Delivery", "delivery"),
             Part("sync.producer.Delivery", "delivery", title="Delivery of the synchronous client"),

@@ -54,6 +54,7 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond": _SDK,  # the package itself; a module that is not in this table is a finding
         "millpond.producer": _SDK,
         "millpond.transaction": _SDK,
+        "millpond.changes": _SDK,
         "millpond.transaction_admin": _SDK,
         "millpond.consumer": _SDK,
         "millpond.group_consumer": _SDK,

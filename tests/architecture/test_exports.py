@@ -14,6 +14,7 @@ from millpond.producer import ProducerOptions
 PUBLIC = [
     "Ack",
     "Backoff",
+    "Changes",
     "Client",
     "Consumer",
     "Delivery",

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from millpond import sync as sync
     from millpond._core.consumer.record_batch import RecordBatch
     from millpond._core.serdes import Serde, SerdeContext
+    from millpond.changes import Changes
     from millpond.client import Client, connect
     from millpond.consumer import Consumer
     from millpond.producer import Ack, Delivery, Producer, SendResult
@@ -28,6 +29,7 @@ __version__ = "0.1.0.dev0"
 __all__ = [
     "Ack",
     "Backoff",
+    "Changes",
     "Client",
     "Consumer",
     "Delivery",
@@ -51,6 +53,7 @@ __all__ = [
 _AT_FIRST_USE = {
     "Ack": "millpond.producer",
     "Backoff": "millpond.queue_admin",
+    "Changes": "millpond.changes",
     "Client": "millpond.client",
     "Consumer": "millpond.consumer",
     "Delivery": "millpond.producer",

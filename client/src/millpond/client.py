@@ -19,13 +19,13 @@ from millpond._transport.signatures import shows_options_of
 from millpond._transport.tls import ClientTls, FilePath, TlsFiles, tls_files
 from millpond.admin import Admin
 from millpond.consumer import Consumer, ConsumerOptions
-from millpond.group_consumer import GROUP_OPTIONS, GroupConsumer
+from millpond.group_consumer import GROUP_OPTIONS, NEED_GROUP, GroupConsumer
 from millpond.producer import Producer, ProducerOptions
 from millpond.receipts import Receipts
 from millpond.stats import ClientStats, Reporter, stats_of
 from millpond.table import Table
 from millpond.tracing import Exporter, Tracing
-from millpond.wire.errors import ClientClosed
+from millpond.wire.errors import ClientClosed, InvalidConfig
 from millpond.worker import Worker
 
 K = TypeVar("K")
@@ -152,8 +152,15 @@ class Client(Delivering):
         self.connection.check()
         consumer: Consumer[Any, Any]
         if (group := options.get("group")) is not None:
+            if options.get("producer") is not None and (
+                options.get("commit") == "auto" or "commit_interval" in options
+            ):
+                raise InvalidConfig(key="commit", reason="with producer=, only transactions commit")
             consumer = GroupConsumer(self.connection, *topics, **options)
         else:
+            for name in NEED_GROUP:
+                if options.pop(name, None) is not None:
+                    raise InvalidConfig(key=name, reason="needs a consumer with group=")
             options = {name: value for name, value in options.items() if name not in GROUP_OPTIONS}
             consumer = Consumer(self.connection, *topics, **options)
         consumer._hand.on_batch = partial(received, self.connection.telemetry, group or "")  # noqa: SLF001 - made here

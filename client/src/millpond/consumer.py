@@ -70,7 +70,10 @@ class ConsumerOptions(TypedDict, total=False):
     assignor: Literal["balanced", "range", "round-robin"]
     session_timeout: float
     commit_interval: float
+    producer: Any
+    on_assign: OnRevoke | None
     on_revoke: OnRevoke | None
+    on_lost: OnRevoke | None
     pattern: str | re.Pattern[str] | None
     partitions: Sequence[int] | None
     start: Start

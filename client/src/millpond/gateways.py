@@ -211,4 +211,4 @@ def scram(bootstrap: str | None = None) -> ScramExchange:
 
 async def read_to_end(table: Table[Any, Any], *, timeout: float | None = None) -> None:
     """Wait until a table has everything that was written to its topic before this call."""
-    await table._catch_up(timeout)  # noqa: SLF001 - only gateways need it
+    await table.catch_up(timeout=timeout)

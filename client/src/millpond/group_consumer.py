@@ -7,16 +7,15 @@ committed or given up, `_core.consumer.share` knows.
 from __future__ import annotations
 
 import asyncio
-import inspect
 import logging
 import random
 import time
 import uuid
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
-from typing import Any, Final, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
 from millpond._core.cluster_view import ClusterView
 from millpond._core.consumer.commits import seconds_to_commit
@@ -25,25 +24,30 @@ from millpond._core.consumer.member import (
     Member,
     Partition,
     PartitionsLost,
-    Position,
     Revoke,
     StartReading,
 )
 from millpond._core.consumer.options import check_times
 from millpond._core.consumer.record_batch import RecordBatch
-from millpond._core.consumer.share import InHand, Share, Staged
+from millpond._core.consumer.share import InHand, Share
 from millpond._core.consumer.subscription import assign, subscribed
 from millpond._core.retry import Deadline
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.beginnings import Beginnings
+from millpond._transport.consumer.binding import Binding
+from millpond._transport.consumer.callbacks import Callbacks
+from millpond._transport.consumer.giving_up import GivingUp
+from millpond._transport.consumer.group_end import GroupEnd
 from millpond._transport.consumer.membership import Membership
+from millpond._transport.consumer.reading_task import ReadingTask
 from millpond._transport.own_loop import clock_of
 from millpond._transport.tasks import Tasks
 from millpond.consumer import TROUBLE_CHECK_S, Consumer, OnRevoke
 from millpond.wire.errors import (
     ClientClosed,
     CommitFenced,
+    DeserializationError,
     InvalidConfig,
     InvalidRequest,
     MillpondError,
@@ -54,12 +58,17 @@ from millpond.wire.errors import (
 from millpond.wire.names import check_group_name
 from millpond.wire.record import Record, TopicPartition
 
+if TYPE_CHECKING:
+    from millpond.producer import Producer
+
 K = TypeVar("K")
 V = TypeVar("V")
 T = TypeVar("T")
 
 GROUP_OPTIONS: Final = frozenset(("assignor", "session_timeout", "commit_interval", "on_revoke"))
 """Options that mean nothing without `group`."""
+NEED_GROUP: Final = ("producer", "on_assign", "on_lost")
+"""Options that are refused without it."""
 ASSIGNORS: Final = ("balanced", "range", "round-robin")
 FIRST_S: Final = 1.0
 """How long opening waits for the first partitions. There may be none left for this member."""
@@ -67,10 +76,6 @@ COMMIT_S: Final = 5.0
 """What the last commit and leaving the group may take."""
 LEAVE_S: Final = 1.0
 """What leaving may take if nothing is left to commit. Otherwise the group waits until the session ends."""
-REVOKE_S: Final = 50.0
-"""What `on_revoke` may take. After a minute the group gives all partitions of this consumer to others."""
-END_CHECK_S: Final = 0.1
-"""How often a consumer with `stop="end"` asks whether the other members have reached the end, too."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -97,8 +102,19 @@ class GroupConsumer(Consumer[K, V]):
     `assignor` says how partitions are shared out: "balanced", "range" or "round-robin".
 
     After `session_timeout` seconds without contact the group gives the partitions to others, and this
-    consumer hands out nothing until it has joined again. `on_revoke` is called with partitions that go to
-    another member, once the record in hand is finished; it may be `async`, and commit.
+    consumer hands out nothing until it has joined again.
+
+    producer: one with a `transactional_id`, whose transactions alone commit the offsets. Each transaction of
+        the reading task commits everything that was handed out before its end, and after an abort those
+        records come again. A partition is not given up while a transaction has records of it.
+    on_assign: called with new partitions, before their first record is handed out; it may seek.
+    on_revoke: called with partitions that go to another member, once the record in hand is finished, and with
+        all of them at `close`; it may commit.
+    on_lost: called with partitions that have gone without that, since the group has dropped this consumer or
+        their topic was deleted.
+
+    The callbacks may be `async`. `on_assign` and `on_lost` run when the program asks for records, and what
+    they raise is raised there.
     """
 
     def __init__(
@@ -110,28 +126,20 @@ class GroupConsumer(Consumer[K, V]):
         commit_interval: float = 1.0,
         assignor: Literal["balanced", "range", "round-robin"] = "balanced",
         session_timeout: float = 10.0,
+        producer: Producer[Any, Any] | None = None,
+        on_assign: OnRevoke | None = None,
         on_revoke: OnRevoke | None = None,
+        on_lost: OnRevoke | None = None,
         partitions: Sequence[int] | None = None,
         **options: Any,
     ) -> None:
-        if not isinstance(group, str):
-            raise TypeError(f"group must be a str, not {type(group).__name__}")
-        check_group_name(group)
-        if commit not in ("auto", "manual"):
-            raise ValueError(f"commit must be 'auto' or 'manual', not {commit!r}")
-        if assignor not in ASSIGNORS:
-            raise ValueError(f"assignor must be {' or '.join(map(repr, ASSIGNORS))}, not {assignor!r}")
-        if on_revoke is not None and not callable(on_revoke):
-            raise TypeError(f"on_revoke must be a function, not {type(on_revoke).__name__}")
+        _check_options(group, commit, assignor, partitions)
         check_times(session_timeout, commit_interval)
-        if partitions is not None:
-            raise InvalidConfig(key="partitions", reason="the group assigns partitions; leave it out")
+        self._callbacks = Callbacks(on_assign, on_revoke, on_lost)
         super().__init__(connection, *topics, **options)
         self._has_group = True
         self._group = group
-        self._is_auto = commit == "auto"
         self._commit_interval = commit_interval
-        self._on_revoke = on_revoke
         self._now = clock_of(connection.loop)
         self._tasks = Tasks("consumer")
         self._member = Member(
@@ -148,24 +156,42 @@ class GroupConsumer(Consumer[K, V]):
             session_s=session_timeout,
             progress=self._take_events,
         )
+        self._transactional = None if producer is None else producer._transactions()  # noqa: SLF001 - its other half
+        self._make_parts(is_auto=commit == "auto" and producer is None)
+
+    def _make_parts(self, *, is_auto: bool) -> None:
         self._share = Share(self._member, self._fetcher, self._hand, self._interrupt)
+        self._reader = ReadingTask(self._group, self._put_back, self._interrupt)
+        self._binding = Binding(
+            self._member,
+            self._membership,
+            self._share,
+            self._reader,
+            is_auto=is_auto,
+            changed=self._tell_all,
+        )
+        self._giving_up = GivingUp(
+            self._share,
+            self._binding,
+            self._callbacks,
+            self._tasks,
+            committed=self._committed,
+            changed=self._tell_all,
+        )
         self._beginnings = Beginnings(
-            connection,
+            self._connection,
             self._start,
             trouble_timeout=self._trouble_timeout,
             holds=self._member.holds,
             fail=self._fail,
         )
-        self._stops: dict[Partition, int] = {}
-        """With `stop`: where each partition ends that has something to read."""
+        self._group_end = GroupEnd(self._member, self._share, self._hand, self._tell_all)
         self._is_asked = False
         """The program waits for records."""
         self._postponed: list[StartReading] = []
         """Assigned while the program works on records that it has lost: it may finish them yet."""
         self._begins: dict[Partition, StartReading] = {}
         """Partitions that are not read yet, and what was said last of where they begin."""
-        self._is_done = False
-        """With `stop`: the group has read everything."""
         self._fenced_since: float | None = None
 
     # --- opening and closing ---------------------------------------------------------------------------
@@ -186,33 +212,35 @@ class GroupConsumer(Consumer[K, V]):
                 for key in wanted
             ]
             ends = await list_offsets(self._connection, questions, deadline)
-            self._stops = {
+            self._group_end.stops = {
                 (wanted[key], key.partition): answer.high_watermark
                 for key, answer in ends.items()
                 if answer.high_watermark > answer.log_start
             }
         if self._closed:  # by another task, meanwhile
             raise ClientClosed(what="consumer")
+        if self._transactional is not None:
+            self._binding.bind(self._transactional, is_declared=True)
         self._member.subscribe(subscribed(view, self._subscription))
         self._fetching = self._new_fetching()
         self._fetching.start()
         self._membership.start()
         await self._membership.joined(deadline)
-        if self._is_auto:
+        if self._binding.is_auto:
             self._tasks.keep(self._commit_regularly, "group-commit")
         if self._stop is not None:
-            self._tasks.keep(self._look_for_the_end, "group-end")
+            self._tasks.keep(self._group_end.look, "group-end")
         if wanted:  # so that a program can look at its partitions, and seek
             await self._wait_for(lambda: bool(self._share.reading), FIRST_S)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if kind is None and not self._closed:
+        if kind is None and not self._closed and self._reader.has_finished:
             has_lapsed = self._is_fenced() or self._share.has_dropped_in_hand
             self._share.asked()  # what is in hand is finished, too
             self._begin_postponed()
-            if has_lapsed and self._is_auto:
+            if has_lapsed and self._binding.is_auto:
                 # What was finished after the session had ended can be committed once it has joined again.
                 await self._wait_for(lambda: not (self._is_fenced() or self._share.has_dropped), LEAVE_S)
         await self.close()
@@ -228,9 +256,15 @@ class GroupConsumer(Consumer[K, V]):
     async def close(self, timeout: float | None = None) -> None:
         """Commit what is finished, leave the group, and end its streams and tasks, within `timeout` seconds
         (about seven, unless given). Leaving an `async with` block without an error also commits what is in
-        hand. Closing twice is closing once.
+        hand, unless another task has that, or was cancelled with it. Closing twice is closing once.
         """
-        await super().close(timeout)
+        began = self._now()
+        try:
+            if not (self._closed or self._giving_up.is_closing):
+                await self._giving_up.close(timeout, is_fenced=self._is_fenced())
+        finally:
+            self._reader.forget()
+            await super().close(None if timeout is None else max(0.0, began + timeout - self._now()))
 
     async def _end(self, timeout: float | None) -> None:
         began = self._now()
@@ -244,7 +278,7 @@ class GroupConsumer(Consumer[K, V]):
                 await self._tasks.stop()
 
     async def _leave(self, timeout: float) -> None:
-        if self._is_auto:
+        if self._binding.is_auto:
             self._share.commit_finished(self._committed, may_wait=False)
         if self._member.is_committed:
             timeout = min(timeout, LEAVE_S)
@@ -274,7 +308,7 @@ class GroupConsumer(Consumer[K, V]):
                 case PartitionsLost(partitions=partitions, is_fenced=is_fenced):
                     self._lost(partitions, is_fenced=is_fenced)
         self._begin_postponed()
-        self._give_up()
+        self._giving_up.step()
         self._tell_all()
 
     def _begin_postponed(self) -> None:
@@ -292,22 +326,24 @@ class GroupConsumer(Consumer[K, V]):
             del self._begins[partition]
             key, position, is_floating, is_compacted = found
             finished = self._share.take_dropped(partition)
-            goes_on = self._is_auto and partition in begin.unmoved
+            goes_on = self._binding.is_auto and partition in begin.unmoved
             if goes_on and finished is not None and finished.next_offset != position.next_offset:
                 # Otherwise a record that blocks the event loop for a session would be read for ever.
                 position, is_floating = finished, False
             if key in self._fetcher.cursors:
                 self._fetcher.remove(key)  # of a topic that was deleted, and made again
+            stop_at = self._group_end.stops.get(partition, position.next_offset)
             cursor = self._fetcher.add(
                 key,
                 partition[0],
                 position.next_offset,
                 floating=is_floating,
                 holes=is_compacted,
-                stop_at=None if self._stop is None else self._stops.get(partition, position.next_offset),
+                stop_at=None if self._stop is None else stop_at,
                 leader_epoch=position.leader_epoch,
             )
             self._share.begin(partition, cursor)
+            self._callbacks.assigned(key)
             if not is_floating and position != begin.offsets[partition]:
                 # Otherwise the next member might choose another start, and skip what came in between.
                 self._member.commit({partition: position}, self._committed)
@@ -319,6 +355,7 @@ class GroupConsumer(Consumer[K, V]):
 
     def _lost(self, partitions: Sequence[Partition], *, is_fenced: bool) -> None:
         lost = self._share.lose(partitions, is_fenced=is_fenced)
+        self._callbacks.lost(lost)
         if is_fenced:
             _log.warning(
                 "group %r has dropped this consumer, which was out of touch or did not give up a partition "
@@ -331,45 +368,18 @@ class GroupConsumer(Consumer[K, V]):
     def _interrupt(self) -> None:
         self._until = 0
 
+    def _put_back(self) -> None:
+        self._share.put_back()
+        self._begin_postponed()
+        self._giving_up.step()
+        self._tell_all()
+
     def _tell_all(self) -> None:
         """Partitions came or went, or there is something to commit."""
         if self._fetching is not None:
             self._fetching.moved()
         self._membership.wake()
         self._ready.set()
-
-    def _give_up(self) -> None:
-        """Release partitions that were taken back, once nothing of them is in hand."""
-        if not self._share.free:
-            return
-        partitions, self._share.free = self._share.free, []
-        if self._on_revoke is None:
-            self._release(partitions)
-        else:
-            self._tasks.start(self._tell_revoked(self._on_revoke, partitions), "group-revoke")
-
-    async def _tell_revoked(self, on_revoke: OnRevoke, partitions: list[Partition]) -> None:
-        reading = self._share.reading
-        task = asyncio.current_task()
-        assert task is not None, "it runs as one"
-        limit = asyncio.timeout(REVOKE_S)
-        try:
-            async with limit:
-                result = on_revoke(sorted(reading[each].key for each in partitions if each in reading))
-                if inspect.isawaitable(result):
-                    await result
-        except (Exception, asyncio.CancelledError):  # the program's own; the group must not wait for it
-            if task.cancelling():
-                raise
-            if limit.expired():
-                _log.warning("on_revoke did not end within %g s; the partitions are given up", REVOKE_S)
-            else:
-                _log.exception("on_revoke failed")
-        self._release(partitions)
-
-    def _release(self, partitions: list[Partition]) -> None:
-        self._share.release(partitions, self._committed if self._is_auto else None)
-        self._tell_all()
 
     # --- committing --------------------------------------------------------------------------------------
 
@@ -394,47 +404,28 @@ class GroupConsumer(Consumer[K, V]):
         elif what is not None:
             offsets = self._share.chosen(what)
         else:
-            self._share.finish_all()
+            self._reader.look()
+            if self._callbacks.has_caller:  # the program may be at work on other partitions
+                self._share.finish_others()
+            else:
+                self._share.finish_all()
             if self._share.take_missed():
                 raise CommitFenced(group=self._group)
             offsets = self._share.take_uncommitted()
-            if not offsets and self._member.is_committed:
-                return
+        kept = offsets if what is not None else self._share.finished()
         try:
-            await self._membership.commit(offsets, deadline)
+            if offsets or not self._member.is_committed:
+                await self._membership.commit(offsets, deadline)
         except CommitFenced:
             self._share.take_missed()  # this says so
             raise
+        self._binding.committed_by_program(kept)
 
     async def _commit_regularly(self) -> None:
         while True:
             await asyncio.sleep(seconds_to_commit(self._commit_interval, time.time()))
-            if self._is_auto and self._share.commit_finished(self._committed, may_wait=True):
+            if self._binding.is_auto and self._share.commit_finished(self._committed, may_wait=True):
                 self._membership.wake()
-
-    async def _stage(self, deadline: Deadline) -> Staged:
-        """Take what is finished, for a transaction. From now on transactions alone commit it: whatever else
-        is on its way must not come after them.
-        """
-        self._check()
-        self._is_auto = False
-        if not self._member.is_committed:
-            await self._membership.commit({}, deadline)
-        self._share.finish_all()
-        if self._share.take_missed():
-            raise CommitFenced(group=self._group)
-        return self._share.stage()
-
-    def _go_back(self, staged: Staged) -> None:
-        """The transaction was aborted: its records come again."""
-        self._share.go_back(staged)
-        self._tell_all()
-
-    def _is_lost_with(self, error: MillpondError) -> None:
-        """Nobody knows whether the transaction was committed, and so where to go on. A new consumer asks."""
-        self._member.failure, self._member.alive_until = error, 0.0
-        self._interrupt()
-        self._tell_all()
 
     def _committed(self, error: MillpondError | None) -> None:
         if error is not None and not isinstance(error, CommitFenced):  # `_lost` tells of those
@@ -459,9 +450,9 @@ class GroupConsumer(Consumer[K, V]):
     @property
     def finished(self) -> bool:
         """Whether the group has read everything up to `stop="end"`, and this consumer has nothing in hand."""
-        return self._is_done and self._hand.finished and not self._cut_short
+        return self._group_end.is_reached and self._hand.finished and not self._cut_short
 
-    async def _ask(self, work: Callable[[], Awaitable[T]], what: InHand) -> T:
+    async def _ask(self, work: Callable[[], Awaitable[T]], what: InHand, *, is_claimed: bool = False) -> T:
         """The program asks for more, so that it has finished with what it was given before. What it is given
         now is in hand from then on. So is a record that could not be read.
         """
@@ -473,9 +464,12 @@ class GroupConsumer(Consumer[K, V]):
             raise InvalidRequest(reason=reason)
         self._is_asked = True
         try:
+            if not is_claimed:
+                self._reader.asks()
+            self._binding.asked()
             self._share.asked()
             self._begin_postponed()
-            self._give_up()
+            self._giving_up.step()
             result = await work()
         except MillpondError:
             self._share.handed_out(InHand.ALL)
@@ -498,9 +492,13 @@ class GroupConsumer(Consumer[K, V]):
     async def _next_batch(self) -> RecordBatch[K, V] | None:
         return await self._ask(super()._next_batch, InHand.ALL)
 
-    async def poll(self, max_records: int = 500, timeout: float | None = 1.0) -> list[Record[K, V]]:
+    def poll(
+        self, max_records: int = 500, timeout: float | None = 1.0
+    ) -> Coroutine[Any, Any, list[Record[K, V]]]:
         """Up to `max_records` records: what lies ready, or the first that come within `timeout` seconds."""
-        return await self._ask(partial(self._poll, max_records, timeout), InHand.ALL)
+        if not self._is_asked:
+            self._reader.asks()  # now, since `asyncio.wait_for` may run the rest in a task of its own
+        return self._ask(partial(self._poll, max_records, timeout), InHand.ALL, is_claimed=True)
 
     async def _poll(self, max_records: int, timeout: float | None) -> list[Record[K, V]]:
         deadline = self._connection.deadline(timeout)
@@ -513,16 +511,21 @@ class GroupConsumer(Consumer[K, V]):
         self, attempt: Callable[[float], Any], deadline: Deadline | None, *, wait: bool
     ) -> Any:
         def attempt_in_session(now: float) -> Any:
-            if self._is_fenced():
+            if self._is_fenced() or self._callbacks.are_due:
                 return None
             try:
-                return attempt(now)
+                if found := attempt(now):
+                    self._share.loaded()
+            except DeserializationError:
+                self._share.loaded()
+                raise
             except OffsetOutOfRange as error:
                 if not self._resume_at_end(error):
                     raise
                 return None
             finally:
                 self._share.touch()
+            return found
 
         return await super()._ready_with(attempt_in_session, deadline, wait=wait)
 
@@ -544,6 +547,9 @@ class GroupConsumer(Consumer[K, V]):
     async def _wait(self, deadline: Deadline | None) -> bool:
         if self._member.failure is not None:
             raise self._member.failure
+        if self._callbacks.are_due:
+            await self._callbacks.call_due(self._fetcher.cursors.__contains__)
+            return True
         if not self._is_fenced():
             self._fenced_since = None
             return await super()._wait(deadline)
@@ -574,23 +580,14 @@ class GroupConsumer(Consumer[K, V]):
         await super().seek(topic, partition, **where)
         self._share.moved(self._cursor_of(topic, partition))
 
-    async def _look_for_the_end(self) -> None:
-        """Find out when the group has read everything up to where it was to stop."""
-        while not self._is_done:
-            if self._hand.finished and self._member.is_joined:
-                others = [partition for partition in self._stops if partition not in self._share.reading]
-                if others:
-                    self._member.ask(others, self._see_the_end)
-                    self._membership.wake()
-                else:
-                    self._see_the_end({})
-            await asyncio.sleep(END_CHECK_S)
 
-    def _see_the_end(self, committed: Mapping[Partition, Position]) -> None:
-        if self._hand.finished and all(
-            partition in self._share.reading
-            or (partition in committed and committed[partition].next_offset >= stop)
-            for partition, stop in self._stops.items()
-        ):
-            self._is_done = True
-            self._ready.set()
+def _check_options(group: str, commit: str, assignor: str, partitions: Sequence[int] | None) -> None:
+    if not isinstance(group, str):
+        raise TypeError(f"group must be a str, not {type(group).__name__}")
+    check_group_name(group)
+    if commit not in ("auto", "manual"):
+        raise ValueError(f"commit must be 'auto' or 'manual', not {commit!r}")
+    if assignor not in ASSIGNORS:
+        raise ValueError(f"assignor must be {' or '.join(map(repr, ASSIGNORS))}, not {assignor!r}")
+    if partitions is not None:
+        raise InvalidConfig(key="partitions", reason="the group assigns partitions; leave it out")

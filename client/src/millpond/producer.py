@@ -12,7 +12,7 @@ import weakref
 from collections.abc import Iterable
 from contextlib import suppress
 from datetime import datetime
-from typing import Final, Generic, Literal, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypedDict, TypeVar
 
 from millpond._core.cluster_view import ClusterView
 from millpond._core.producer.accumulator import AccumulatorOptions, Partitioner
@@ -39,9 +39,13 @@ from millpond.wire.errors import (
     DeliveryFailed,
     ForkedClient,
     InvalidConfig,
+    InvalidRequest,
     OperationTimeout,
     caused,
 )
+
+if TYPE_CHECKING:
+    pass
 
 __all__ = ["Ack", "BoundTopic", "Delivery", "Producer", "ProducerOptions", "SendResult"]
 
@@ -252,12 +256,13 @@ class Producer(Delivering, Generic[K, V]):
         if (bound := self._topics.get(name)) is None:
             if not isinstance(name, str):
                 raise TypeError(f"a topic name must be a str, not {type(name).__name__}")
-            bound = self._bound(name)
+            bound = self._bound(name, self)
             self._topics[name] = bound
         return bound
 
-    def _bound(self, name: str) -> BoundTopic[K, V]:
-        serializers = self._key_encode, self._value_encode
+    def _bound(self, name: str, like: Producer[Any, Any]) -> BoundTopic[K, V]:
+        """This producer for one topic, with the serializers of any."""
+        serializers = like._key_encode, like._value_encode
         if (tracer := self._connection.telemetry.tracer) is None or name in (TRACES, REPLIES):
             return BoundTopic(self._pipeline, name, *serializers)
         return TracedTopic(self._pipeline, name, *serializers, tracer)
@@ -391,11 +396,17 @@ class Producer(Delivering, Generic[K, V]):
         within `timeout` seconds, by default the client's own timeout. The request may be handled all the same
         then, and, if a worker dies, more than once.
         """
-        request = await self._requests.begin(topic, headers, timeout)
+        request = await self._begin_request(topic, headers, timeout)
         with request.timed():
             left_s = self._connection.left_s(request.deadline)
             await self.topic(topic).send(value, key=key, headers=request.headers, timeout=left_s)
         return await self._requests.reply(request)
+
+    async def _begin_request(self, topic: str, headers: HeadersLike | None, timeout: float | None) -> Any:
+        if self._transactional is not None:
+            reason = f"no worker would see a request of {self._transactional.id!r} before its commit"
+            raise InvalidRequest(reason=f"{reason}; use a producer without a transactional_id")
+        return await self._requests.begin(topic, headers, timeout)
 
     async def schedule(
         self,
@@ -445,10 +456,18 @@ class Producer(Delivering, Generic[K, V]):
         """Return a transaction, for a producer with a `transactional_id`. What the producer sends in its
         `async with` block counts together, or not at all.
 
-        It commits at the end of the block, and aborts on an exception. There can be one at a time. `timeout`:
-        seconds that beginning and committing may take, by default the client's own timeout.
+        It commits at the end of the block, and aborts on an exception. Tasks take turns: one that begins a
+        transaction waits for those before it. `timeout`: seconds that beginning and committing may take, by
+        default the client's own timeout, and `transaction_timeout` for each transaction that is waited for.
         """
-        return Transaction(self._transactional, timeout)
+        return Transaction(self, timeout)
+
+    def _transactions(self) -> Transactional:
+        if self._transactional is None:
+            raise InvalidConfig(
+                key="transactional_id", reason="a producer needs one for transactions: client.producer(…)"
+            )
+        return self._transactional
 
     async def room(self, timeout: float | None = None) -> None:
         """Wait until there is room for the record that last raised BufferFull. Raises OperationTimeout."""

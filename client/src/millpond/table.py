@@ -11,19 +11,24 @@ import inspect
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
-from typing import Any, Final, Generic, NoReturn, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from millpond._core.cluster_view import ClusterView
 from millpond._core.consumer.fetch_buffer import FetchedDivergence
-from millpond._core.consumer.record_batch import RecordBatch
+from millpond._core.consumer.record_batch import Reading, own_batch
+from millpond._core.producer.batch import PendingBatch
+from millpond._core.producer.draft import current_draft, differs
 from millpond._core.retry import Deadline
+from millpond._core.scopes import entered
 from millpond._core.serdes import Deserializer, SerdeContext, Serializer, decode_with
+from millpond._core.table_values import TableValues
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond._transport.connection import Connection
 from millpond._transport.opening import Openable
 from millpond._transport.tasks import Tasks
 from millpond.consumer import Consumer
 from millpond.producer import Producer
+from millpond.wire.batch import Batch
 from millpond.wire.errors import (
     ClientClosed,
     DeserializationError,
@@ -51,15 +56,6 @@ class _Lost(Exception):
     """Records that the table has read are gone."""
 
 
-class _Unread(dict[Any, Any]):
-    """The values of a table that has not been read. It must not look like an empty one."""
-
-    def _refuse(self, *_: object) -> NoReturn:
-        raise InvalidRequest(reason="the table is not open: await it, or enter it with `async with`")
-
-    __getitem__ = __contains__ = __iter__ = __len__ = copy = _refuse
-
-
 class _Keys:
     """A deserializer of keys that also fails for those that no dictionary takes, such as lists."""
 
@@ -77,6 +73,10 @@ class _Follower(Consumer[K, V]):
 
     _first_view: ClusterView
     _is_replaced = False
+
+    @property
+    def topic_id(self) -> bytes:
+        return self._first_view.topics[self._subscription.topics[0]].topic_id
 
     async def _begin(self, view: ClusterView, wanted: Sequence[TopicPartition], deadline: Deadline) -> None:
         self._first_view = view
@@ -113,6 +113,9 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
 
     Looking up never waits. Iterating shows the table as it was when that began. A key whose latest value
     cannot be deserialized is missing, which is logged. So is a key that is not hashable.
+
+    A table has what a transaction of its client has written as soon as that is committed. Inside a
+    transaction it also shows the changes of `transaction.set` and `delete`, and its values are copies.
     """
 
     def __init__(
@@ -133,11 +136,18 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
             "key_deserializer": None if key_deserializer is None else _Keys(key_deserializer),
             "value_deserializer": value_deserializer,
         }
+        decode_key, decode_value = (
+            None if each is None else decode_with(each, name) for name, each in self._deserializers.items()
+        )
+        self._reading = Reading(decode_key, decode_value)
         self._consumer = self._new_consumer()
         self._producer: Producer[K, V] = Producer(
             connection, key_serializer=key_serializer, value_serializer=value_serializer
         )
-        self._values: dict[K, V] = _Unread()
+        self._values = TableValues(is_read=False)
+        self._own_meanwhile: dict[PendingBatch, Batch] | None = None
+        """What this program commits while the topic is read again."""
+        self._doubts = self._doubts_settled = 0
         self._tasks = Tasks("table")
         self._has_read = asyncio.Event()
         """Set when more was applied, and replaced then."""
@@ -159,7 +169,10 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
             )
 
     async def close(self, timeout: float | None = None) -> None:
-        """Stop following the topic, within `timeout` seconds if given. The values can still be looked up."""
+        """Stop following the topic, within `timeout` seconds, by default the client's own timeout. The values
+        can still be looked up.
+        """
+        timeout = self._connection.timeout if timeout is None else timeout
         self._connection.release(self)
         if self._error is None:
             self._error = ClientClosed(what="table")
@@ -173,24 +186,35 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
     # --- reading ----------------------------------------------------------------------------------------
 
     def __getitem__(self, key: K) -> V:
-        return self._values[key]
+        value: V
+        if not entered() or (draft := current_draft()) is None:
+            value = self._values.latest[key]
+        elif (value := draft.of(self).get(key, self._values.latest)) is None:
+            raise KeyError(key)
+        return value
 
     def __iter__(self) -> Iterator[K]:
-        return iter(list(self._values))
+        if (draft := current_draft()) is None:
+            return iter(list(self._values.latest))
+        return iter(draft.of(self).keys(self._values.latest, self._values.version))
 
     def __len__(self) -> int:
-        return len(self._values)
+        return len(self._values.latest if current_draft() is None else [*self.__iter__()])
 
     def __contains__(self, key: object) -> bool:
-        return key in self._values
+        if not entered() or (draft := current_draft()) is None:
+            return key in self._values.latest
+        return draft.of(self).get(key, self._values.latest) is not None
 
     def __repr__(self) -> str:
-        size = "not open" if isinstance(self._values, _Unread) else f"{len(self)} keys"
+        size = f"{len(self._values.latest)} keys" if self._values.is_read else "not open"
         return f"<Table {self.topic}: {size}>"
 
     def copy(self) -> dict[K, V]:
         """Return the present values as a dictionary of your own."""
-        return self._values.copy()
+        if current_draft() is None:
+            return self._values.latest.copy()
+        return {key: value for key in self if (value := self.get(key)) is not None}
 
     def items(self) -> Any:
         """The present keys and values."""
@@ -222,21 +246,38 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         if self._error is not None:
             raise self._error
         deadline = self._connection.deadline(timeout)
-        ack = await self._producer.send(self.topic, value, key=key, timeout=timeout)
-        if self._call is None or _within.get() is not self._call:  # otherwise the table waits for the caller
+        ack = await self._producer.send(self.topic, value, key=key, timeout=deadline.timeout)
+        if not self._waits_for_caller:
             await self._until(ack.partition, ack.offset + 1, deadline)
 
-    async def _catch_up(self, timeout: float | None) -> None:
-        """Wait until the table has everything that was written before."""
+    async def catch_up(self, *, timeout: float | None = None) -> None:
+        """Wait until the table has everything that anybody had written to its topic before this call.
+
+        Raises OperationTimeout, what has ended the table, and InvalidRequest in `on_change`.
+        """
+        if self._error is not None:
+            raise self._error
+        if self._waits_for_caller:
+            raise InvalidRequest(reason="on_change cannot wait for its table, which waits for it")
         deadline = self._connection.deadline(timeout)
+        doubts = self._doubts
         topic = await self._connection.topic(self.topic, deadline)
         questions = [OffsetQuestion(topic, number) for number in range(len(topic.partitions))]
         for key, answer in (await list_offsets(self._connection, questions, deadline)).items():
             await self._until(key.partition, answer.high_watermark, deadline)
+        self._doubts_settled = max(self._doubts_settled, doubts)
+
+    @property
+    def _waits_for_caller(self) -> bool:
+        return self._call is not None and _within.get() is self._call
+
+    def _position(self, partition: int) -> int:
+        is_read = TopicPartition(self.topic, partition) in self._consumer._fetcher.cursors  # noqa: SLF001 - its reader
+        return self._consumer.position(self.topic, partition) if is_read else 0
 
     async def _until(self, partition: int, next_offset: int, deadline: Deadline) -> None:
         """Wait until the table has what is below this offset."""
-        while self._consumer.position(self.topic, partition) < next_offset:
+        while self._position(partition) < next_offset:
             if self._error is not None:
                 raise self._error
             try:
@@ -246,16 +287,38 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
                 what = f"reading what was written to {self.topic!r}"
                 raise OperationTimeout(what=what, timeout=deadline.timeout, outcome=Outcome.UNKNOWN) from None
 
+    # --- transactions -----------------------------------------------------------------------------------
+
+    @property
+    def _is_following(self) -> bool:
+        return self._values.is_read and self._error is None
+
+    @property
+    def _is_in_doubt(self) -> bool:
+        """Whether it may lack a commit of its own program, whose outcome was unknown."""
+        return self._doubts > self._doubts_settled
+
+    def _take_own(self, batches: Mapping[PendingBatch, Batch]) -> None:
+        """This program has committed these batches."""
+        if self._own_meanwhile is not None:
+            self._own_meanwhile.update(batches)
+        for pending, batch in batches.items():
+            queue = pending.queue
+            if queue.topic_id == self._consumer.topic_id:
+                key = TopicPartition(self.topic, queue.partition)
+                records = own_batch(key, batch, pending.acked_base_offset, self._reading)
+                self._values.apply_own(records, self._position(queue.partition))
+
     # --- following the topic ----------------------------------------------------------------------------
 
     def _new_consumer(self) -> _Follower[K, V]:
         return _Follower(self._connection, self.topic, stop="end", **self._deserializers)
 
-    async def _read_all(self) -> tuple[_Follower[K, V], dict[K, V]]:
+    async def _read_all(self) -> tuple[_Follower[K, V], TableValues]:
         """Read the topic up to its present end. Return the consumer, which goes on from there."""
         while True:
             await self._check_topic()
-            consumer, values = self._new_consumer(), dict[K, V]()
+            consumer, values = self._new_consumer(), TableValues()
             try:
                 await consumer
                 await self._read(consumer, values, None)
@@ -268,20 +331,21 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
             else:
                 return consumer, values
 
-    async def _read(self, consumer: _Follower[K, V], values: dict[K, V], on_change: OnChange | None) -> None:
+    async def _read(self, consumer: _Follower[K, V], values: TableValues, on_change: OnChange | None) -> None:
         """Apply what the consumer reads, until it has no more."""
         while True:
             try:
                 async for batch in consumer.batches():
-                    _apply(batch, values)
+                    values.apply(batch)
                     if on_change is not None:
                         await self._tell(zip(batch.keys, batch.values, strict=True), on_change)
                     self._advanced()
             except DeserializationError as error:
                 _log.error("table %s lacks a key: %s", self.topic, error)
                 key = self._key_of(error.record)
-                if key in values:
-                    del values[key]
+                if key in values.latest:
+                    record: Any = error.record
+                    values.put(key, None, record.partition, record.offset)
                     if on_change is not None:
                         await self._tell([(key, None)], on_change)
                 self._advanced()
@@ -313,7 +377,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
 
     async def _begin_anew(self) -> None:
         """Read the topic again, since some of what the table has is not there any more."""
-        found = None
+        found, self._own_meanwhile = None, {}
         while found is None:
             try:
                 found = await self._read_all()
@@ -323,11 +387,15 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
                 await asyncio.sleep(RETRY_S)
         before, old = self._consumer, self._values
         self._consumer, self._values = found
+        self._values.version += old.version + 1
+        own, self._own_meanwhile = self._own_meanwhile, None
+        self._take_own(own)
         self._advanced()
         await before.close()
         if self._on_change is not None:
-            gone = [(key, None) for key in old if key not in self._values]
-            changed = [(key, value) for key, value in self._values.items() if _differs(old.get(key), value)]
+            new = self._values.latest
+            gone = [(key, None) for key in old.latest if key not in new]
+            changed = [(key, value) for key, value in new.items() if differs(old.latest.get(key), value)]
             await self._tell([*gone, *changed], self._on_change)
 
     async def _tell(self, changes: Iterable[tuple[Any, Any]], on_change: OnChange) -> None:
@@ -349,24 +417,3 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
     def _advanced(self) -> None:
         self._has_read.set()
         self._has_read = asyncio.Event()
-
-
-def _apply(batch: RecordBatch[K, V], values: dict[K, V]) -> None:
-    keys, contents = batch.keys, batch.values
-    # By identity: the values may be arrays, which compare in their own way.
-    if not any(value is None for value in contents) and not any(key is None for key in keys):
-        values.update(zip(keys, contents, strict=True))
-        return
-    for key, value in zip(keys, contents, strict=True):
-        if value is not None:
-            if key is not None:  # a record from before the topic was compacted
-                values[key] = value
-        else:
-            values.pop(key, None)
-
-
-def _differs(old: object, new: object) -> bool:
-    try:
-        return bool(old != new)
-    except Exception:  # arrays, for instance
-        return True

@@ -6,73 +6,115 @@ Made by `producer.transaction()`, for a producer with a `transactional_id`.
 from __future__ import annotations
 
 from types import TracebackType
-from typing import Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self
 
-from millpond._core.consumer.share import Staged
+from millpond._core.producer.draft import current_draft
 from millpond._core.producer.transaction import TransactionWrites
 from millpond._core.receipts import Receipt
+from millpond._core.retry import Deadline
 from millpond._core.worker.messages import Message, Verdict
-from millpond._transport.producer.transactional import Transactional
+from millpond._transport.consumer.binding import Binding
+from millpond.changes import Changes
 from millpond.consumer import Consumer
 from millpond.group_consumer import GroupConsumer
 from millpond.receipts import Received
-from millpond.wire.errors import InvalidConfig, InvalidRequest, MillpondError, OperationTimeout, Outcome
+from millpond.wire.errors import (
+    InvalidConfig,
+    InvalidRequest,
+    MillpondError,
+    OperationTimeout,
+    Outcome,
+    ProducerFenced,
+)
+
+if TYPE_CHECKING:
+    from millpond.producer import Producer
+    from millpond.table import Table
 
 _CANCELLED: Final = OperationTimeout(what="a commit that was cancelled", timeout=0.0)
 
 
-class Transaction:
-    """Commits at the end of its `async with` block, and aborts if the block raises an exception.
+class Transaction(Changes):
+    """Commits at the end of its `async with` block, and aborts if the block raises an exception. A block that
+    ends without an exception is committed, unless the program has called `commit` or `abort` itself.
+
+    The task that enters the block is inside the transaction, and so are the tasks that it starts there. The
+    producer refuses what others send.
 
     Readers see nothing of it before it is committed, unless they ask for uncommitted records, and all of it
     after that. A transaction that is open for longer than the producer's `transaction_timeout` is aborted.
     """
 
-    def __init__(self, transactional: Transactional | None, timeout: float | None) -> None:
-        if transactional is None:
-            raise InvalidConfig(
-                key="transactional_id", reason="a producer needs one for transactions: client.producer(…)"
-            )
-        self._transactional = transactional
+    def __init__(self, producer: Producer[Any, Any], timeout: float | None) -> None:
+        super().__init__(producer)
         self._timeout = timeout
         self._writes: TransactionWrites | None = None
-        self._staged: list[tuple[GroupConsumer[Any, Any], Staged]] = []
+        self._is_used = False
+        self._is_decided = False
+        """The program has called `commit` or `abort`."""
+        self._has_consumers = True
+        """Whether it is about what the caller's consumers have handed out."""
         self._messages: list[Message[Any, Any]] = []
 
     async def __aenter__(self) -> Self:
-        if self._writes is not None:
-            raise InvalidRequest(
-                reason="a transaction can be used only once; ask the producer for another one"
-            )
-        self._writes = await self._transactional.begin(self._transactional.deadline(self._timeout))
+        self._enter()
+        await self._begin()
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if kind is not None:
-            await self.abort()
-        elif self._writes is not None and self._transactional.has_open(self._writes):
+        if self._is_decided:
+            return
+        if kind is None:
             await self.commit()
+            return
+        await self.abort()
+        writes = self._begun()
+        if isinstance(error, ProducerFenced) and isinstance(writes.error, ProducerFenced):
+            deadline = self._transactional.deadline(self._timeout)  # a partition does not know the reason
+            raise self._transactional.why_aborted(writes, error, deadline) from error
+
+    def _enter(self) -> None:
+        """The caller is inside from now on, before the transaction has begun."""
+        if self._is_used:
+            raise InvalidRequest(
+                reason="a transaction can be used only once; ask the producer for another one"
+            )
+        if current_draft(self._transactional) is not None:
+            name = self._transactional.id
+            raise InvalidRequest(reason=f"the caller is inside a transaction of {name!r}; they do not nest")
+        self._is_used = self._takes_changes = True
+        self._draft.enter()
+
+    async def _begin(self) -> None:
+        try:
+            self._writes = await self._transactional.begin(self._draft, self._timeout)
+            for table in self._tables():
+                self._writes.followed.add(table.topic)
+                if table._is_in_doubt:  # noqa: SLF001 - its other half
+                    await table.catch_up(timeout=self._timeout)
+        except BaseException:  # re-raised: records that were read for it come again
+            await self._abort()
+            raise
 
     async def commit_offsets(self, consumer: Consumer[Any, Any]) -> None:
         """Make it part of the transaction how far a consumer of a group has got: behind everything that it
-        has handed out.
+        has handed out. A consumer with `producer=` does not need this.
 
-        From then on the consumer commits nothing by itself. If the transaction is aborted, it hands out these
-        records again. Raises CommitFenced if the group has given a partition to another member. After
-        any error, or if this call is cancelled, the transaction cannot be committed.
+        From then on the consumer commits nothing by itself, and after an abort it hands out these records
+        again. Raises CommitFenced if the group has given a partition to another member. After any error, or
+        if this call is cancelled, the transaction cannot be committed.
         """
-        writes = self._begun()
+        self._check_open()
         if not isinstance(consumer, GroupConsumer):
             raise InvalidConfig(key="group", reason="only a consumer with group= has offsets to commit")
-        deadline = self._transactional.deadline(self._timeout)
+        await self._stage(consumer._binding, self._transactional.deadline(self._timeout))  # noqa: SLF001 - its other half
+
+    async def _stage(self, binding: Binding, deadline: Deadline) -> None:
+        writes = self._begun()
         try:
-            staged = await consumer._stage(deadline)  # noqa: SLF001 - its other half
-            self._staged.append((consumer, staged))
-            if staged.offsets:
-                member, group = consumer._member, consumer._group  # noqa: SLF001 - as above
-                await self._transactional.commit_offsets(writes, group, member, staged.offsets, deadline)
+            await binding.stage(self._transactional, writes, deadline)
         except BaseException as error:  # also if it is cancelled: records must not count without offsets
             if not writes.is_ending:
                 cancelled = InvalidRequest(reason="commit_offsets was cancelled")
@@ -86,9 +128,7 @@ class Transaction:
         If the transaction is aborted, the message is as unsettled as before: it can fail, or be acknowledged
         in the next one. Raises InvalidRequest if it is settled already.
         """
-        writes = self._begun()
-        if not self._transactional.has_open(writes) or writes.is_ending:
-            raise InvalidRequest(reason="this transaction has ended")
+        writes = self._check_open()
         if isinstance(message, Received):
             writes.messages[Receipt.parse(message.receipt)] = message.topic
             return
@@ -107,40 +147,84 @@ class Transaction:
         consumers that are part of it raise the error, too, and have to be opened again. The same is true if
         this call is cancelled, for instance by `asyncio.timeout`: the transaction may have been committed.
         """
-        writes = self._begun()
+        writes = self._check_open()
+        self._is_decided, self._takes_changes = True, False
+        deadline = self._transactional.deadline(self._timeout)
         try:
-            await self._transactional.commit(writes, self._transactional.deadline(self._timeout))
+            await self._complete(writes, deadline)
+            await self._transactional.commit(writes, deadline)
         except BaseException as error:  # also if this call is cancelled
             if writes.is_in_doubt:
-                if isinstance(error, MillpondError):
-                    error.outcome = Outcome.UNKNOWN
-                cause = error if isinstance(error, MillpondError) else _CANCELLED
-                for consumer, _ in self._staged:
-                    consumer._is_lost_with(cause)  # noqa: SLF001 - as above
-                self._staged.clear()
-            self._go_back()
+                self._doubt(writes, error)
+            await self._abort()
             raise
-        self._staged.clear()
+        self._draft.is_open = False
+        for table in self._tables():
+            table._take_own(writes.kept)  # noqa: SLF001 - its other half
+        writes.kept.clear()
+        for binding in self._bindings():
+            binding.has_committed(writes)
         for message in self._messages:
             message.committed()  # brokers know: the worker has it no more
         self._messages.clear()
 
-    async def abort(self) -> None:
-        """Abort now: nothing of the transaction will ever count."""
-        writes = self._begun()
-        if self._transactional.has_open(writes):
-            self._go_back()
-        await self._transactional.abort(writes)
+    async def _complete(self, writes: TransactionWrites, deadline: Deadline) -> None:
+        """Add what was noted, and the offsets of bound consumers. A refusal is left to the commit."""
+        self._draft.enter()
+        writes.followed.update(table.topic for table in self._tables())
+        try:
+            await self._write_changes(deadline)
+            for binding in self._bindings() if self._has_consumers else ():
+                if binding.is_declared and binding.belongs_to(self._transactional):
+                    await self._stage(binding, deadline)
+        except MillpondError as error:
+            writes.failed(error)
 
-    def _go_back(self) -> None:
+    def _doubt(self, writes: TransactionWrites, error: BaseException) -> None:
+        if isinstance(error, MillpondError):
+            error.outcome = Outcome.UNKNOWN
+        for binding in self._bindings():
+            binding.is_in_doubt(writes, error if isinstance(error, MillpondError) else _CANCELLED)
+        for table in self._tables():
+            table._doubts += any(batch.queue.topic == table.topic for batch in writes.kept)  # noqa: SLF001 - its other half
+
+    async def abort(self) -> None:
+        """Abort now: nothing of the transaction will ever count. Once it has ended, this does nothing."""
+        writes = self._begun()
+        if not self._is_decided or (self._transactional.has_open(writes) and not writes.is_in_doubt):
+            await self._abort()
+
+    async def _abort(self) -> None:
+        self._is_decided, self._takes_changes, self._draft.is_open = True, False, False
         for message in self._messages:
             message.outcome = None
         self._messages.clear()
-        staged, self._staged = self._staged, []
-        for consumer, before in reversed(staged):
-            consumer._go_back(before)  # noqa: SLF001 - as above
+        for binding in self._bindings() if self._has_consumers else ():
+            binding.has_aborted(self._transactional, self._writes)
+        if self._writes is not None:
+            await self._transactional.abort(self._writes)
+            self._writes.kept.clear()
+
+    def _bindings(self) -> list[Binding]:
+        """Those of all consumers that it may concern."""
+        children = self._producer._connection.children.values()  # noqa: SLF001 - its other half
+        beside = (child._binding for child in children if isinstance(child, GroupConsumer))  # noqa: SLF001 - as above
+        return [*(self._transactional.consumers | dict.fromkeys(beside))]
+
+    def _tables(self) -> list[Table[Any, Any]]:
+        """The open tables of the producer's client, and those that the transaction has used."""
+        children = self._producer._connection.children.values()  # noqa: SLF001 - its other half
+        used = (draft.table for draft in self._draft.tables.values() if draft.changed)
+        found: dict[int, Any] = {id(each): each for each in (*children, *used)}
+        return [each for each in found.values() if getattr(each, "_is_following", False)]
 
     def _begun(self) -> TransactionWrites:
         if self._writes is None:
             raise InvalidRequest(reason="enter the transaction with `async with` first")
         return self._writes
+
+    def _check_open(self) -> TransactionWrites:
+        writes = self._begun()
+        if self._is_decided:
+            raise InvalidRequest(reason=f"this transaction of {self._transactional.id!r} has ended")
+        return writes

@@ -12,7 +12,7 @@ import pytest
 import pytest_asyncio
 
 import millpond
-from millpond import group_consumer
+from millpond._transport.consumer import callbacks
 from millpond.client import Client
 from millpond.errors import (
     CommitFenced,
@@ -202,8 +202,9 @@ async def test_a_partition_moves_when_the_record_in_hand_is_finished(
                 seen += await take(first, 9)
             seen += theirs.result()
             assert len(first.assignment) == len(second.assignment) == 2
+            assert len([key for keys in revoked for key in keys]) == 2
     assert len({record.value for record in seen}) == 20
-    assert len([key for keys in revoked for key in keys]) == 2
+    assert len({key for keys in revoked for key in keys}) == 4, "the others at its close"
 
 
 async def test_a_broken_stream_to_the_coordinator_interrupts_nothing(
@@ -330,7 +331,7 @@ async def test_the_group_does_not_wait_for_an_on_revoke_that_fails(
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(group_consumer, "REVOKE_S", 0.2 if way == "never ends" else 60.0)
+    monkeypatch.setattr(callbacks, "REVOKE_S", 0.2 if way == "never ends" else 60.0)
 
     async def on_revoke(_: list[TopicPartition]) -> None:
         if way == "never ends":

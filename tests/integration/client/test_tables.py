@@ -109,7 +109,7 @@ async def test_a_table_begins_anew_after_records_were_lost(client: Client, millp
     told: list[tuple[bytes, bytes | None]] = []
     async with client.table(millpond_topic, on_change=lambda *change: told.append(change)) as table:
         await table.set(b"kept", b"1")
-        table._values[b"lost"] = b"2"
+        table._values.latest[b"lost"] = b"2"
         consumer = table._consumer
         cursor = next(iter(consumer._fetcher.cursors.values()))
         consumer._fetcher.buffer.push(FetchedDivergence(cursor, cursor.generation, 2, 1))

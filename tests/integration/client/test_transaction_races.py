@@ -14,7 +14,6 @@ from millpond._transport.producer.ending import EndStream
 from millpond.client import Client
 from millpond.errors import (
     ClientClosed,
-    InvalidRequest,
     MillpondError,
     OperationTimeout,
     Outcome,
@@ -39,19 +38,18 @@ async def test_tasks_that_begin_while_another_commits_lose_nothing(
     async with asyncio.timeout(60), client.producer(transactional_id=millpond_topic) as producer:
 
         async def write(value: bytes) -> None:
-            with suppress(InvalidRequest):  # one at a time
-                async with producer.transaction():
-                    await producer.send(millpond_topic, value)
-                committed.append(value)
+            async with producer.transaction():
+                await producer.send(millpond_topic, value)
+            committed.append(value)
 
-        first = await producer.transaction().__aenter__()
-        await producer.send(millpond_topic, b"a")
+        first = await asyncio.create_task(producer.transaction().__aenter__())  # this task stays outside
+        first.send(millpond_topic, b"a")
         ending = asyncio.create_task(first.commit())
         while producer._transactional.has_open(first._writes):
             await asyncio.sleep(0)
         await asyncio.gather(ending, write(b"b"), write(b"c"))
         await write(b"d")
-    assert b"d" in committed
+    assert committed == [b"b", b"c", b"d"]
     assert sorted(await read(client, millpond_topic)) == [b"a", *committed]
 
 
@@ -63,16 +61,15 @@ async def test_tasks_that_begin_together_after_a_failure_lose_nothing(
     async with asyncio.timeout(60), client.producer(transactional_id=millpond_topic) as producer:
 
         async def write(value: bytes) -> None:
-            with suppress(InvalidRequest):  # one at a time
-                async with producer.transaction():
-                    await producer.send(millpond_topic, value)
-                committed.append(value)
+            async with producer.transaction():
+                await producer.send(millpond_topic, value)
+            committed.append(value)
 
         await client.admin.abort_transaction(millpond_topic)
         with pytest.raises(TransactionAborted):
             await write(b"x")
         await asyncio.gather(write(b"a"), write(b"b"))
-    assert await read(client, millpond_topic) == committed == [b"a"]
+    assert await read(client, millpond_topic) == committed == [b"a", b"b"]
 
 
 async def test_a_transaction_is_not_committed_without_offsets_that_were_cancelled(

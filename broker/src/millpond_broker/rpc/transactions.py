@@ -89,7 +89,9 @@ class TransactionService:
             for partition, records in zip(topic.partitions, topic.records, strict=False):
                 if records:
                     await transactions.acknowledged(topic.topic_id, partition, transaction, records)
-        topic_ids = [topic.topic_id for topic in (*request.written, *request.acknowledged)]
+        topic_ids = [each.topic_id for each in request.written] + [
+            each.topic_id for each in request.acknowledged
+        ]
         following = await coordinator.end(
             r.End(
                 name,

@@ -108,7 +108,7 @@ class Connection:
         self._addresses = addresses
         self._links: dict[str, Link] = {}
         self._tasks = Tasks("client")
-        self._children: dict[int, Child] = {}
+        self.children: dict[int, Child] = {}
         self._holding: dict[int, ExitWork] = {}
         """What children have to do before the program ends."""
         self._closed = False
@@ -193,7 +193,7 @@ class Connection:
     @property
     def is_forgotten(self) -> bool:
         """Whether it is open without producers or consumers. Checked when the client is garbage-collected."""
-        return self in process.connections and not self._children
+        return self in process.connections and not self.children
 
     @property
     def closed(self) -> bool:
@@ -212,13 +212,13 @@ class Connection:
     def adopt(self, child: Child, holding: ExitWork | None = None) -> None:
         """Register a child, which is closed before the connection."""
         self.check()
-        self._children[id(child)] = child
+        self.children[id(child)] = child
         if holding is not None:
             self._holding[id(child)] = holding
 
     def release(self, child: Child) -> None:
         """Remove a closed child."""
-        self._children.pop(id(child), None)
+        self.children.pop(id(child), None)
         self._holding.pop(id(child), None)
 
     async def close(self, timeout: float | None = None) -> None:
@@ -299,8 +299,8 @@ class Connection:
             raise errors[0]
 
     async def _close_children(self, errors: list[Exception], deadline: Deadline) -> None:
-        while self._children:
-            _, child = self._children.popitem()
+        while self.children:
+            _, child = self.children.popitem()
             try:
                 await child.close(max(0.0, self.left_s(deadline)))
             except Exception as error:  # raised by the caller once all children are closed

@@ -12,7 +12,7 @@ from typing import Any, Final, Self
 from millpond.embedded.partition import Partition
 from millpond.embedded.shield import Arrivals
 from millpond.embedded.spool import LOOK_S
-from millpond.wire.errors import ClientClosed, InvalidConfig, MillpondError, OffsetOutOfRange
+from millpond.wire.errors import ClientClosed, InvalidConfig, InvalidRequest, MillpondError, OffsetOutOfRange
 
 OnChange = Callable[[bytes, bytes | None], None]
 
@@ -99,11 +99,25 @@ class Table(Mapping[bytes, bytes]):
         if self._error is not None:
             raise self._error
         number, offset = self._produce(key, value)
+        if threading.current_thread() is not self._thread:
+            self._until(number, offset + 1)
+
+    def catch_up(self) -> None:
+        """Wait until the table has everything that was in the queue before this call. Raises ClientClosed,
+        and InvalidRequest in `on_change`.
+        """
+        if self._error is not None:
+            raise self._error
         if threading.current_thread() is self._thread:
-            return
+            raise InvalidRequest(reason="on_change cannot wait for its table, which waits for it")
+        self._look()
+        for number, end in enumerate([partition.readable_end for partition in self._partitions]):
+            self._until(number, end)
+
+    def _until(self, number: int, next_offset: int) -> None:
         with self._applied:
-            self._applied.wait_for(lambda: self._positions[number] > offset or self._error is not None)
-            if self._positions[number] <= offset and self._error is not None:
+            self._applied.wait_for(lambda: self._positions[number] >= next_offset or self._error is not None)
+            if self._positions[number] < next_offset and self._error is not None:
                 raise self._error
 
     # --- following ------------------------------------------------------------------------------------
@@ -123,6 +137,7 @@ class Table(Mapping[bytes, bytes]):
         """Apply some new records of each partition. Return whether there were any."""
         has_read = False
         for number, partition in enumerate(self._partitions):
+            end = partition.readable_end
             try:
                 records = partition.read(self._positions[number], _READ_BYTES)
             except OffsetOutOfRange:  # with cleanup_policy=both, retention has deleted them
@@ -131,11 +146,12 @@ class Table(Mapping[bytes, bytes]):
             for record in records:
                 if record.key is not None:
                     self._apply(record.key, record.value)
-            if records:
-                has_read = True
-                with self._applied:
-                    self._positions[number] = records[-1].offset + 1
-                    self._applied.notify_all()
+            has_read |= bool(records)
+            with self._applied:  # compaction may have left no records before the end
+                self._positions[number] = (
+                    records[-1].offset + 1 if records else max(end, self._positions[number])
+                )
+                self._applied.notify_all()
         return has_read
 
     def _apply(self, key: bytes, value: bytes | None) -> None:

@@ -149,8 +149,12 @@ class Client(Closing):
 
     @shows_options_of(asyncio_consumer.Consumer, GroupConsumer)
     def consumer(self, *topics: str, **options: Any) -> Consumer[Any, Any]:
-        """Open a consumer, which belongs to this thread. Options: see `millpond.Consumer`."""
+        """Open a consumer, which belongs to this thread. Options: see `millpond.Consumer`. `on_assign` and
+        `on_lost` are called in this thread, and `on_revoke` in the client's own, where it cannot wait.
+        """
         self._thread.check()
+        if isinstance(options.get("producer"), Producer):
+            options["producer"] = options["producer"]._inner  # noqa: SLF001 - one producer with two surfaces
 
         def make() -> asyncio_consumer.Consumer[Any, Any]:
             return self._inner.consumer(*topics, **options)

@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterator, Mapping
 from datetime import datetime
 from functools import partial
 from typing import Any, Generic, Literal, Self, TypeVar
 
 from millpond import consumer as asyncio_consumer
 from millpond._core.consumer.record_batch import RecordBatch
+from millpond._transport.consumer.callbacks import CallbacksDue
 from millpond._transport.loop_thread import LoopThread
+from millpond.group_consumer import GroupConsumer
 from millpond.sync.closing import Closing
 from millpond.wire.errors import InvalidRequest
 from millpond.wire.record import Record, TopicPartition
 
 K = TypeVar("K")
 V = TypeVar("V")
+T = TypeVar("T")
 
 
 class Consumer(Closing, Generic[K, V]):
@@ -29,12 +32,28 @@ class Consumer(Closing, Generic[K, V]):
         self._inner: asyncio_consumer.Consumer[K, V] = inner
         self._thread = thread
         self._owner = threading.get_ident()
+        if isinstance(inner, GroupConsumer):
+            inner._reader.stay_with_thread()  # noqa: SLF001 - one consumer with two surfaces
+            inner._callbacks.stay_with_thread()  # noqa: SLF001 - likewise
         thread.run(inner._opened)  # noqa: SLF001 - what awaiting it does
 
     def _check(self) -> None:
         self._thread.check()
         if threading.get_ident() != self._owner:
             raise InvalidRequest(reason="a consumer belongs to the thread that made it; make one in each")
+
+    def _read(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Ask for records. `on_assign` and `on_lost` are called here, where they can use the client."""
+        while True:
+            try:
+                return self._thread.run(work)
+            except CallbacksDue as due:
+                call = due
+            try:
+                call.function(call.keys)
+            except BaseException:  # re-raised to the reader
+                self._thread.call(call.undo)
+                raise
 
     def __iter__(self) -> Self:
         return self
@@ -46,7 +65,7 @@ class Consumer(Closing, Generic[K, V]):
         is_ready = at < inner._until and not (inner._has_group and inner._is_fenced())  # noqa: SLF001 - likewise
         if not is_ready or threading.get_ident() != self._owner:
             self._check()
-            if not self._thread.run(inner._more):  # noqa: SLF001 - likewise
+            if not self._read(inner._more):  # noqa: SLF001 - likewise
                 raise StopIteration
             at = hand.at
         hand.at = at + 1
@@ -56,7 +75,7 @@ class Consumer(Closing, Generic[K, V]):
         """Iterate over columns, the fastest way to read: `for batch in consumer.batches()`."""
         while True:
             self._check()
-            batch = self._thread.run(self._inner._next_batch)  # noqa: SLF001 - one consumer with two surfaces
+            batch = self._read(self._inner._next_batch)  # noqa: SLF001 - one consumer with two surfaces
             if batch is None:
                 return
             yield batch
@@ -66,7 +85,7 @@ class Consumer(Closing, Generic[K, V]):
         seconds.
         """
         self._check()
-        return self._thread.run(lambda: self._inner.poll(max_records, timeout))
+        return self._read(lambda: self._inner.poll(max_records, timeout))
 
     @property
     def finished(self) -> bool:

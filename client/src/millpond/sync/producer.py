@@ -223,7 +223,7 @@ class Producer(Closing, Generic[K, V]):
     ) -> bytes | None:
         """Send a message that a worker answers, and return its reply; see `millpond.Producer.request`."""
         requests = self._inner._requests  # noqa: SLF001 - one producer with two surfaces
-        request = self._thread.run(lambda: requests.begin(topic, headers, timeout))
+        request = self._thread.run(lambda: self._inner._begin_request(topic, headers, timeout))  # noqa: SLF001 - as above
         with request.timed():
             left_s = self._inner._connection.left_s(request.deadline)  # noqa: SLF001 - as above
             self.topic(topic).send(value, key=key, headers=request.headers, timeout=left_s)
@@ -328,6 +328,8 @@ class BoundTopic(Generic[K, V]):
                 and timestamp is None
                 and type(value) is bytes
             ):
+                if inner.is_transactional:
+                    inner.pipeline.check_writable()
                 left = batch.left - len(value) - VALUE_OVERHEAD_BYTES
                 if left >= 0:
                     batch.left = left

@@ -57,6 +57,10 @@ class Table(Closing, Mapping[K, V], Generic[K, V]):
         """Remove a key, whether the table has it or not; otherwise as `set`."""
         self._thread.run(lambda: self._inner.delete(key, timeout=timeout))
 
+    def catch_up(self, *, timeout: float | None = None) -> None:
+        """Wait until the table has everything that anybody had written to its topic before this call."""
+        self._thread.run(lambda: self._inner.catch_up(timeout=timeout))
+
     def close(self, timeout: float | None = None) -> None:
         """Stop following the topic. The values can still be looked up."""
         self._end(lambda: self._inner.close(timeout))

@@ -20,9 +20,19 @@ class Transaction:
     def __init__(self, inner: asyncio_transaction.Transaction, thread: LoopThread) -> None:
         self._inner = inner
         self._thread = thread
+        self.send = inner.send
+        """See `millpond.Changes`, also for the next three."""
+        self.schedule = inner.schedule
+        self.set = inner.set
+        self.delete = inner.delete
 
     def __enter__(self) -> Self:
-        self._thread.run(self._inner.__aenter__)
+        self._inner._enter()  # noqa: SLF001 - one transaction with two surfaces; this thread is inside
+        try:
+            self._thread.run(self._inner._begin)  # noqa: SLF001 - as above
+        except BaseException:  # also after an interrupt, the next transaction must get its turn
+            self._thread.finish(self._inner._abort)  # noqa: SLF001 - as above
+            raise
         return self
 
     def __exit__(

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Generic, Self, TypeVar
+from typing import Any, Generic, Self, TypeVar
 
 from millpond import worker as asyncio_worker
 from millpond._core.worker.messages import Message
@@ -31,8 +31,11 @@ class Worker(Closing, Generic[K, V]):
         closed or this call is interrupted; see `millpond.Worker.run`. After Ctrl-C, the end of the `with`
         block of the worker waits for handlers that are at work.
         """
+        self._run(lambda: self._inner.run(handler, grace))
+
+    def _run(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         with on_sigterm(self._begin_to_end):
-            self._thread.run(lambda: self._inner.run(handler, grace))
+            self._thread.run(work)
 
     def _begin_to_end(self) -> None:
         with suppress(ClientClosed, ForkedClient):

@@ -287,9 +287,8 @@ class ProducerFenced(MillpondError, code=ErrorCode.PRODUCER_FENCED, status="FAIL
     message = "producer {producer_id} epoch {epoch} was replaced by a newer one"
 
     def __str__(self) -> str:
-        if self.transactional_id:
-            return f"another producer has taken the transactional id {self.transactional_id!r}"
-        return super().__str__()
+        taken = f"another producer has taken the transactional id {self.transactional_id!r}: "
+        return (taken if self.transactional_id else "") + super().__str__()
 
 
 class TransactionAborted(MillpondError, code=ErrorCode.TRANSACTION_ABORTED, status="ABORTED"):

@@ -13,7 +13,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 from millpond._core.consumer.fetch_buffer import FetchedBatch
 from millpond._core.serdes import Decode, decode_column
-from millpond.wire.batch import DecodedBatch, decode_batch
+from millpond.wire.batch import Batch, DecodedBatch, decode_batch
 from millpond.wire.errors import CorruptBatch, DeserializationError, MillpondError, UnsupportedFormat
 from millpond.wire.header import Attributes
 from millpond.wire.record import NO_HEADERS, BadRecord, Headers, Record, TopicPartition
@@ -152,6 +152,24 @@ def open_batch(item: FetchedBatch, reading: Reading) -> list[RecordBatch[Any, An
     if not len(batch):
         return []
     return _deserialized(batch, reading)
+
+
+def own_batch(key: TopicPartition, batch: Batch, base_offset: int, reading: Reading) -> RecordBatch[Any, Any]:
+    """Decode a batch that this program has written at that offset. Bad records are delivered."""
+    decoded = decode_batch(batch)
+    offsets = range(base_offset, base_offset + len(decoded.values))
+    raw: RecordBatch[Any, Any] = RecordBatch(
+        key,
+        decoded.values,
+        offsets,
+        decoded.timestamps,
+        keys=decoded.keys,
+        headers=decoded.headers,
+        next_offset=offsets.stop,
+    )
+    (made,) = _deserialized(raw, reading._replace(deliver_bad=True))
+    assert isinstance(made, RecordBatch), "nothing is refused"
+    return made
 
 
 def _whole_batch_refused(

@@ -1,13 +1,14 @@
 """A consumer's share of what its group reads: its partitions, how far it has got, and when it gives them up.
 
 A record is *in hand* from when it is handed out until the program asks for more. Then it counts as finished.
+It is *pending* until a transaction or the program itself has committed it: an abort goes back over those.
 """
 
 from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 from millpond._core.consumer.cursor import Cursor
 from millpond._core.consumer.fetcher import Fetcher
@@ -27,14 +28,6 @@ class InHand(enum.Enum):
     """All records that the program received since its last request."""
 
 
-class Staged(NamedTuple):
-    """What a transaction commits of a group."""
-
-    offsets: Mapping[Partition, Position]
-    before: Mapping[Partition, int]
-    """Where the group goes on if it is aborted."""
-
-
 class Share:
     """Which partitions a member reads, and the offsets at which the group goes on in them.
 
@@ -51,7 +44,7 @@ class Share:
         self._member = member
         self._fetcher = fetcher
         self._hand = hand
-        self._interrupt = interrupt
+        self.interrupt = interrupt
         self._in_hand = InHand.NOTHING
         self._touched: dict[Cursor, None] = {}
         """Partitions with records that the program received since its last request."""
@@ -62,8 +55,14 @@ class Share:
         self._finished: dict[Partition, int] = {}
         """For each partition, the offset below which all records were processed."""
         self._uncommitted: dict[Partition, int] = {}
-        self._taken: dict[Partition, int] = {}
-        """The offsets that were taken last to be committed."""
+        self._kept: dict[Partition, int] = {}
+        """Where the pending records of each partition begin. Automatic commits do not move that."""
+        self._floating: set[Partition] = set()
+        """Partitions in which that is wherever the log begins."""
+        self._loaded: dict[Partition, int] = {}
+        """The offset behind the latest records that were ready to be handed out. Markers may follow them."""
+        self.has_forfeited = False
+        """A partition has gone with pending records, which another member reads again."""
         self._dropped: dict[Partition, tuple[Cursor, int]] = {}
         """Lost because the group dropped this member, and how far they were processed."""
         self._missed: set[Partition] = set()
@@ -74,7 +73,9 @@ class Share:
     def begin(self, partition: Partition, cursor: Cursor) -> None:
         """Read this partition from the position of its cursor."""
         self.reading[partition] = cursor
-        self._finished[partition] = self._begun[partition] = self._taken[partition] = cursor.next_offset
+        self._finished[partition] = self._begun[partition] = self._kept[partition] = cursor.next_offset
+        if cursor.floating:
+            self._floating.add(partition)
         self._missed.discard(partition)
 
     def revoke(self, partitions: Iterable[Partition]) -> None:
@@ -95,6 +96,7 @@ class Share:
         for partition in partitions:
             cursor = self.reading.get(partition)
             if cursor is not None:
+                self.has_forfeited |= self.is_pending(partition)
                 if is_fenced:
                     self._dropped[partition] = cursor, self._finished[partition]
                     if cursor in self._touched or partition in self._uncommitted:
@@ -131,6 +133,8 @@ class Share:
         """Release these partitions. With `told`, the finished records are committed first."""
         if told is not None:
             self.commit_finished(told, may_wait=False)
+        else:
+            self.has_forfeited |= any(map(self.is_pending, partitions))
         self._member.release(partitions)
         for partition in partitions:
             self._forget(partition)
@@ -140,12 +144,14 @@ class Share:
         self._begun.pop(partition, None)
         self._finished.pop(partition, None)
         self._uncommitted.pop(partition, None)
-        self._taken.pop(partition, None)
+        self._kept.pop(partition, None)
+        self._floating.discard(partition)
+        self._loaded.pop(partition, None)
 
     def _stop(self, cursor: Cursor) -> None:
         if self._fetcher.cursors.get(cursor.key) is cursor:
             self._fetcher.remove(cursor.key)
-        self._interrupt()
+        self.interrupt()
 
     def _drop_rest(self) -> None:
         """Hand out nothing more of a batch whose partition was taken away, once nothing of it is in hand."""
@@ -168,6 +174,12 @@ class Share:
         if self._hand.cursor is not None:
             self._touched[self._hand.cursor] = None
 
+    def loaded(self) -> None:
+        """The reader has records of a partition for the program, or has raised the error of one."""
+        hand, cursor = self._hand, self._hand.cursor
+        if cursor is not None and self.reading.get(partition := _partition_of(cursor)) is cursor:
+            self._loaded[partition] = hand.records[-1].offset + 1 if hand.records else hand.position(cursor)
+
     def handed_out(self, what: InHand) -> None:
         """The program begins to process records."""
         self._in_hand = what
@@ -175,6 +187,19 @@ class Share:
     def asked(self) -> None:
         """The program asks for more records or ends, so the records in hand are finished."""
         self.finish_all()
+        self._empty_hand()
+
+    def put_back(self) -> None:
+        """The program will not finish the records in hand. They are handed out again."""
+        if self._in_hand is InHand.NOTHING:
+            return
+        self.finish_others()
+        for partition, cursor in self.reading.items():
+            if self._is_in_hand(cursor):
+                self._rewind(partition, self._finished[partition])
+        self._empty_hand()
+
+    def _empty_hand(self) -> None:
         self._in_hand = InHand.NOTHING
         self._touched.clear()
         self.touch()
@@ -188,7 +213,7 @@ class Share:
             if not self._hand.is_held_up(cursor):
                 self._finish(cursor, self._hand.position(cursor))
 
-    def _finish_others(self) -> None:
+    def finish_others(self) -> None:
         """Count all records as finished except those in hand."""
         if self._in_hand is InHand.NOTHING:
             self.finish_all()
@@ -199,7 +224,7 @@ class Share:
                 self._finish(cursor, records[at - 1].offset)
 
     def _finish(self, cursor: Cursor, next_offset: int) -> None:
-        partition = (cursor.topic_id, cursor.key.partition)
+        partition = _partition_of(cursor)
         if self.reading.get(partition) is cursor:
             if next_offset > self._finished[partition]:
                 self._finished[partition] = self._uncommitted[partition] = next_offset
@@ -210,7 +235,7 @@ class Share:
 
     def commit_finished(self, told: Told, *, may_wait: bool) -> bool:
         """Commit the finished records. Returns whether there were any new ones."""
-        self._finish_others()
+        self.finish_others()
         offsets = self.take_uncommitted()
         if offsets:
             self._member.commit(offsets, told, may_wait=may_wait)
@@ -219,29 +244,71 @@ class Share:
     def take_uncommitted(self) -> dict[Partition, Position]:
         """Return the offsets to commit, which then count as committed."""
         offsets, self._uncommitted = self._uncommitted, {}
-        self._taken |= offsets
+        return self._positions(offsets)
+
+    def _positions(self, offsets: Mapping[Partition, int]) -> dict[Partition, Position]:
         return {
             partition: Position(offset, self.reading[partition].read_epoch)
             for partition, offset in offsets.items()
         }
 
-    def stage(self) -> Staged:
-        """Return the offsets to commit in a transaction. They then count as committed; see `go_back`."""
-        before = {partition: self._taken[partition] for partition in self._uncommitted}
-        return Staged(self.take_uncommitted(), before)
+    def is_pending(self, partition: Partition) -> bool:
+        """Whether the program has got records of a partition that it has not committed."""
+        cursor = self.reading.get(partition)
+        if cursor is None:
+            return False
+        position = max(
+            self._hand.position(cursor), self._finished[partition]
+        )  # a revoked cursor stays behind
+        return min(position, self._loaded.get(partition, 0)) > self._kept[partition]
 
-    def go_back(self, staged: Staged) -> None:
-        """Hand out the records again that a transaction had finished, which was aborted."""
-        for partition, offset in staged.before.items():
-            cursor = self.reading.get(partition)
-            if cursor is None or self._fetcher.cursors.get(cursor.key) is not cursor:
-                continue  # the next member gets them
-            self._fetcher.seek(cursor.key, offset)
-            self._hand.moved(cursor)
-            self._touched.pop(cursor, None)
-            self._finished[partition] = self._taken[partition] = offset
+    @property
+    def has_pending(self) -> bool:
+        """Whether it has in any partition, also in one that is gone."""
+        return self.has_forfeited or any(map(self.is_pending, self._loaded))
+
+    def overtaken(self) -> dict[Partition, Position]:
+        """Where pending records begin, in the partitions in which automatic commits may have passed them."""
+        passed = (partition for partition, offset in self._finished.items() if offset > self._kept[partition])
+        return {partition: Position(self._kept[partition]) for partition in passed}
+
+    def stage(self) -> dict[Partition, Position]:
+        """Return the offsets to commit in a transaction. Either `keep` or `go_back` follows."""
+        self.finish_all()
+        return self.finished()
+
+    def finished(self) -> dict[Partition, Position]:
+        """The offsets behind all finished records, in the partitions in which that is news."""
+        ahead = {each: offset for each, offset in self._finished.items() if offset > self._kept[each]}
+        return self._positions(ahead | self._uncommitted)
+
+    def keep(self, offsets: Mapping[Partition, Position]) -> None:
+        """A transaction or the program has committed these."""
+        for partition, position in offsets.items():
+            if partition in self.reading:
+                self._kept[partition] = position.next_offset
+                self._floating.discard(partition)
+                if self._uncommitted.get(partition) == position.next_offset:
+                    del self._uncommitted[partition]
+
+    def go_back(self) -> None:
+        """Hand out all pending records again, here or at the member that gets their partition."""
+        for partition in [*filter(self.is_pending, self._loaded)]:
+            self._rewind(partition, self._kept[partition])
             self._uncommitted.pop(partition, None)
-        self._interrupt()
+        self.has_forfeited = False
+        self._missed.clear()
+        self.interrupt()
+
+    def _rewind(self, partition: Partition, offset: int) -> None:
+        cursor = self.reading[partition]
+        if self._fetcher.cursors.get(cursor.key) is cursor:
+            floats = partition in self._floating and offset == self._kept[partition]
+            self._fetcher.seek(cursor.key, offset, floating=floats)
+        cursor.next_offset = self._finished[partition] = self._loaded[partition] = offset
+        self._hand.moved(cursor)
+        self._touched.pop(cursor, None)
+        self.interrupt()
 
     def chosen(self, offsets: Mapping[TopicPartition, int]) -> dict[Partition, Position]:
         """Return the offsets that the program chose to commit. Raises CommitFenced for partitions that are
@@ -273,8 +340,14 @@ class Share:
 
     def moved(self, cursor: Cursor) -> None:
         """The program has moved to another position, which is committed for the group as well."""
-        partition = (cursor.topic_id, cursor.key.partition)
+        partition = _partition_of(cursor)
         if self.reading.get(partition) is cursor:
             self._finished[partition] = self._uncommitted[partition] = cursor.next_offset
-            self._taken[partition] = cursor.next_offset
+            self._kept[partition] = cursor.next_offset
             self._begun[partition] = min(self._begun[partition], cursor.next_offset)
+            self._floating.discard(partition)
+            self._loaded.pop(partition, None)
+
+
+def _partition_of(cursor: Cursor) -> Partition:
+    return cursor.topic_id, cursor.key.partition

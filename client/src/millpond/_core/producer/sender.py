@@ -406,17 +406,17 @@ class Sender:
         self._attempts += 1
         try:
             is_transactional = self.options.is_transactional
-            data = batch.encode(
+            encoded = batch.encode(
                 self.options.codec, queue.producer(batch), is_transactional=is_transactional
-            ).data
+            )
         except (MillpondError, TypeError) as error:  # an invalid record fails only its own batch
             refused = error if isinstance(error, MillpondError) else InvalidRecord(reason=str(error))
             queue.refused(batch, refused)
             return None
         queue.sent(batch, self._attempts)
         if self.transaction is not None:
-            self.transaction.partitions[queue.topic_id, queue.partition] = None
-        return Attempt(self._attempts, batch, data)
+            self.transaction.sending(batch, encoded)
+        return Attempt(self._attempts, batch, encoded.data)
 
     # --- answers ----------------------------------------------------------------------------------------
 

@@ -7,6 +7,8 @@ from itertools import groupby
 
 from millpond._core.producer.batch import PendingBatch
 from millpond._core.receipts import Receipt
+from millpond._core.scopes import Scope
+from millpond.wire.batch import Batch
 from millpond.wire.errors import MillpondError
 
 
@@ -14,12 +16,20 @@ class TransactionWrites:
     """See the module. A transaction is committed whole or not at all, so that one failure decides it."""
 
     def __init__(self) -> None:
+        self.scope = Scope()
+        """Who may write in it."""
+        self.followed: set[str] = set()
+        """Topics that tables of this program follow."""
+        self.kept: dict[PendingBatch, Batch] = {}
+        """The batches of those topics, which the tables get at the commit."""
         self.partitions: dict[tuple[bytes, int], None] = {}
         """Topic ids and numbers of all partitions that an attempt was sent to."""
         self.records: dict[tuple[bytes, int], int] = {}
         """How many of them are acknowledged, in each partition."""
         self.error: MillpondError | None = None
         """Why it cannot be committed: the first error of a batch."""
+        self.reason = ""
+        """Why the cluster had aborted it before its producer did."""
         self.is_ending = False
         """It takes no more records."""
         self.groups: dict[str, None] = {}
@@ -34,6 +44,12 @@ class TransactionWrites:
     def __bool__(self) -> bool:
         """Whether a broker may know something of it."""
         return bool(self.partitions or self.groups or self.has_joined)
+
+    def sending(self, batch: PendingBatch, encoded: Batch) -> None:
+        """An attempt to write a batch begins."""
+        self.partitions[batch.queue.topic_id, batch.queue.partition] = None
+        if batch.queue.topic in self.followed:
+            self.kept[batch] = encoded
 
     def settled(self, batch: PendingBatch) -> None:
         """A batch was acknowledged, or has failed."""

@@ -72,6 +72,7 @@ class Pipeline:
         self.lock: AbstractContextManager[Any] = nullcontext()
         self.follow: Callable[[ClusterView], None] = _nothing
         """Called with each new view before the sender gets it. Set before `start`."""
+        self.transactional_id = ""
         self.closed = False
         """The producer accepts no more records."""
         self._acks = acks
@@ -100,16 +101,19 @@ class Pipeline:
             raise ClientClosed(what="producer")
 
     def check_writable(self, begun_in: TransactionWrites | None = None) -> TransactionWrites | None:
-        """Raise as `check`, and InvalidRequest if the producer writes in transactions and none is open.
-        Return the one that is. A call that has waited says in which one it began: it must not be in another.
+        """Raise as `check`, and InvalidRequest if the producer writes in transactions and the caller is not
+        inside the open one. Return that. A call that has waited says in which one it began: it must not be in
+        another.
         """
         self.check()
         if not self.sender.options.is_transactional:
             return None
         writes = self.sender.transaction
-        if writes is None or writes.is_ending:
-            reason = "this producer writes in transactions: async with producer.transaction()"
-            raise InvalidRequest(reason=reason)
+        if writes is None or writes.is_ending or not writes.scope.has_caller:
+            raise InvalidRequest(
+                reason=f"producer {self.transactional_id!r} writes in transactions, and this task or"
+                " thread is in none: send inside `with producer.transaction()`, or with `transaction.send`"
+            )
         if begun_in not in (None, writes):
             raise InvalidRequest(reason="the transaction in which this call began has ended")
         return writes

@@ -54,6 +54,7 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         super().__init__(pipeline.accumulator, TopicView(name, _UNKNOWN_ID, (), 0, 0, {}))
         self.name: Final = name
         self.pipeline: Final = pipeline
+        self.is_transactional: Final = pipeline.sender.options.is_transactional
         self._key_encode = key_encode
         self._value_encode = value_encode
         self._key_context = SerdeContext(name, "key")
@@ -135,6 +136,8 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         batch = self.hot
         if batch is None or type(value) is not bytes:
             return None
+        if self.is_transactional:
+            self.pipeline.check_writable()
         left = batch.left - len(value) - VALUE_OVERHEAD_BYTES
         if left < 0:
             return None

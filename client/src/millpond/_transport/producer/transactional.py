@@ -12,15 +12,18 @@ from typing import Any, Final
 
 from millpond._core.cluster_view import ClusterView
 from millpond._core.consumer.member import Member, Partition, Position
-from millpond._core.producer.batch import UnawaitedFailures
+from millpond._core.producer.batch import UnawaitedFailures, copy_of
+from millpond._core.producer.draft import Draft, current_draft
 from millpond._core.producer.partition_queue import Identity
 from millpond._core.producer.transaction import TransactionWrites
 from millpond._core.retry import Deadline
 from millpond._transport.admin.groups import ask_coordinator
 from millpond._transport.connection import Connection
+from millpond._transport.consumer.binding import Binding
 from millpond._transport.consumer.membership import group_offsets
 from millpond._transport.producer.ending import TRANSACTIONS, EndStream
 from millpond._transport.producer.pipeline import Pipeline
+from millpond._transport.producer.turns import Turns
 from millpond._transport.receiving import acknowledge_in_transaction
 from millpond.v1 import groups_pb2
 from millpond.v1 import transactions_pb2 as pb
@@ -48,8 +51,8 @@ ATTEMPT_S: Final = 6.0
 """How long a coordinator may take to answer. It waits for up to three seconds until all partitions know."""
 ABORT_S: Final = 5.0
 """For telling that a transaction is aborted. If nobody hears it, it is aborted after its time-out."""
-
-_ONE_AT_A_TIME: Final = "this producer has a transaction open; it can have one at a time"
+IDLE_S: Final = 3600.0
+"""A producer without a transaction for this long takes its id again, which the cluster may have forgotten."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -79,15 +82,19 @@ class Transactional:
         self.id: Final = transactional_id
         self._connection = connection
         self._pipeline = pipeline
+        pipeline.transactional_id = transactional_id
         self._timeout_ms = timeout_ms
         self._instance = uuid.uuid4().hex
         self._next: Identity | None = None
         """The name of the next transaction. None: the id has to be taken, maybe again."""
         self._has_taken = False
-        self._is_asking = False
-        """A task waits for the name of the next transaction. Another question would make that name void."""
-        self._fenced: ProducerFenced | None = None
+        self._named_at = 0.0
+        self._turns = Turns()
+        """A turn lasts from before a transaction gets its name until the coordinator has heard of its end."""
+        self._fenced: MillpondError | None = None
         self._ends = EndStream(connection)
+        self.consumers: dict[Binding, None] = {}
+        """Those that are bound to this producer."""
 
     @property
     def is_open(self) -> bool:
@@ -97,6 +104,12 @@ class Transactional:
     def has_open(self, writes: TransactionWrites) -> bool:
         """Whether this transaction has not ended yet."""
         return self._pipeline.sender.transaction is writes
+
+    def current(self) -> TransactionWrites | None:
+        """The open transaction that the caller is inside, if any. Raises InvalidRequest if the caller is in
+        one that takes nothing now.
+        """
+        return None if current_draft(self) is None else self._pipeline.check_writable()
 
     def deadline(self, timeout: float | None) -> Deadline:
         """That of a call which begins now, by default after the client's own timeout."""
@@ -116,25 +129,34 @@ class Transactional:
         self._has_taken = True
         self._follow(answer)
 
-    async def begin(self, deadline: Deadline) -> TransactionWrites:
-        """Begin a transaction. Raises InvalidRequest if one is open, begins or ends, and as `take`."""
+    async def begin(self, draft: Draft, timeout: float | None) -> TransactionWrites:
+        """Begin a transaction, once those of other tasks have ended. Without a `timeout`, each of them may
+        take as long as a transaction may. Raises OperationTimeout, and as `take`.
+        """
         self._pipeline.check()
-        if self.is_open or self._is_asking:
-            raise InvalidRequest(reason=_ONE_AT_A_TIME)
-        if self._fenced is not None:
-            raise self._fenced
-        if self._next is None:
-            self._is_asking = True
-            try:
-                await self.take(deadline)
-            finally:
-                self._is_asking = False
-        assert self._next is not None, "it was taken"
-        sender = self._pipeline.sender
-        with self._pipeline.lock:
-            sender.begin_transaction(Identity(*self._next))
-            assert sender.transaction is not None, "it has begun"
-            return sender.transaction
+        deadline = self.deadline(timeout)
+        seconds = max(deadline.timeout, self._timeout_ms / 1000) if timeout is None else timeout
+        if not await self._turns.take(seconds, for_each=timeout is None):
+            what = f"waiting until another transaction of {self.id!r} has ended"
+            raise OperationTimeout(what=what, timeout=seconds, outcome=Outcome.NOT_WRITTEN)
+        try:
+            self._pipeline.check()
+            if self._fenced is not None:
+                raise self._fenced
+            if self._next is None or self._connection.loop.time() - self._named_at >= IDLE_S:
+                self._next = None  # void even if the answer is lost
+                await self.take(self.deadline(None) if timeout is None else deadline)
+                self._pipeline.check()
+            assert self._next is not None, "it was taken"
+            sender = self._pipeline.sender
+            with self._pipeline.lock:
+                sender.begin_transaction(Identity(*self._next))
+                assert sender.transaction is not None, "it has begun"
+                sender.transaction.scope = draft
+                return sender.transaction
+        except BaseException:  # re-raised: the next task may try
+            self._turns.pass_on()
+            raise
 
     async def commit_offsets(
         self,
@@ -192,35 +214,43 @@ class Transactional:
             raise
         if writes.error is not None:
             await self.abort(writes)
-            reason = f"part of it has failed: {writes.error}"
-            if isinstance(writes.error, ProducerFenced):
-                # Partitions say so of every transaction that has ended. Only the coordinator knows whether
-                # another producer has the id.
-                if self._fenced is not None:
-                    raise self._fence(writes.error)
-                reason = "the cluster had already ended it, for instance after its timeout"
-            if writes.is_in_doubt:
-                what = "committing a transaction"
-                raise OperationTimeout(what=what, timeout=deadline.timeout, reason=reason) from writes.error
-            raise TransactionAborted(transactional_id=self.id, reason=reason) from writes.error
+            raise self.why_aborted(writes, writes.error, deadline) from writes.error
         try:
+            self._check_open(writes)  # another task may abort at any time
             await self._join(writes, deadline)
+            self._check_open(writes)
         except BaseException:  # nothing of it may count
             await self.abort(writes)
             raise
         identity = self._close(writes)
-        if not writes:
-            self._next = identity
-            return
-        writes.is_in_doubt = True
-        request = self._request(identity, writes, commit=True)
         try:
-            await self._end(request, deadline, is_told=is_told)
+            if not writes:
+                self._next = identity
+                return
+            writes.is_in_doubt = True
+            await self._end(self._request(identity, writes, commit=True), deadline, is_told=is_told)
+            writes.is_in_doubt = False
         except MillpondError as error:
             is_cut_off = isinstance(error, ClientClosed | Unauthenticated)  # says nothing of earlier attempts
             writes.is_in_doubt = is_cut_off or error.outcome is Outcome.UNKNOWN
             raise
-        writes.is_in_doubt = False
+        finally:
+            self._turns.pass_on()
+
+    def why_aborted(
+        self, writes: TransactionWrites, error: MillpondError, deadline: Deadline
+    ) -> MillpondError:
+        """What to raise for a transaction that was aborted after part of it had failed with this error."""
+        reason = writes.reason or f"part of it has failed: {error}"
+        if isinstance(error, ProducerFenced):
+            # Partitions say so of every transaction that has ended. Only the coordinator knows whether
+            # another producer has the id.
+            if self._fenced is not None:
+                return self._fenced
+            reason = writes.reason or "the cluster had already ended it, for instance after its timeout"
+        if writes.is_in_doubt:
+            return OperationTimeout(what=self._what(commit=True), timeout=deadline.timeout, reason=reason)
+        return TransactionAborted(transactional_id=self.id, reason=reason)
 
     async def _tell_early(self, writes: TransactionWrites, deadline: Deadline) -> bool:
         """Ask the coordinator to commit as soon as everything is acknowledged, if its broker leads all of the
@@ -279,31 +309,40 @@ class Transactional:
             self._pipeline.sender.drop(lambda _: error)
             self._pipeline.accumulator.tally = UnawaitedFailures()  # nobody has to hear of them
         identity = self._close(writes)
-        if not writes:
-            self._next = identity
-            return
-        if writes.is_in_doubt:
-            self._ends.close()  # it may wait for what never comes
-        request = self._request(identity, writes, commit=False)
         try:
-            await self._end(request, self._connection.deadline(ABORT_S))
+            if not writes:
+                self._next = identity
+                return
+            if writes.is_in_doubt:
+                self._ends.close()  # it may wait for what never comes
+            await self._end(self._request(identity, writes, commit=False), self._connection.deadline(ABORT_S))
+            writes.is_in_doubt = False
+        except TransactionAborted as before:
+            writes.reason, writes.is_in_doubt = before.reason, False
         except MillpondError as failed:
             _log.debug("%r could not report that its transaction is aborted: %s", self.id, failed)
-        else:
-            writes.is_in_doubt = False
+        finally:
+            self._turns.pass_on()
 
     async def abandon(self) -> None:
-        """Abort what is open, because the producer closes."""
+        """Abort what is open, because the producer closes. A commit that has begun goes on."""
         try:
-            if (writes := self._pipeline.sender.transaction) is not None:
+            if (writes := self._pipeline.sender.transaction) is not None and not writes.is_ending:
+                writes.reason = "its producer was closed"
                 await self.abort(writes)
         finally:
             self._ends.close()
 
     def _check(self, writes: TransactionWrites) -> None:
-        self._pipeline.check()
-        if self._pipeline.sender.transaction is not writes or writes.is_ending:
-            raise InvalidRequest(reason="this transaction has ended")
+        self._connection.check_place()
+        self._check_open(writes)
+        if writes.is_ending:
+            raise InvalidRequest(reason=f"this transaction of {self.id!r} is being committed")
+
+    def _check_open(self, writes: TransactionWrites) -> None:
+        if not self.has_open(writes):
+            reason = writes.reason or "the program has aborted it"
+            raise TransactionAborted(transactional_id=self.id, reason=reason)
 
     def _close(self, writes: TransactionWrites) -> Identity:
         """The transaction takes no more records. Return its name. There is no other until it has ended."""
@@ -316,19 +355,13 @@ class Transactional:
 
     async def _end(self, request: Any, deadline: Deadline, *, is_told: bool = False) -> None:
         """Tell the coordinator how a transaction ends, unless it may have heard it, and follow its answer."""
-        self._is_asking = True
-        try:
-            if not is_told:
-                with suppress(BrokerNotReady):
-                    broker = coordinator_of(self._connection.view, self.id)
-                    is_told = await self._ends.tell(broker, request, self._attempt_s(deadline))
-            answer = None
-            if is_told:
-                answer = await self._ends.answer(self._attempt_s(deadline))
-            if answer is None:
-                answer = await self._call("End", request, deadline, may_have_arrived=is_told)
-        finally:
-            self._is_asking = False
+        if not is_told:
+            with suppress(BrokerNotReady):
+                broker = coordinator_of(self._connection.view, self.id)
+                is_told = await self._ends.tell(broker, request, self._attempt_s(deadline))
+        answer = await self._ends.answer(self._attempt_s(deadline)) if is_told else None
+        if answer is None:
+            answer = await self._call("End", request, deadline, may_have_arrived=is_told)
         self._follow(answer)
 
     def _request(self, identity: Identity, writes: TransactionWrites, *, commit: bool) -> Any:
@@ -355,18 +388,25 @@ class Transactional:
     def _follow(self, answer: Any) -> None:
         if answer.HasField("next"):
             self._next = Identity(answer.next.producer_id, answer.next.producer_epoch)
+            self._named_at = self._connection.loop.time()
         else:
-            self._fenced = ProducerFenced(producer_id=0, epoch=0)
+            producer_id, epoch = self._pipeline.sender.identity or (0, 0)
+            self._fence(ProducerFenced(producer_id=producer_id, epoch=epoch))
 
     def _fence(self, error: ProducerFenced) -> ProducerFenced:
-        self._fenced = error
+        error.transactional_id = self.id
+        self._fenced = copy_of(error)
+        self._fenced.outcome = Outcome.NOT_WRITTEN  # of the transactions after this one
         return error
+
+    def _what(self, *, commit: bool) -> str:
+        return f"{'committing' if commit else 'asking for'} a transaction of {self.id!r}"
 
     async def _call(
         self, method: str, request: Any, deadline: Deadline, *, may_have_arrived: bool = False
     ) -> Any:
         """The coordinator's answer. Its fail-over is waited for, until the deadline."""
-        what = "committing a transaction" if getattr(request, "commit", False) else "asking for a transaction"
+        what = self._what(commit=getattr(request, "commit", False))
         failures = 0
         while True:
             try:

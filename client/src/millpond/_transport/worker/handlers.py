@@ -441,7 +441,7 @@ def made(source: Source, work: Work) -> Handlers:
     return (TaskHandlers if is_asynchronous(work.handler) else ThreadHandlers)(source, work)
 
 
-def is_asynchronous(function: Handler) -> bool:
+def is_asynchronous(function: Callable[..., Any]) -> bool:
     """Whether a handler is `async def`, or an object with such a call."""
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(
         getattr(function, "__call__", None)  # noqa: B004 - an object with an asynchronous call

@@ -1,0 +1,88 @@
+"""A transaction as the tasks inside it see it: tables have its own changes, before anybody else does."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from copy import deepcopy
+from typing import Any, TypeVar
+
+from millpond._core.scopes import Scope, entered
+
+T = TypeVar("T")
+
+
+class TableDraft:
+    """What one transaction has read of a table, and has changed. A value of None is a key that is missing."""
+
+    def __init__(self, table: Any) -> None:
+        self.table = table
+        self.changed: dict[Any, Any] = {}
+        self._read: dict[Any, Any] = {}
+        """The value that each key had when it was first looked up."""
+        self._read_all_at: int | None = None
+        """The version of the table when all of it was first looked at."""
+        self._copies: dict[Any, tuple[Any, Any]] = {}
+
+    def get(self, key: Any, values: Mapping[Any, Any]) -> Any:
+        """The value of a key, as a copy: a program that changes it in place, and then aborts, must not have
+        changed the table.
+        """
+        if key in self.changed:
+            return copied(self.changed[key])
+        try:
+            value = values[key]
+        except KeyError:
+            value = None
+        self._read.setdefault(key, value)
+        known = self._copies.get(key)
+        if known is None or known[0] is not value:
+            known = self._copies[key] = value, copied(value)
+        return known[1]
+
+    def keys(self, values: dict[Any, Any], version: int) -> list[Any]:
+        """All keys that have a value."""
+        if self._read_all_at is None:
+            self._read_all_at = version
+        return [key for key, value in (values.copy() | self.changed).items() if value is not None]
+
+    def is_stale(self, values: Mapping[Any, Any], version: int) -> bool:
+        """Whether something has changed since it was read."""
+        if self._read_all_at not in (None, version):
+            return True
+        return any(differs(value, values.get(key)) for key, value in self._read.items())
+
+
+class Draft(Scope):
+    """See the module. `producer` stands for the one whose transaction it is."""
+
+    def __init__(self, producer: object) -> None:
+        self.producer = producer
+        self.tables: dict[int, TableDraft] = {}
+
+    def of(self, table: object) -> TableDraft:
+        """What the transaction knows of a table."""
+        return self.tables.get(id(table)) or self.tables.setdefault(id(table), TableDraft(table))
+
+
+def current_draft(producer: object = None) -> Draft | None:
+    """The innermost transaction that the caller is in, of any producer or of this one."""
+    for scope in reversed(entered()):
+        if scope.is_open and isinstance(scope, Draft) and producer in (None, scope.producer):
+            return scope
+    return None
+
+
+def copied(value: T) -> T:
+    """A value that does not change if the program changes this one, as far as it can be copied."""
+    try:
+        return bytes(value) if isinstance(value, memoryview) else deepcopy(value)  # type: ignore[return-value]  # sent alike
+    except Exception:  # the program's own type, with a lock in it, for instance
+        return value
+
+
+def differs(old: object, new: object) -> bool:
+    """Whether two values of a table are not the same."""
+    try:
+        return old is not new and bool(old != new)
+    except Exception:  # arrays, for instance
+        return True

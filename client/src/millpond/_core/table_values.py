@@ -1,0 +1,69 @@
+"""The values of a table: what it has read, and what its own program has committed since."""
+
+from __future__ import annotations
+
+from typing import Any, NoReturn
+
+from millpond._core.consumer.record_batch import RecordBatch
+from millpond.wire.errors import InvalidRequest
+
+
+class _Unread(dict[Any, Any]):
+    """The values of a table that has not been read. It must not look like an empty one."""
+
+    def _refuse(self, *_: object) -> NoReturn:
+        raise InvalidRequest(reason="the table is not open: await it, or enter it with `async with`")
+
+    __getitem__ = __contains__ = __iter__ = __len__ = copy = _refuse
+
+
+class TableValues:
+    """See the module. Other threads may look into `latest` at any time."""
+
+    def __init__(self, *, is_read: bool = True) -> None:
+        self.latest: dict[Any, Any] = {} if is_read else _Unread()
+        self.is_read = is_read
+        self.version = 0
+        """Grows with each change."""
+        self._ahead: dict[Any, tuple[int, int]] = {}
+        """Where the own writes are that reading has not reached. Older records must not undo them."""
+
+    def apply(self, batch: RecordBatch[Any, Any]) -> None:
+        """Take records that were read."""
+        keys, values = batch.keys, batch.values
+        self.version += 1
+        # By identity: the values may be arrays, which compare in their own way.
+        if not (self._ahead or any(value is None for value in values) or any(key is None for key in keys)):
+            self.latest.update(zip(keys, values, strict=True))
+            return
+        for key, value, offset in zip(keys, values, batch.offsets, strict=True):
+            self.put(key, value, batch.partition, offset)
+
+    def put(self, key: Any, value: Any, partition: int, offset: int) -> None:
+        """Take one record that was read. None deletes the key."""
+        ahead = self._ahead.get(key)
+        if ahead is not None and ahead[0] == partition:
+            if offset < ahead[1]:
+                return
+            del self._ahead[key]
+        self._store(key, value)
+
+    def apply_own(self, batch: RecordBatch[Any, Any], position: int) -> None:
+        """Take records that this program has committed, where reading has got to `position`. It may wait
+        before them for long, at the open transaction of somebody else.
+        """
+        for index, (key, value, offset) in enumerate(
+            zip(batch.keys, batch.values, batch.offsets, strict=True)
+        ):
+            ahead = self._ahead.get(key)
+            is_overwritten = ahead is not None and ahead[0] == batch.partition and ahead[1] > offset
+            if offset >= position and not is_overwritten and index not in batch.errors:
+                self._ahead[key] = batch.partition, offset
+                self._store(key, value)
+
+    def _store(self, key: Any, value: Any) -> None:
+        self.version += 1
+        if value is None:
+            self.latest.pop(key, None)
+        elif key is not None:  # otherwise a record from before the topic was compacted
+            self.latest[key] = value

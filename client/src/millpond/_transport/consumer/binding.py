@@ -1,0 +1,191 @@
+"""How a consumer of a group takes part in the transactions of a producer (rule 23).
+
+`producer=` binds it from the start. A consumer without that is bound by the first `commit_offsets`, which
+has to make up for what has happened before: automatic commits, aborts, and partitions that have gone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Final
+
+from millpond._core.consumer.member import Member, Partition, Position
+from millpond._core.consumer.share import Share
+from millpond._core.producer.transaction import TransactionWrites
+from millpond._core.retry import Deadline
+from millpond._transport.consumer.membership import Membership
+from millpond._transport.consumer.reading_task import ReadingTask
+from millpond.wire.errors import CommitFenced, MillpondError, TransactionAborted
+
+if TYPE_CHECKING:
+    from millpond._transport.producer.transactional import Transactional
+
+HOLD_S: Final = 10.0
+"""How long a partition that the group takes back waits for a transaction to begin. An open one is waited for,
+until the group drops the member after a minute.
+"""
+HOLD_CHECK_S: Final = 0.05
+
+_log: Final = logging.getLogger("millpond")
+
+
+class Binding:
+    """See the module. `changed` is called when partitions have moved, or can be given up."""
+
+    def __init__(
+        self,
+        member: Member,
+        membership: Membership,
+        share: Share,
+        reader: ReadingTask,
+        *,
+        is_auto: bool,
+        changed: Callable[[], None],
+    ) -> None:
+        self.is_auto = is_auto
+        """The consumer commits by itself."""
+        self.producer: Transactional | None = None
+        self.is_declared = False
+        """Transactions commit its offsets without being asked to."""
+        self._member = member
+        self._membership = membership
+        self._share = share
+        self._reader = reader
+        self._changed = changed
+        self._is_overtaken = False
+        """Automatic commits may have passed pending records."""
+        self._staged: dict[Partition, Position] = {}
+        self._staged_in: TransactionWrites | None = None
+        self._must_poll = False
+        """It has gone back, and the program still has the records of before."""
+        self._aborted: dict[str, bool] = {}
+        """Transactional ids with an abort since the program last asked for records, and whether to go back
+        then. Until it asks, it may redo its records in another transaction.
+        """
+        self._passed_over: set[str] = set()
+        """Those with an abort after which it has read on."""
+
+    def bind(self, producer: Transactional, *, is_declared: bool = False) -> None:
+        """From now on, transactions alone commit the offsets."""
+        self.unbind()
+        self._is_overtaken |= self.is_auto
+        self.producer, self.is_auto = producer, False
+        self.is_declared |= is_declared
+        producer.consumers[self] = None
+
+    def unbind(self) -> None:
+        """The producer forgets the consumer."""
+        if self.producer is not None:
+            self.producer.consumers.pop(self, None)
+
+    def belongs_to(self, producer: Transactional) -> bool:
+        """Whether the caller's transaction of this producer is about the records of this consumer."""
+        return producer is self.producer and self._reader.is_caller
+
+    # --- the program ------------------------------------------------------------------------------------
+
+    def asked(self) -> None:
+        """The program asks for more records."""
+        self._must_poll = False
+        if self._aborted:
+            aborted, self._aborted = self._aborted, {}
+            self._passed_over |= aborted.keys()
+            if any(aborted.values()):
+                self._go_back()
+
+    def committed_by_program(self, offsets: dict[Partition, Position]) -> None:
+        """The program has committed these itself, and so has said what is done."""
+        self._share.keep(offsets)
+        self._share.has_forfeited = False
+        self._aborted.clear()
+        self._passed_over.clear()
+
+    # --- transactions -----------------------------------------------------------------------------------
+
+    async def stage(self, producer: Transactional, writes: TransactionWrites, deadline: Deadline) -> None:
+        """Make everything that was handed out part of a transaction. Raises CommitFenced, TransactionAborted,
+        and the errors of a commit.
+        """
+        self.bind(producer)
+        self._reader.look()
+        if self._staged_in is not writes:
+            self._staged_in, self._staged = writes, {}
+        self._aborted.pop(producer.id, None)
+        group = self._member.group
+        if self._must_poll or producer.id in self._passed_over:
+            reason = f"group {group!r} reads the records of an aborted transaction again; poll for them first"
+            raise TransactionAborted(transactional_id=producer.id, reason=reason)
+        if self._share.has_forfeited:
+            raise CommitFenced(group=group)
+        offsets = {each: at for each, at in self._share.stage().items() if self._staged.get(each) != at}
+        self._staged |= offsets
+        await self._settle_commits(deadline)
+        if offsets:
+            await producer.commit_offsets(writes, group, self._member, offsets, deadline)
+
+    async def _settle_commits(self, deadline: Deadline) -> None:
+        """No other commit may come after that of the transaction, or lie beyond where its abort goes back."""
+        back = self._share.overtaken() if self._is_overtaken else {}
+        if back or not self._member.is_committed:
+            await self._membership.commit(back, deadline)
+        self._is_overtaken = False
+
+    def has_committed(self, writes: TransactionWrites) -> None:
+        """A transaction was committed."""
+        if self._staged_in is writes:
+            self._share.keep(self._staged)
+            self._staged_in, self._staged = None, {}
+            self._changed()
+
+    def has_aborted(self, producer: Transactional, writes: TransactionWrites | None) -> None:
+        """A transaction of any producer was aborted, or could not begin."""
+        is_staged = writes is not None and self._staged_in is writes
+        if is_staged or (self.is_declared and self.belongs_to(producer)):
+            self._staged_in, self._staged = None, {}
+            self._must_poll |= self._share.has_pending
+            self._go_back()
+        elif self._share.has_pending and not self.is_declared:
+            self._aborted[producer.id] = self._aborted.get(producer.id, False) or self.belongs_to(producer)
+            self._share.interrupt()
+
+    def is_in_doubt(self, writes: TransactionWrites, error: MillpondError) -> None:
+        """Nobody knows whether a transaction was committed, and so where to go on. A new consumer asks."""
+        if self._staged_in is writes:
+            self._member.failure, self._member.alive_until = error, 0.0
+            self._share.interrupt()
+            self._changed()
+
+    def _go_back(self) -> None:
+        self._share.go_back()
+        self._passed_over.clear()
+        self._changed()
+
+    # --- rebalances -------------------------------------------------------------------------------------
+
+    def holds(self, partitions: Sequence[Partition]) -> bool:
+        """Whether a transaction has to end before these are given up."""
+        return self.producer is not None and any(
+            self._share.is_pending(each) or (each in self._staged and each in self._share.reading)
+            for each in partitions
+        )
+
+    async def until_free(self, partitions: Sequence[Partition]) -> None:
+        """Wait for that transaction; see HOLD_S."""
+        loop = asyncio.get_running_loop()
+        until = loop.time() + HOLD_S
+        while self.holds(partitions):
+            assert self.producer is not None, "it is bound"
+            if loop.time() >= until and not self.producer.is_open:
+                return
+            await asyncio.sleep(HOLD_CHECK_S)
+
+    def closing(self) -> None:
+        """The consumer is being closed."""
+        self.unbind()
+        if self.is_declared and self._share.has_pending:
+            _log.warning(
+                "no transaction has committed the last records of group %r; they will be read again",
+                self._member.group,
+            )

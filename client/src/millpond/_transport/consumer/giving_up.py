@@ -1,0 +1,79 @@
+"""Gives up the partitions that a group takes back: after their transaction, `on_revoke` and a last commit."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from millpond._core.consumer.member import Partition, Told
+from millpond._core.consumer.share import Share
+from millpond._transport.consumer.binding import Binding
+from millpond._transport.consumer.callbacks import Callbacks
+from millpond._transport.tasks import Tasks
+from millpond.wire.record import TopicPartition
+
+
+class GivingUp:
+    """`committed` hears of automatic commits. `changed` is called when partitions have gone."""
+
+    def __init__(
+        self,
+        share: Share,
+        binding: Binding,
+        callbacks: Callbacks,
+        tasks: Tasks,
+        *,
+        committed: Told,
+        changed: Callable[[], None],
+    ) -> None:
+        self.is_closing = False
+        self._share = share
+        self._binding = binding
+        self._callbacks = callbacks
+        self._tasks = tasks
+        self._committed = committed
+        self._changed = changed
+        self._told: set[TopicPartition] = set()
+        """Partitions for which `on_revoke` runs now."""
+
+    def step(self) -> None:
+        """Release partitions that were taken back, once nothing of them is in hand."""
+        if not self._share.free:
+            return
+        partitions, self._share.free = self._share.free, []
+        if self._callbacks.on_revoke is None and not self._binding.holds(partitions):
+            self._callbacks.forget(self._keys_of(partitions))
+            self._release(partitions)
+        else:
+            self._tasks.start(self._later(partitions), "group-revoke")
+
+    async def _later(self, partitions: list[Partition]) -> None:
+        cursors = {each: self._share.reading.get(each) for each in partitions}
+
+        def left() -> list[Partition]:
+            """Without those that were lost meanwhile, and may have come back."""
+            return [each for each in partitions if self._share.reading.get(each) is cursors[each]]
+
+        await self._binding.until_free(partitions)
+        if self.is_closing:
+            return
+        keys = self._keys_of(left())
+        self._told.update(keys)
+        await self._callbacks.revoke(keys)
+        self._told.difference_update(keys)
+        self._release(left())
+
+    async def close(self, timeout: float | None, *, is_fenced: bool) -> None:
+        """Tell the program that all partitions go. The consumer leaves its group after that."""
+        self.is_closing = True
+        keys = [key for key in self._keys_of([*self._share.reading]) if key not in self._told]
+        if is_fenced:
+            self._callbacks.lost(keys)
+        await self._callbacks.close([] if is_fenced else keys, timeout)
+        self._binding.closing()
+
+    def _keys_of(self, partitions: list[Partition]) -> list[TopicPartition]:
+        return [self._share.reading[each].key for each in partitions if each in self._share.reading]
+
+    def _release(self, partitions: list[Partition]) -> None:
+        self._share.release(partitions, self._committed if self._binding.is_auto else None)
+        self._changed()

@@ -1,0 +1,45 @@
+"""The tasks and threads of one producer take turns with their transactions, in the order of their arrival."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+
+
+class Turns:
+    """A lock whose waiters can stay as long as the line moves."""
+
+    def __init__(self) -> None:
+        self._is_taken = False
+        self._passed = 0
+        # Bounded by the callers, who wait.
+        self._waiting: deque[asyncio.Future[None]] = deque()
+
+    async def take(self, seconds: float, *, for_each: bool) -> bool:
+        """Wait this long for the turn, in all or `for_each` turn before it. Return whether it has come."""
+        if not self._is_taken:
+            self._is_taken = True
+            return True
+        turn = asyncio.get_running_loop().create_future()
+        self._waiting.append(turn)
+        try:
+            passed = None
+            while not turn.done() and (passed is None or (for_each and passed != self._passed)):
+                passed = self._passed
+                await asyncio.wait([turn], timeout=seconds)
+        except BaseException:  # cancelled: the turn must not stay with nobody
+            if turn.done():
+                self.pass_on()
+            raise
+        finally:
+            if not turn.done():
+                self._waiting.remove(turn)
+        return turn.done()
+
+    def pass_on(self) -> None:
+        """End a turn."""
+        self._passed += 1
+        if self._waiting:
+            self._waiting.popleft().set_result(None)
+        else:
+            self._is_taken = False

@@ -1,0 +1,143 @@
+"""What a transaction is to write: noted now, from any task or thread, and written when it commits."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from datetime import datetime
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from millpond._core.producer.accumulator import headers_of
+from millpond._core.producer.draft import Draft, copied
+from millpond._core.retry import Deadline
+from millpond._transport.producer.expiry import expiring
+from millpond._transport.producer.topic import BoundTopic, HeadersLike, Where
+from millpond.wire.companions import Priority
+from millpond.wire.errors import BufferFull, InvalidRequest
+from millpond.wire.partitioner import partition_for
+
+if TYPE_CHECKING:
+    from millpond.producer import Producer
+    from millpond.sync.table import Table as SyncTable
+    from millpond.table import Table
+
+CHANGES_MAX: Final = 1_000_000
+"""Of one transaction. They are in memory until its end, unlike what the producer itself sends in it."""
+
+
+class Changes:
+    """The records, scheduled messages and changes of tables of one transaction. A handler of
+    `producer.process` gets one, and every `Transaction` is one.
+
+    These methods wait for nothing, in the asyncio client as well, and can be called in any thread. What they
+    are given is copied, and written at the commit, which raises TransactionAborted if something is refused.
+    """
+
+    def __init__(self, producer: Producer[Any, Any]) -> None:
+        self._producer = producer
+        self._transactional = producer._transactions()  # noqa: SLF001 - its other half
+        self._draft = Draft(self._transactional)
+        self._calls: list[Callable[[Deadline], Awaitable[object]]] = []
+        self._noted = 0
+        self._takes_changes = False
+
+    def send(
+        self,
+        topic: str,
+        value: Any,
+        *,
+        key: Any = None,
+        headers: HeadersLike | None = None,
+        partition: Where | None = None,
+        timestamp: int | datetime | None = None,
+        priority: Priority | None = None,
+        ttl: float | None = None,
+    ) -> None:
+        """Send a record with the transaction. The arguments are those of `Producer.send`."""
+        self._note()
+        had = headers_of(headers if ttl is None else expiring(headers, ttl))
+        record = partial(
+            _write,
+            value=copied(value),
+            key=copied(key),
+            headers=had,
+            partition=partition,
+            timestamp=timestamp,
+        )
+        self._calls.append(lambda deadline: record(self._topic(topic, priority), deadline))
+
+    def schedule(self, topic: str, value: Any, **options: Any) -> None:
+        """Schedule a message with the transaction. The arguments are those of `Producer.schedule`."""
+        self._note()
+        call = partial(self._producer.schedule, topic, copied(value), **copied(options))
+        self._calls.append(lambda _deadline: call())
+
+    def set(self, table: Table[Any, Any] | SyncTable[Any, Any], key: Any, value: Any) -> None:
+        """Store a value in a table with the transaction. Inside the transaction the table has it at once."""
+        if value is None:
+            raise TypeError("a table cannot store None; use delete()")
+        self._change(table, key, copied(value))
+
+    def delete(self, table: Table[Any, Any] | SyncTable[Any, Any], key: Any) -> None:
+        """Remove a key from a table with the transaction, whether the table has it or not."""
+        self._change(table, key, None)
+
+    def _change(self, table: Any, key: Any, value: Any) -> None:
+        inner = getattr(table, "_inner", table)
+        if not hasattr(inner, "_take_own"):
+            raise TypeError(f"table must be one of client.table(…), not {type(table).__name__}")
+        if key is None:
+            raise TypeError("a key of a table cannot be None")
+        self._note()
+        self._draft.of(inner).changed[key] = value
+
+    def _note(self) -> None:
+        name = self._transactional.id
+        if not self._takes_changes:
+            raise InvalidRequest(reason=f"this transaction of {name!r} has not begun, or has ended")
+        if self._noted >= CHANGES_MAX:
+            raise InvalidRequest(reason=f"a transaction of {name!r} may have up to {CHANGES_MAX} changes")
+        self._noted += 1
+
+    def _forget_if_stale(self) -> bool:
+        """Forget all changes if a table has changed since it was read for them. Return whether one has."""
+        tables = self._draft.tables
+        values = [(draft, draft.table._values) for draft in tables.values()]  # noqa: SLF001 - its other half
+        if not any(draft.is_stale(now.latest, now.version) for draft, now in values):
+            return False
+        tables.clear()
+        self._calls.clear()
+        self._noted = 0
+        return True
+
+    def _topic(self, name: str, priority: Priority | None) -> BoundTopic[Any, Any]:
+        with self._producer._pipeline.lock:  # noqa: SLF001 - its other half
+            return self._producer.topic(name, priority=priority)
+
+    async def _write_changes(self, deadline: Deadline) -> None:
+        """Hand everything to the producer."""
+        for call in self._calls:
+            await call(deadline)
+        for draft in [each for each in self._draft.tables.values() if each.changed]:
+            topic = self._producer._bound(draft.table.topic, draft.table._producer)  # noqa: SLF001 - its other halves
+            for key, value in draft.changed.items():
+                await _write(topic, deadline, value=value, key=key, partition=_by_key)
+
+
+def _by_key(key: bytes | None, _value: bytes | None, partitions: int) -> int:
+    """As a table chooses, whatever `partitioner` the producer has."""
+    return partition_for(key or b"", partitions)
+
+
+async def _write(topic: BoundTopic[Any, Any], deadline: Deadline, *, value: Any, **record: Any) -> None:
+    """As `enqueue`, but under the lock that the threads of a synchronous producer take."""
+    await topic.learn(deadline)
+    while True:
+        try:
+            with topic.pipeline.lock:
+                topic.send_nowait(value, **record)
+        except BufferFull:
+            if not await topic.pipeline.wait_for_room(None, deadline):
+                raise
+        else:
+            return

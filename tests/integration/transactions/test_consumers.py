@@ -1,0 +1,251 @@
+"""Rule 23: consumers of groups commit nothing that was not processed, and have nothing processed twice."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+from millpond._transport.consumer import binding
+from millpond.errors import CommitFenced, InvalidConfig, TransactionAborted
+from tests.integration.transactions.conftest import committed, fill, numbers, take, until
+
+
+@pytest.mark.parametrize("failing", [0, 1, 4])
+@pytest.mark.parametrize("way", ["bound", "auto", "manual"])
+async def test_an_abort_before_the_offsets_were_added_loses_no_input(client, names, way, failing) -> None:
+    inputs, fails = await fill(client, names.source, 10), {failing}
+    async with client.producer(transactional_id=names.name) as producer:
+        options = {"producer": producer} if way == "bound" else {"commit": way}
+        async with client.consumer(names.source, group=names.name, stop="end", **options) as consumer:
+            while not consumer.finished:
+                records = await consumer.poll(2)
+                with suppress(ConnectionError, TransactionAborted):
+                    async with producer.transaction() as transaction:
+                        for record in records:
+                            await producer.enqueue(names.target, record.value)
+                            if record.offset in fails:
+                                fails.clear()
+                                raise ConnectionError
+                        if way != "bound":
+                            await transaction.commit_offsets(consumer)
+    assert await numbers(client, names.target) == inputs
+    assert await committed(client, names.name) == 10
+
+
+async def test_a_program_may_redo_the_records_in_hand_if_it_had_not_added_their_offsets(
+    client, names
+) -> None:
+    inputs = await fill(client, names.source, 4)
+    async with (
+        client.producer(transactional_id=names.name) as producer,
+        client.consumer(names.source, group=names.name, stop="end") as consumer,
+    ):
+        async for record in consumer:
+            for fails in (True, False):
+                with suppress(ConnectionError):
+                    async with producer.transaction() as transaction:
+                        await producer.send(names.target, record.value)
+                        if fails:
+                            raise ConnectionError
+                        await transaction.commit_offsets(consumer)
+    assert await numbers(client, names.target) == inputs
+
+
+async def test_records_that_come_again_cannot_be_committed_before_they_have(client, names) -> None:
+    await fill(client, names.source, 1)
+    async with (
+        client.producer(transactional_id=names.name) as producer,
+        client.consumer(names.source, group=names.name, producer=producer) as consumer,
+    ):
+
+        async def copy(records, *, fails: bool = False) -> None:
+            async with producer.transaction() as transaction:
+                transaction.send(names.target, records[0].value)
+                if fails:
+                    await transaction.abort()
+
+        records = await take(consumer, 1)
+        await copy(records, fails=True)
+        with pytest.raises(TransactionAborted, match="poll"):
+            await copy(records)
+        await copy(await take(consumer, 1))
+    assert await numbers(client, names.target) == [0]
+
+
+async def test_the_first_transaction_takes_back_what_was_committed_automatically(client, names) -> None:
+    inputs = await fill(client, names.source, 5)
+    async with (
+        client.producer(transactional_id=names.name) as producer,
+        client.consumer(names.source, group=names.name, commit_interval=0.01) as consumer,
+    ):
+        await take(consumer, 5)
+        async with asyncio.timeout(60):
+            while await committed(client, names.name) < 5:
+                await consumer.poll(timeout=0.01)
+        async with producer.transaction() as transaction:
+            await transaction.commit_offsets(consumer)
+            await transaction.abort()
+        assert await committed(client, names.name) == 0
+        assert [record.offset for record in await take(consumer, 5)] == inputs
+
+
+@pytest.mark.parametrize("is_bound", [True, False])
+@pytest.mark.parametrize("is_committed", [True, False])
+async def test_a_transaction_over_a_rebalance_doubles_nothing(client, names, is_bound, is_committed) -> None:
+    """A bound consumer keeps its partitions. Another one has given one up, and its commit is refused."""
+    await client.admin.alter_topic(names.source, partitions=2)
+    inputs = await fill(client, names.source, 20, partitions=2)
+    async with client.producer(transactional_id=names.name) as producer:
+        options = {"producer": producer} if is_bound else {"commit": "manual"}
+        async with client.consumer(names.source, group=names.name, **options) as first:
+            async with producer.transaction() as transaction:
+                for record in await take(first, 20):
+                    await producer.enqueue(names.target, record.value)
+                second = await client.consumer(names.source, group=names.name, commit="manual")
+                while len(first.assignment) == 2 or not (is_bound or second.assignment):
+                    assert await first.poll(timeout=0.05) == []
+                if is_bound:
+                    assert await first.poll(timeout=0.3) == await second.poll(timeout=0.3) == []
+                else:
+                    with pytest.raises(CommitFenced):
+                        await transaction.commit_offsets(first)
+                if not (is_bound and is_committed):
+                    await transaction.abort()
+            await until(lambda: second.assignment)
+            if is_bound and is_committed:
+                assert await second.poll(timeout=0.3) == []
+                assert await numbers(client, names.target) == inputs
+            else:
+                again = [*await take(first, 10), *await take(second, 10)]
+                assert sorted(int(record.value) for record in again) == inputs
+                assert await numbers(client, names.target) == []
+
+
+async def test_a_partition_does_not_wait_for_ever_for_a_transaction_to_begin(
+    client, names, monkeypatch
+) -> None:
+    monkeypatch.setattr(binding, "HOLD_S", 0.1)
+    await client.admin.alter_topic(names.source, partitions=2)
+    await fill(client, names.source, 2, partitions=2)
+    async with (
+        client.producer(transactional_id=names.name) as producer,
+        client.consumer(names.source, group=names.name, producer=producer) as first,
+    ):
+        await take(first, 2)
+        async with client.consumer(names.source, group=names.name, commit="manual") as second:
+            while not second.assignment:
+                await first.poll(timeout=0.05)
+            transaction = await producer.transaction().__aenter__()
+            with pytest.raises(TransactionAborted, match="no longer owns"):
+                await transaction.commit()
+
+
+async def test_the_transactions_of_other_tasks_leave_a_bound_consumer_alone(client, names) -> None:
+    await fill(client, names.source, 3)
+    async with (
+        client.producer(transactional_id=names.name) as producer,
+        client.consumer(names.source, group=names.name, producer=producer) as consumer,
+    ):
+        has_polled = asyncio.Event()
+
+        async def write(value: bytes, *, aborts: bool = False) -> None:
+            async with producer.transaction() as transaction:
+                transaction.send(names.target, value)
+                if aborts:
+                    await transaction.abort()
+
+        async def other() -> None:
+            await has_polled.wait()
+            await write(b"8")
+            await write(b"9", aborts=True)
+
+        task = asyncio.create_task(other())
+        await take(consumer, 3)
+        has_polled.set()
+        await task
+        assert await committed(client, names.name) == 0
+        await asyncio.create_task(write(b"1"))  # a task of the reader
+        assert await committed(client, names.name) == 3
+
+
+async def test_a_bound_consumer_commits_nothing_by_itself(client, names, caplog) -> None:
+    await fill(client, names.source, 3)
+    async with client.producer(transactional_id=names.name) as producer, client.producer() as plain:
+        async with client.consumer(names.source, group=names.name, producer=producer, stop="end") as consumer:
+            assert len([record async for record in consumer]) == 3
+        assert await committed(client, names.name) == 0
+        assert "no transaction has committed" in caplog.text
+        for wrong in ({"producer": plain}, {"group": None}, {"commit": "auto"}, {"commit_interval": 1}):
+            with pytest.raises(InvalidConfig):
+                client.consumer(names.source, **{"group": names.name, "producer": producer} | wrong)
+
+
+async def by_poll(consumer):
+    return await consumer.poll()
+
+
+async def by_wait_for(consumer):
+    return await asyncio.wait_for(consumer.poll(), 60)
+
+
+async def one_by_one(consumer):
+    return [await anext(consumer)]
+
+
+async def one_by_wait_for(consumer):
+    return [await asyncio.wait_for(anext(consumer), 60)]
+
+
+@pytest.mark.parametrize("read", [by_poll, by_wait_for, one_by_one, one_by_wait_for])
+@pytest.mark.parametrize("end", ["cancelled", "fails", "swallows", "still at work"])
+async def test_a_reading_task_that_does_not_finish_commits_nothing_unfinished(
+    client, names, read, end
+) -> None:
+    inputs, done, is_stuck = await fill(client, names.source, 10), [], asyncio.Event()
+
+    async def work() -> None:
+        with suppress(*[asyncio.CancelledError] * (end == "swallows")):
+            while True:
+                for record in await read(consumer):
+                    if record.offset == 4:
+                        is_stuck.set()
+                        if end == "fails":
+                            raise ConnectionError
+                        await asyncio.Event().wait()
+                    done.append(record.offset)
+
+    async with client.consumer(names.source, group=names.name) as consumer:
+        task = asyncio.create_task(work())
+        await is_stuck.wait()
+        if end != "still at work":
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)
+    assert sorted({*done, *await numbers(client, names.source, group=names.name)}) == inputs
+
+
+@pytest.mark.parametrize("read", [by_poll, by_wait_for, one_by_one])
+async def test_the_next_task_gets_what_a_cancelled_one_had_in_hand(client, names, read) -> None:
+    await fill(client, names.source, 10)
+    async with client.consumer(names.source, group=names.name) as consumer:
+
+        async def work() -> None:
+            while not await read(consumer):
+                pass
+            asyncio.current_task().cancel()
+            await asyncio.sleep(60)
+
+        await asyncio.gather(work(), return_exceptions=True)
+        assert (await anext(consumer)).offset == 0
+
+
+@pytest.mark.parametrize("read", [by_poll, by_wait_for, one_by_one])
+async def test_a_reading_task_that_returns_has_finished_its_records(client, names, read) -> None:
+    await fill(client, names.source, 1)
+    async with client.consumer(names.source, group=names.name) as consumer:
+        while not await asyncio.create_task(read(consumer)):
+            pass
+    assert await committed(client, names.name) == 1
