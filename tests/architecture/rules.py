@@ -55,6 +55,7 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond.producer": _SDK,
         "millpond.transaction": _SDK,
         "millpond.changes": _SDK,
+        "millpond.processing": _SDK,
         "millpond.transaction_admin": _SDK,
         "millpond.consumer": _SDK,
         "millpond.group_consumer": _SDK,

@@ -12,6 +12,7 @@ import weakref
 from collections.abc import Iterable
 from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypedDict, TypeVar
 
 from millpond._core.cluster_view import ClusterView
@@ -29,6 +30,8 @@ from millpond._transport.producer.pipeline import Pipeline
 from millpond._transport.producer.topic import BoundTopic, HeadersLike, Where
 from millpond._transport.producer.traced_topic import TracedTopic
 from millpond._transport.producer.transactional import Transactional
+from millpond.consumer import Consumer
+from millpond.processing import RECORDS_TOGETHER, Handler, on_loop, process_messages, process_records
 from millpond.requests import Requests
 from millpond.schedules import Scheduled, Schedules
 from millpond.transaction import Transaction
@@ -45,7 +48,7 @@ from millpond.wire.errors import (
 )
 
 if TYPE_CHECKING:
-    pass
+    from millpond.worker import Worker
 
 __all__ = ["Ack", "BoundTopic", "Delivery", "Producer", "ProducerOptions", "SendResult"]
 
@@ -468,6 +471,31 @@ class Producer(Delivering, Generic[K, V]):
                 key="transactional_id", reason="a producer needs one for transactions: client.producer(…)"
             )
         return self._transactional
+
+    async def process(
+        self,
+        source: Consumer[Any, Any] | Worker[Any, Any],
+        handler: Handler,
+        *,
+        max_records: int | None = None,
+    ) -> None:
+        """Call `handler(record, transaction)` with all that a consumer of a group or a worker gets, until
+        that has finished or is closed. What the handler gives to `transaction` (see `Changes`) counts exactly
+        once. The handler itself may be called again. It can be `async`, or a plain function.
+
+        With a consumer, up to `max_records` (100) share a transaction. An exception of the handler aborts
+        that, and is raised. With a worker, each message has its own, `concurrency` handlers run at a time,
+        and an exception is a failure of the message, as in `Worker.run`.
+
+        What the cluster aborts is handled again. Raises ProducerFenced if another producer takes the id.
+        """
+        if isinstance(source, Consumer):
+            poll = partial(source.poll, RECORDS_TOGETHER if max_records is None else max_records)
+            await process_records(self, source, handler, poll, on_loop)
+        elif not hasattr(source, "_taking") or max_records is not None:
+            raise TypeError("process() takes a consumer, or a worker without max_records=")
+        else:
+            await process_messages(self, source, handler)
 
     async def room(self, timeout: float | None = None) -> None:
         """Wait until there is room for the record that last raised BufferFull. Raises OperationTimeout."""

@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable, Iterable
 from datetime import datetime
 from functools import partial
-from typing import Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from millpond import producer as asyncio_producer
 from millpond._core.producer.accumulator import VALUE_OVERHEAD_BYTES, RoomWaiter
@@ -16,9 +16,12 @@ from millpond._transport.producer.delivery import SendResult
 from millpond._transport.producer.expiry import expiring, expiring_column
 from millpond._transport.producer.topic import BoundTopic as AsyncioTopic
 from millpond._transport.producer.topic import HeadersLike, Where
+from millpond.processing import RECORDS_TOGETHER, Handler, blocking, process_records, run_here
 from millpond.schedules import Scheduled
 from millpond.sync.closing import Closing
+from millpond.sync.consumer import Consumer
 from millpond.sync.transaction import Transaction
+from millpond.sync.worker import Worker
 from millpond.wire.companions import Priority, companion
 from millpond.wire.errors import BufferFull, MillpondError, Outcome
 
@@ -268,6 +271,27 @@ class Producer(Closing, Generic[K, V]):
     def transaction(self, *, timeout: float | None = None) -> Transaction:
         """Return a transaction, for a `with` block; see `millpond.Producer.transaction`."""
         return Transaction(self._inner.transaction(timeout=timeout), self._thread)
+
+    def process(
+        self,
+        source: Consumer[Any, Any] | Worker[Any, Any],
+        handler: Handler,
+        *,
+        max_records: int | None = None,
+    ) -> None:
+        """Call `handler(record, transaction)` with all that a consumer of a group or a worker gets; see
+        `millpond.Producer.process`. For a consumer it is called in this thread.
+        """
+        if isinstance(source, Worker):
+            inner = source._inner  # noqa: SLF001 - one worker with two surfaces
+            source._run(lambda: self._inner.process(inner, handler, max_records=max_records))  # noqa: SLF001 - as above
+            return
+
+        async def poll() -> list[Any]:
+            return source.poll(RECORDS_TOGETHER if max_records is None else max_records)
+
+        consumer = getattr(source, "_inner", None)
+        run_here(process_records(self._inner, consumer, handler, poll, blocking(self._thread.run)))
 
     def room(self, timeout: float | None = None) -> None:
         """Wait until there is room for the record that last raised BufferFull. Raises OperationTimeout."""
