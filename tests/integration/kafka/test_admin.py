@@ -63,6 +63,30 @@ def test_a_topic_is_made_with_settings_changed_and_deleted(
     assert code(admin.delete_topics([name])[name]) == "UNKNOWN_TOPIC_OR_PART"
 
 
+def test_the_time_to_erase_is_set_and_taken_back(admin: AdminClient, name: str):
+    key, unlimited = "max.compaction.lag.ms", str(2**63 - 1)
+    set_, delete = AlterConfigOpType.SET, AlterConfigOpType.DELETE
+    admin.create_topics([NewTopic(name, 1, 1, config={key: unlimited})])[name].result(30)
+    assert code(alter(admin, name, (key, "60000", set_))) == "INVALID_CONFIG", "it is not compacted"
+    for back in ((key, unlimited, set_), (key, None, delete)):
+        alter(admin, name, ("cleanup.policy", "compact", set_), (key, "60000", set_)).result(30)
+        assert settings(admin, name)[key] == "60000"
+        alter(admin, name, back).result(30)
+        assert settings(admin, name)[key] == unlimited
+
+
+def test_a_topic_with_a_work_queue_is_not_compacted(
+    admin: AdminClient, kafka_cluster: LocalCluster, name: str
+):
+    admin.create_topics([NewTopic(name, 1, 1)])[name].result(30)
+    with kafka_cluster.sync_client() as client, client.producer() as producer:
+        producer.send(name, b"job")
+        with client.worker(name, group=name, stop="end") as worker:
+            worker.run(lambda _message: None)
+    with pytest.raises(KafkaException, match="has the work queue"):
+        alter(admin, name, ("cleanup.policy", "compact", AlterConfigOpType.SET)).result(30)
+
+
 def test_what_has_no_counterpart_is_refused_and_named(admin: AdminClient, name: str):
     """Nothing is accepted and then ignored."""
     for config in ({"remote.storage.enable": "true"}, {"retention.ms": "soon"}, {"no.such": "1"}):
