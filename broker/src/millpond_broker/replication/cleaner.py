@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple, Protocol
 
@@ -35,7 +36,8 @@ LOOK_SECONDS: Final = 10.0
 SOON_SECONDS: Final = 0.5
 """The same for logs that have to be cleaned within some time. They also go first."""
 RETRY_SECONDS: Final = 60.0
-"""The pause after a pass that failed, for instance because the disk is full."""
+"""The pause after a pass that failed, for instance because the disk is full; less for a log that has to be
+cleaned sooner."""
 
 
 class Cleaning(Protocol):
@@ -112,7 +114,7 @@ class Cleaner:
             await asyncio.sleep(min(SOON_SECONDS, LOOK_SECONDS))
             now = self._clock.monotonic()
             self._retry_at = {at: retry for at, retry in self._retry_at.items() if retry > now}
-            due = list(filter(_is_bounded, partitions()))
+            due = [partition for partition in partitions() if _lag_seconds_max(partition) < math.inf]
             if now >= look_at:
                 look_at = now + LOOK_SECONDS
                 due += filter(_is_compacted, partitions())
@@ -125,7 +127,8 @@ class Cleaner:
             result = await self.clean(partition)
         except MillpondError as error:
             event(_log, logging.WARNING, "not_cleaned", log=str(partition.name), error=str(error))
-            self._retry_at[partition] = self._clock.monotonic() + RETRY_SECONDS
+            pause = min(RETRY_SECONDS, max(SOON_SECONDS, _lag_seconds_max(partition) / 4))
+            self._retry_at[partition] = self._clock.monotonic() + pause
         else:
             if result is not None:
                 event(_log, logging.INFO, "log_cleaned", log=str(partition.name), **result._asdict())
@@ -253,6 +256,6 @@ def _is_compacted(partition: Partition) -> bool:
     )
 
 
-def _is_bounded(partition: Partition) -> bool:
+def _lag_seconds_max(partition: Partition) -> float:
     options = None if partition.log is None else partition.log.options.compaction
-    return options is not None and options.lag_ms_max is not None
+    return math.inf if options is None or options.lag_ms_max is None else options.lag_ms_max / 1000
