@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Se
 from contextvars import ContextVar
 from typing import Any, Final, Generic, TypeVar
 
-from millpond._core.cluster_view import ClusterView
+from millpond._core.cluster_view import ClusterView, TopicView
 from millpond._core.consumer.fetch_buffer import FetchedDivergence
 from millpond._core.consumer.record_batch import Reading, own_batch
 from millpond._core.producer.batch import PendingBatch
@@ -161,12 +161,13 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         self._consumer, self._values = await self._read_all()
         self._tasks.keep(self._follow, "table")
 
-    async def _check_topic(self) -> None:
+    async def _compacted_topic(self) -> TopicView:
         view = await self._connection.topic(self.topic, self._connection.deadline(None))
         if not view.compacted:
             raise InvalidRequest(
                 reason=f"topic {self.topic!r} would lose keys over time; set its cleanup_policy to compact"
             )
+        return view
 
     async def close(self, timeout: float | None = None) -> None:
         """Stop following the topic, within `timeout` seconds, by default the client's own timeout. The values
@@ -317,8 +318,8 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
     async def _read_all(self) -> tuple[_Follower[K, V], TableValues]:
         """Read the topic up to its present end. Return the consumer, which goes on from there."""
         while True:
-            await self._check_topic()
-            consumer, values = self._new_consumer(), TableValues()
+            has_grown = (await self._compacted_topic()).config.get("has_grown") == "true"
+            consumer, values = self._new_consumer(), TableValues(has_grown=has_grown)
             try:
                 await consumer
                 await self._read(consumer, values, None)
@@ -335,16 +336,18 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         """Apply what the consumer reads, until it has no more."""
         while True:
             try:
-                async for batch in consumer.batches():
+                async for read in consumer.batches():
+                    batch = values.counting(read)
                     values.apply(batch)
                     if on_change is not None:
                         await self._tell(zip(batch.keys, batch.values, strict=True), on_change)
                     self._advanced()
             except DeserializationError as error:
                 _log.error("table %s lacks a key: %s", self.topic, error)
-                key = self._key_of(error.record)
-                if key in values.latest:
-                    record: Any = error.record
+                record: Any = error.record
+                key = self._key_of(record)
+                is_known = key is not None and values.counts(key, record.partition, record.timestamp)
+                if is_known and key in values.latest:
                     values.put(key, None, record.partition, record.offset)
                     if on_change is not None:
                         await self._tell([(key, None)], on_change)

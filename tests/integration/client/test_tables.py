@@ -304,3 +304,24 @@ async def test_a_table_that_was_not_opened_does_not_look_empty(client, millpond_
         with pytest.raises(InvalidRequest, match="not open"):
             look(table)
     assert "not open" in repr(table)
+
+
+async def test_a_topic_that_grew_before_it_was_compacted_brings_no_old_value_back(
+    client: Client, millpond_topic: str
+) -> None:
+    keys = [b"%d" % number for number in range(40)]
+    await client.admin.create_topic(millpond_topic, partitions=2)
+    async with client.producer() as producer:
+        await producer.send_many(millpond_topic, [b"old"] * len(keys), keys=keys)
+    await client.admin.alter_topic(millpond_topic, partitions=5)
+    await client.admin.alter_topic(millpond_topic, config=COMPACT)
+    wanted = dict.fromkeys(keys[20:30], b"new") | dict.fromkeys(keys[30:], b"old")
+    async with client.table(millpond_topic) as table:
+        await asyncio.gather(*map(table.delete, keys[:20]), *(table.set(key, b"new") for key in keys[20:30]))
+        assert table.copy() == wanted
+    for _ in range(3):  # elsewhere, the second pass removes the deletions
+        async with client.table(millpond_topic) as table:
+            assert table.copy() == wanted
+        await client.admin.compact_topic(millpond_topic)
+    async with client.consumer(millpond_topic, stop="end") as consumer:
+        assert {record.key async for record in consumer if record.value is None} == set(keys[:20])

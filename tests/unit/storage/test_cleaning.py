@@ -127,3 +127,23 @@ def test_each_leader_epoch_stays() -> None:
         starts.setdefault(item.batch.header.leader_epoch, end)
         end = item.batch.header.next_offset
     assert list(starts.items()) == epochs
+
+
+@pytest.mark.parametrize("lag_ms_min", [0, HOUR_MS // 2])
+def test_with_a_time_to_erase_every_record_is_cleaned_within_it(lag_ms_min: int) -> None:
+    """Rule 34: a record comes each minute, so that the last segment is never full, and never old."""
+    cleaned = Cleaned(lag_ms_min=lag_ms_min, lag_ms_max=HOUR_MS)
+    cleaned.log.options = replace(cleaned.log.options, segment_bytes=1 << 20)
+    cleaned.files.written_ms = lambda _path: 0
+    cleaned.write(1000, keys=1000)
+    cleaned.now_ms += HOUR_MS
+    ends, passes = [], 0
+    for minute in range(180):
+        cleaned.write(1)
+        ends.append(cleaned.log.log_end)
+        if (job := cleaned.plan()) is not None:
+            cleaned.do(job)
+            passes += 1
+        assert minute < 50 or cleaned.log.compacted.cleaned_to >= ends[minute - 50]
+        cleaned.now_ms += 60_000
+    assert passes <= 15

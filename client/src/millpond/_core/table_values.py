@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from itertools import compress, repeat
 from typing import Any, NoReturn
 
 from millpond._core.consumer.record_batch import RecordBatch
 from millpond.wire.errors import InvalidRequest
+from millpond.wire.record import TopicPartition
 
 
 class _Unread(dict[Any, Any]):
@@ -20,13 +22,38 @@ class _Unread(dict[Any, Any]):
 class TableValues:
     """See the module. Other threads may look into `latest` at any time."""
 
-    def __init__(self, *, is_read: bool = True) -> None:
+    def __init__(self, *, is_read: bool = True, has_grown: bool = False) -> None:
         self.latest: dict[Any, Any] = {} if is_read else _Unread()
         self.is_read = is_read
         self.version = 0
         """Grows with each change."""
         self._ahead: dict[Any, tuple[int, int]] = {}
         """Where the own writes are that reading has not reached. Older records must not undo them."""
+        self._newest: dict[Any, tuple[int, int]] | None = {} if has_grown else None
+        """Partition and timestamp of each key's last record, also if that deleted it, in a topic that has
+        grown: there, a key may be in several partitions, which are read in any order."""
+
+    def counts(self, key: Any, partition: int, timestamp: int) -> bool:
+        """Note a record. Return False if another partition has had a later one with its key."""
+        if self._newest is None:
+            return True
+        newest = self._newest.get(key)
+        if newest is not None and newest[0] != partition and newest[1] > timestamp:
+            return False
+        self._newest[key] = partition, timestamp
+        return True
+
+    def counting(self, batch: RecordBatch[Any, Any]) -> RecordBatch[Any, Any]:
+        """Note records that were read, and return those that count."""
+        if self._newest is None:
+            return batch
+        counts = list(map(self.counts, batch.keys, repeat(batch.partition), batch.timestamps))
+        values, offsets, timestamps, keys = (
+            list(compress(column, counts))
+            for column in (batch.values, batch.offsets, batch.timestamps, batch.keys)
+        )
+        where = TopicPartition(batch.topic, batch.partition)
+        return RecordBatch(where, values, offsets, timestamps, keys=keys, next_offset=batch.next_offset)
 
     def apply(self, batch: RecordBatch[Any, Any]) -> None:
         """Take records that were read."""
@@ -57,7 +84,8 @@ class TableValues:
         ):
             ahead = self._ahead.get(key)
             is_overwritten = ahead is not None and ahead[0] == batch.partition and ahead[1] > offset
-            if offset >= position and not is_overwritten and index not in batch.errors:
+            is_new = offset >= position and not is_overwritten and index not in batch.errors
+            if is_new and self.counts(key, batch.partition, batch.timestamps[index]):
                 self._ahead[key] = batch.partition, offset
                 self._store(key, value)
 
