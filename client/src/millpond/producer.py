@@ -176,7 +176,7 @@ class Producer(Delivering, Generic[K, V]):
         self._pipeline.follow = self._follow
         self._topics: dict[str, BoundTopic[K, V]] = {}
         self._requests = Requests(connection)
-        self._schedules = Schedules(connection, self)
+        self._schedules = Schedules(connection, self, self._transactional)
         self._closing: asyncio.Event | None = None
         """Set when `close` has finished; None until it is called."""
 
@@ -434,6 +434,8 @@ class Producer(Delivering, Generic[K, V]):
             cancelled. Runs that were missed are made up for once. Give one of `delay`, `at` and `cron`.
         id: a name for the message, by which it is replaced and cancelled. Without it, the broker makes one.
 
+        Inside a transaction, the message counts only if that commits, and replaces another one only then.
+
         Raises ValueError and InvalidRequest for times that make no sense, and otherwise the errors of `send`,
         with OperationTimeout in place of DeliveryTimeout.
         """
@@ -452,7 +454,10 @@ class Producer(Delivering, Generic[K, V]):
         )
 
     async def cancel(self, topic: str, id: str, *, timeout: float | None = None) -> bool:  # noqa: A002 - as above
-        """Take back a scheduled message. Returns False if there is none with this id, or it has been sent."""
+        """Take back a scheduled message. Returns False if there is none with this id, or it has been sent.
+
+        Inside a transaction this happens at the commit. A message that is due before is sent all the same.
+        """
         return await self._schedules.cancel(topic, id, timeout)
 
     def transaction(self, *, timeout: float | None = None) -> Transaction:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from contextlib import nullcontext
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final
@@ -11,7 +12,9 @@ from millpond._core.retry import Deadline
 from millpond._core.timestamps import check_number, milliseconds
 from millpond._transport.connection import Connection
 from millpond._transport.producer import scheduling
+from millpond._transport.producer.staging import Staging
 from millpond._transport.producer.topic import HeadersLike
+from millpond._transport.producer.transactional import Transactional
 from millpond.wire.companions import PRIORITIES, Priority
 
 if TYPE_CHECKING:
@@ -98,10 +101,17 @@ def _time(due_ms: int) -> datetime:
 class Schedules:
     """What one producer schedules and cancels."""
 
-    def __init__(self, connection: Connection, producer: Producer[Any, Any]) -> None:
+    def __init__(
+        self, connection: Connection, producer: Producer[Any, Any], transactional: Transactional | None
+    ) -> None:
         self._connection = connection
         self._producer = producer
         self._scheduler = scheduling.Scheduler(connection)
+        self._transactional = transactional
+
+    def _staging(self) -> Staging | None:
+        """That of the transaction which the caller is in, if any."""
+        return None if self._transactional is None else self._transactional.staging()
 
     async def schedule(
         self,
@@ -127,13 +137,15 @@ class Schedules:
         deadline = self._connection.deadline(timeout)
         bound = self._producer.topic(topic, priority=priority)
         bound.pipeline.check()
-        view = await self._connection.topic(topic, deadline)
-        await bound.learn(deadline)  # the first message of a priority creates the topic for it
-        value_bytes, key_bytes, had, _ = bound.record(value, key, headers, None)
-        message = scheduling.message_of(
-            view.topic_id, value_bytes, key_bytes, had, message_id=id or "", priority=priority, when=when
-        )
-        found = await self._scheduler.schedule(topic, message, deadline)
+        staging = self._staging()
+        with nullcontext() if staging is None else staging.call():
+            view = await self._connection.topic(topic, deadline)
+            await bound.learn(deadline)  # the first message of a priority creates the topic for it
+            value_bytes, key_bytes, had, _ = bound.record(value, key, headers, None)
+            message = scheduling.message_of(
+                view.topic_id, value_bytes, key_bytes, had, message_id=id or "", priority=priority, when=when
+            )
+            found = await (staging or self._scheduler).schedule(topic, message, deadline)
         tracer = self._connection.telemetry.tracer
         if tracer is not None and (span := tracer.begun(had)) is not None:
             span.end(topic=bound.name, scheduled_id=found.id)
@@ -144,6 +156,11 @@ class Schedules:
         if not isinstance(message_id, str):
             raise TypeError(f"id must be a str, such as that of a Scheduled, not {type(message_id).__name__}")
         deadline: Deadline = self._connection.deadline(timeout)
+        if (staging := self._staging()) is not None:
+            with staging.call():
+                view = await self._connection.topic(topic, deadline)
+                message = scheduling.cancellation_of(view.topic_id, message_id)
+                return (await staging.schedule(topic, message, deadline)).replaced
         view = await self._connection.topic(topic, deadline)
         return await scheduling.cancel(self._connection, topic, view.topic_id, message_id, deadline)
 

@@ -36,6 +36,8 @@ class TransactionWrites:
         """Consumer groups that have offsets in it."""
         self.messages: dict[Receipt, str] = {}
         """Messages of work queues that are settled with it, and their topics."""
+        self.scheduled: dict[bytes, None] = {}
+        """The ids of the topics for which it schedules or cancels messages."""
         self.has_joined = False
         """Brokers know of these messages."""
         self.is_in_doubt = False
@@ -43,7 +45,7 @@ class TransactionWrites:
 
     def __bool__(self) -> bool:
         """Whether a broker may know something of it."""
-        return bool(self.partitions or self.groups or self.has_joined)
+        return bool(self.partitions or self.groups or self.has_joined or self.scheduled)
 
     def sending(self, batch: PendingBatch, encoded: Batch) -> None:
         """An attempt to write a batch begins."""
@@ -84,6 +86,7 @@ class TransactionWrites:
         return found
 
     def by_topic(self) -> Mapping[bytes, list[int]]:
-        """The numbers of the partitions, by topic id."""
+        """The numbers of the partitions, by topic id. A topic that it only schedules for has none."""
         ordered = groupby(sorted(self.partitions), key=lambda partition: partition[0])
-        return {topic_id: [number for _, number in of_it] for topic_id, of_it in ordered}
+        written = {topic_id: [number for _, number in of_it] for topic_id, of_it in ordered}
+        return {topic_id: [] for topic_id in self.scheduled} | written

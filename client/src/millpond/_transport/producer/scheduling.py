@@ -11,6 +11,7 @@ import random
 from collections import deque
 from typing import Any, Final, NamedTuple
 
+from millpond._core.producer.partition_queue import Identity
 from millpond._core.retry import Deadline
 from millpond._transport.connection import RETRY, Connection
 from millpond._transport.convert import error_of
@@ -86,6 +87,11 @@ def message_of(
     )
 
 
+def cancellation_of(topic_id: bytes, message_id: str) -> pb.MessageToSchedule:
+    """How a transaction cancels a message."""
+    return pb.MessageToSchedule(topic_id=topic_id, id=message_id, cancel=True)
+
+
 class _Call:
     """One message, and who waits for it. `error`: why the last attempt failed."""
 
@@ -106,23 +112,34 @@ class _Call:
 
 
 class Scheduler:
-    """The messages that one producer schedules."""
+    """The messages that one producer schedules outside of transactions, or in one of them."""
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: Connection, transaction: Identity | None = None) -> None:
         self._connection = connection
+        self._transaction = transaction
         self._lanes: dict[int, _Lane] = {}
         self._turn = random.randrange(PARTITIONS)  # noqa: S311 - spreads messages, guards nothing
 
     async def schedule(self, topic: str, message: pb.MessageToSchedule, deadline: Deadline) -> pb.ScheduledId:
         """Returns once the message is durable. Raises what it was refused with, and OperationTimeout."""
+        return await self.schedule_in(self.partition_for(topic, message.id), topic, message, deadline)
+
+    def partition_for(self, topic: str, message_id: str) -> int:
+        """Where the next message is kept. A transaction stays in one partition: each costs it a marker."""
+        if message_id:
+            return partition_of(self._connection.view.full_name(topic), message_id)
+        if self._transaction is None:
+            self._turn = (self._turn + 1) % PARTITIONS
+        return self._turn
+
+    async def schedule_in(
+        self, partition: int, topic: str, message: pb.MessageToSchedule, deadline: Deadline
+    ) -> pb.ScheduledId:
+        """As `schedule`, with the answer of `partition_for`."""
         self._connection.check()
-        if message.id:
-            partition = partition_of(self._connection.view.full_name(topic), message.id)
-        else:
-            self._turn = partition = (self._turn + 1) % PARTITIONS
         lane = self._lanes.get(partition)
         if lane is None:
-            lane = self._lanes[partition] = _Lane(self._connection, partition)
+            lane = self._lanes[partition] = _Lane(self._connection, partition, self._transaction)
         call = _Call(topic, message, asyncio.get_running_loop().create_future())
         lane.add(call)
         try:
@@ -138,10 +155,11 @@ class Scheduler:
 class _Lane:
     """One partition. Its task runs while there are calls."""
 
-    def __init__(self, connection: Connection, partition: int) -> None:
+    def __init__(self, connection: Connection, partition: int, transaction: Identity | None) -> None:
         self._connection = connection
         self._partition = partition
-        self._producer_id = pipeline.new_producer_id()
+        self._transaction = transaction
+        self._producer_id = pipeline.new_producer_id() if transaction is None else transaction.producer_id
         self._sequence = 0
         # Bounded by the callers, who wait.
         self._waiting: deque[_Call] = deque()
@@ -166,6 +184,8 @@ class _Lane:
         calls: list[_Call] = []
         size = 0
         while self._waiting and len(calls) < MESSAGES_MAX and size < BYTES_MAX:
+            if calls and (calls[0].message.cancel or self._waiting[0].message.cancel):
+                break  # a cancellation is a request of its own
             call = self._waiting.popleft()
             if not call.done.done():  # the caller may have given up
                 calls.append(call)
@@ -179,6 +199,7 @@ class _Lane:
         request = pb.ScheduleRequest(
             partition=self._partition,
             producer_id=self._producer_id,
+            producer_epoch=0 if self._transaction is None else self._transaction.epoch,
             sequence=self._sequence,
             messages=[call.message for call in calls],
         )
@@ -207,8 +228,10 @@ class _Lane:
                     return [call for call in calls if call is not refused]
             failures += 1
             await asyncio.sleep(RETRY.delay_s(failures, random.random()))  # noqa: S311 - jitter
-        # Whether the messages are there is not known: a later request must not be taken for this one.
-        self._producer_id, self._sequence = pipeline.new_producer_id(), 0
+        # Whether the messages are there is not known: a later request must not be taken for this one. A
+        # transaction keeps its name, and is not committed after this.
+        if self._transaction is None:
+            self._producer_id, self._sequence = pipeline.new_producer_id(), 0
         return []
 
     async def _attempt(self, calls: list[_Call], request: pb.ScheduleRequest) -> Any:
@@ -216,7 +239,8 @@ class _Lane:
         link = self._connection.link(broker)
         for call in calls:
             call.outcome = Outcome.UNKNOWN
-        return await link.call(SCHEDULES, "Schedule", request, ATTEMPT_S)
+        method = "Schedule" if self._transaction is None else "ScheduleInTransaction"
+        return await link.call(SCHEDULES, method, request, ATTEMPT_S)
 
     def _may_help(self, refused: _Call) -> bool:
         """Whether to repeat a request in which this message was refused. The broker may not have heard of a

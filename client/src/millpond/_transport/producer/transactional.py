@@ -23,6 +23,7 @@ from millpond._transport.consumer.binding import Binding
 from millpond._transport.consumer.membership import group_offsets
 from millpond._transport.producer.ending import TRANSACTIONS, EndStream
 from millpond._transport.producer.pipeline import Pipeline
+from millpond._transport.producer.staging import Staging
 from millpond._transport.producer.turns import Turns
 from millpond._transport.receiving import acknowledge_in_transaction
 from millpond.v1 import groups_pb2
@@ -93,6 +94,7 @@ class Transactional:
         """A turn lasts from before a transaction gets its name until the coordinator has heard of its end."""
         self._fenced: MillpondError | None = None
         self._ends = EndStream(connection)
+        self._staging: Staging | None = None
         self.consumers: dict[Binding, None] = {}
         """Those that are bound to this producer."""
 
@@ -104,6 +106,15 @@ class Transactional:
     def has_open(self, writes: TransactionWrites) -> bool:
         """Whether this transaction has not ended yet."""
         return self._pipeline.sender.transaction is writes
+
+    def staging(self) -> Staging | None:
+        """What the transaction schedules that the caller is inside, if any. Raises as `current`."""
+        if (writes := self.current()) is None:
+            return None
+        if self._staging is None:
+            assert self._next is not None, "it has a name"
+            self._staging = Staging(self._connection, writes, self._next, self.id)
+        return self._staging
 
     def current(self) -> TransactionWrites | None:
         """The open transaction that the caller is inside, if any. Raises InvalidRequest if the caller is in
@@ -201,6 +212,8 @@ class Transactional:
         writes.is_ending = True
         is_told = False
         try:
+            if self._staging is not None:
+                await self._staging.settled(deadline)
             is_told = await self._tell_early(writes, deadline)
             await self._pipeline.flush(self._connection.left_s(deadline))
         except OperationTimeout as late:
@@ -351,6 +364,9 @@ class Transactional:
         identity = self._next
         assert identity is not None, "it had a name"
         self._next, sender.transaction = None, None
+        if self._staging is not None:
+            self._staging.end()
+            self._staging = None
         return identity
 
     async def _end(self, request: Any, deadline: Deadline, *, is_told: bool = False) -> None:

@@ -1,0 +1,86 @@
+"""What one transaction schedules and cancels. Brokers keep it, without effect, until it commits (rule S4)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from millpond._core.producer.partition_queue import Identity
+from millpond._core.producer.transaction import TransactionWrites
+from millpond._core.retry import Deadline
+from millpond._transport.connection import Connection
+from millpond._transport.producer.scheduling import Scheduler
+from millpond.v1 import schedules_pb2 as pb
+from millpond.wire.errors import MillpondError, OperationTimeout, TransactionAborted
+from millpond.wire.schedules import SCHEDULED_TOPIC
+
+
+class Staging:
+    """See the module."""
+
+    def __init__(
+        self, connection: Connection, writes: TransactionWrites, identity: Identity, transactional_id: str
+    ) -> None:
+        self._connection = connection
+        self._writes = writes
+        self._transactional_id = transactional_id
+        self._scheduler = Scheduler(connection, identity)
+        # By topic id and id: whether such a message will be there, by what this transaction has done.
+        self._is_there: dict[tuple[bytes, str], bool] = {}
+        self._calls: set[asyncio.Future[None]] = set()
+        self._has_ended = False
+
+    @contextmanager
+    def call(self) -> Iterator[None]:
+        """Around a whole call of the program. A commit waits for it."""
+        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._calls.add(done)
+        try:
+            yield
+        finally:
+            self._calls.remove(done)
+            done.set_result(None)
+
+    async def settled(self, deadline: Deadline) -> None:
+        """Wait for the calls that are under way. Raises OperationTimeout."""
+        if self._calls:
+            await asyncio.wait(self._calls, timeout=self._connection.left_s(deadline))
+        if self._calls:
+            raise OperationTimeout(what="scheduling in a transaction", timeout=deadline.timeout)
+
+    def end(self) -> None:
+        """The transaction has ended. If calls are still under way, it was aborted, and they fail."""
+        self._has_ended = True
+
+    async def schedule(self, topic: str, message: pb.MessageToSchedule, deadline: Deadline) -> pb.ScheduledId:
+        """As `Scheduler.schedule`. After any error the transaction cannot be committed: the message may be
+        part of it or not.
+        """
+        self._check()
+        writes = self._writes
+        writes.scheduled[message.topic_id] = None
+        partition = self._scheduler.partition_for(topic, message.id)
+        try:
+            found = await self._scheduler.schedule_in(partition, topic, message, deadline)
+            # The commit names the version of the metadata, which has to have this topic.
+            kept_in = await self._connection.topic(SCHEDULED_TOPIC, deadline)
+        except BaseException as error:  # re-raised
+            cancelled = self._aborted("a call that schedules was cancelled")
+            writes.failed(error if isinstance(error, MillpondError) else cancelled)
+            raise
+        self._check()
+        writes.partitions[kept_in.topic_id, partition] = None
+        name = message.topic_id, found.id
+        found.replaced = self._is_there.get(name, found.replaced)
+        self._is_there[name] = not message.cancel
+        return found
+
+    def _check(self) -> None:
+        if self._has_ended:
+            raise self._aborted("the program has aborted it")
+        if self._writes.error is not None:
+            raise self._aborted(f"part of it has failed: {self._writes.error}")
+
+    def _aborted(self, reason: str) -> TransactionAborted:
+        return TransactionAborted(transactional_id=self._transactional_id, reason=reason)
