@@ -65,7 +65,7 @@ class Staging:
             found = await self._scheduler.schedule_in(partition, topic, message, deadline)
             # The commit names the version of the metadata, which has to have this topic.
             kept_in = await self._connection.topic(SCHEDULED_TOPIC, deadline)
-        except BaseException as error:  # re-raised
+        except BaseException as error:  # of any kind, also a cancellation; re-raised
             cancelled = self._aborted("a call that schedules was cancelled")
             writes.failed(error if isinstance(error, MillpondError) else cancelled)
             raise
