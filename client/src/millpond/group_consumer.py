@@ -27,12 +27,12 @@ from millpond._core.consumer.member import (
     Revoke,
     StartReading,
 )
-from millpond._core.consumer.options import check_times
+from millpond._core.consumer.options import check_group, check_times
 from millpond._core.consumer.record_batch import RecordBatch
 from millpond._core.consumer.share import InHand, Share
 from millpond._core.consumer.subscription import assign, subscribed
 from millpond._core.retry import Deadline
-from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
+from millpond._transport.admin.offsets import past_the_end
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.beginnings import Beginnings
 from millpond._transport.consumer.binding import Binding
@@ -48,14 +48,12 @@ from millpond.wire.errors import (
     ClientClosed,
     CommitFenced,
     DeserializationError,
-    InvalidConfig,
     InvalidRequest,
     MillpondError,
     OffsetOutOfRange,
     OperationTimeout,
     caused,
 )
-from millpond.wire.names import check_group_name
 from millpond.wire.record import Record, TopicPartition
 
 if TYPE_CHECKING:
@@ -69,7 +67,6 @@ GROUP_OPTIONS: Final = frozenset(("assignor", "session_timeout", "commit_interva
 """Options that mean nothing without `group`."""
 NEED_GROUP: Final = ("producer", "on_assign", "on_lost")
 """Options that are refused without it."""
-ASSIGNORS: Final = ("balanced", "range", "round-robin")
 FIRST_S: Final = 1.0
 """How long opening waits for the first partitions. There may be none left for this member."""
 COMMIT_S: Final = 5.0
@@ -133,7 +130,7 @@ class GroupConsumer(Consumer[K, V]):
         partitions: Sequence[int] | None = None,
         **options: Any,
     ) -> None:
-        _check_options(group, commit, assignor, partitions)
+        check_group(group, commit, assignor, partitions)
         check_times(session_timeout, commit_interval)
         self._callbacks = Callbacks(on_assign, on_revoke, on_lost)
         super().__init__(connection, *topics, **options)
@@ -185,7 +182,7 @@ class GroupConsumer(Consumer[K, V]):
             holds=self._member.holds,
             fail=self._fail,
         )
-        self._group_end = GroupEnd(self._member, self._share, self._hand, self._tell_all)
+        self._group_end = GroupEnd(self._connection, self._member, self._share, self._hand, self._tell_all)
         self._is_asked = False
         """The program waits for records."""
         self._postponed: list[StartReading] = []
@@ -207,16 +204,7 @@ class GroupConsumer(Consumer[K, V]):
             topic_id: len(view.topics[key.topic].partitions) for key, topic_id in wanted.items()
         }
         if self._stop is not None:
-            questions = [
-                OffsetQuestion(view.topics[key.topic], key.partition, uncommitted=self._is_uncommitted)
-                for key in wanted
-            ]
-            ends = await list_offsets(self._connection, questions, deadline)
-            self._group_end.stops = {
-                (wanted[key], key.partition): answer.high_watermark
-                for key, answer in ends.items()
-                if answer.high_watermark > answer.log_start
-            }
+            await self._group_end.find(wanted, deadline, is_uncommitted=self._is_uncommitted)
         if self._closed:  # by another task, meanwhile
             raise ClientClosed(what="consumer")
         if self._transactional is not None:
@@ -324,12 +312,12 @@ class GroupConsumer(Consumer[K, V]):
             if self._begins.get(partition) is not begin or not self._member.holds(partition):
                 continue
             del self._begins[partition]
-            key, position, is_floating, is_compacted = found
+            key, position, is_floating, is_known, is_compacted = found
             finished = self._share.take_dropped(partition)
             goes_on = self._binding.is_auto and partition in begin.unmoved
             if goes_on and finished is not None and finished.next_offset != position.next_offset:
                 # Otherwise a record that blocks the event loop for a session would be read for ever.
-                position, is_floating = finished, False
+                position, is_floating, is_known = finished, False, True
             if key in self._fetcher.cursors:
                 self._fetcher.remove(key)  # of a topic that was deleted, and made again
             stop_at = self._group_end.stops.get(partition, position.next_offset)
@@ -344,7 +332,7 @@ class GroupConsumer(Consumer[K, V]):
             )
             self._share.begin(partition, cursor)
             self._callbacks.assigned(key)
-            if not is_floating and position != begin.offsets[partition]:
+            if is_known and position != begin.offsets[partition]:
                 # Otherwise the next member might choose another start, and skip what came in between.
                 self._member.commit({partition: position}, self._committed)
         self._tell_all()
@@ -392,7 +380,8 @@ class GroupConsumer(Consumer[K, V]):
         """Store where the group goes on, and wait until that is durable: behind everything that was handed
         out, behind one record, or at the next offset of each partition given.
 
-        Raises CommitFenced for partitions that this consumer does not read any more.
+        Raises CommitFenced for partitions that this consumer does not read any more, and for records of a
+        deleted topic; OffsetOutOfRange for an offset past the end of its log.
         """
         self._check()
         deadline = self._connection.deadline(timeout)
@@ -412,6 +401,10 @@ class GroupConsumer(Consumer[K, V]):
             if self._share.take_missed():
                 raise CommitFenced(group=self._group)
             offsets = self._share.take_uncommitted()
+        if what is not None:
+            named = {self._share.reading[each]: position.next_offset for each, position in offsets.items()}
+            if errors := await past_the_end(self._connection, self._share.unheard(named), deadline):
+                raise errors[0]
         kept = offsets if what is not None else self._share.finished()
         try:
             if offsets or not self._member.is_committed:
@@ -576,18 +569,15 @@ class GroupConsumer(Consumer[K, V]):
         return True
 
     async def seek(self, topic: str, partition: int, **where: Any) -> None:
-        """As for a consumer without a group. The group goes on there, too, once that is committed."""
+        """As for a consumer without a group. The group goes on there, too, once that is committed. An offset
+        past the end means the end.
+        """
+        self._check()
+        if isinstance(offset := where.get("offset"), int):
+            unheard = self._share.unheard({self._cursor_of(topic, partition): offset})
+            deadline = self._connection.deadline(where.get("timeout"))
+            for error in await past_the_end(self._connection, unheard, deadline):
+                _log.warning("%s; the group continues at %d", error, error.log_end)
+                where["offset"] = error.log_end
         await super().seek(topic, partition, **where)
         self._share.moved(self._cursor_of(topic, partition))
-
-
-def _check_options(group: str, commit: str, assignor: str, partitions: Sequence[int] | None) -> None:
-    if not isinstance(group, str):
-        raise TypeError(f"group must be a str, not {type(group).__name__}")
-    check_group_name(group)
-    if commit not in ("auto", "manual"):
-        raise ValueError(f"commit must be 'auto' or 'manual', not {commit!r}")
-    if assignor not in ASSIGNORS:
-        raise ValueError(f"assignor must be {' or '.join(map(repr, ASSIGNORS))}, not {assignor!r}")
-    if partitions is not None:
-        raise InvalidConfig(key="partitions", reason="the group assigns partitions; leave it out")

@@ -31,6 +31,9 @@ from tests.integration.client.scripted_groups import ScriptedCoordinator
 from tests.integration.client.test_scripted import until
 from tests.unit._core.producer.leader import TOPIC_ID
 
+BEGUN = dict.fromkeys(range(4), 0)
+"""What a group has stored before it has read anything."""
+
 
 @pytest_asyncio.fixture
 async def broker() -> AsyncIterator[ScriptedCoordinator]:
@@ -113,7 +116,7 @@ async def test_a_record_that_cannot_be_read_is_not_skipped_by_the_program_that_i
     for way in ("records", "batches", "poll"):
         with pytest.raises(DeserializationError, match="offset 1"):
             await read(way)
-        assert broker.committed() == {0: 1}
+        assert broker.committed() == BEGUN | {0: 1}
 
 
 async def test_finished_records_are_committed_while_the_next_one_is_in_hand(
@@ -137,7 +140,7 @@ async def test_a_batch_counts_once_the_next_is_asked_for(broker: ScriptedCoordin
         async with asyncio.timeout(20):
             assert list((await anext(batches)).values) == [b"c"]
         await until(lambda: broker.committed().get(0) == 2)
-    assert [stored[0] for _, stored in broker.commits] == [2, 3]
+    assert [stored[0] for _, stored in broker.commits] == [0, 2, 3]
 
 
 async def test_polled_records_count_once_the_next_are_asked_for(
@@ -163,15 +166,15 @@ async def test_manual_commits_cover_what_the_program_says(
     async with member(client, commit="manual") as consumer:
         records = await take(consumer, 3)
         await consumer.commit(records[0])
-        assert broker.committed() == {0: 1}
+        assert broker.committed() == BEGUN | {0: 1}
         await consumer.commit()
-        assert broker.committed() == {0: 3}
+        assert broker.committed() == BEGUN | {0: 3}
         await consumer.commit({TopicPartition("t", 0): 2})
         with pytest.raises(CommitFenced):
             await consumer.commit({TopicPartition("t", 9): 2})
         with pytest.raises(ValueError, match="-1"):
             await consumer.commit({TopicPartition("t", 0): -1})
-    assert broker.committed() == {0: 2}
+    assert broker.committed() == BEGUN | {0: 2}
 
 
 async def test_a_program_can_choose_where_to_begin_as_soon_as_the_consumer_is_open(
@@ -247,7 +250,7 @@ async def test_a_record_that_takes_longer_than_the_session_is_not_read_for_ever(
             broker.drop_members()
             await until(lambda: len(broker.coordinator.groups["g"].members) == 1)
     assert [record.value for record in seen] == [b"a", b"b", b"c"]
-    assert broker.committed() == {0: 3}
+    assert broker.committed() == BEGUN | {0: 3}
 
 
 async def test_a_member_that_joins_again_goes_on_where_others_have_got_to(
@@ -274,10 +277,10 @@ async def test_a_commit_of_records_that_the_group_took_away_fails(
         await until(lambda: bool(broker.coordinator.groups["g"].members.keys() - before))
         with pytest.raises(CommitFenced):
             await consumer.commit()
-        assert broker.committed() == {}
+        assert broker.committed() == BEGUN
         assert len(await consumer.poll(timeout=20)) == 3
         await consumer.commit()
-    assert broker.committed() == {0: 3}
+    assert broker.committed() == BEGUN | {0: 3}
 
 
 async def test_a_record_from_before_a_partition_was_lost_does_not_take_the_group_back(
@@ -293,9 +296,9 @@ async def test_a_record_from_before_a_partition_was_lost_does_not_take_the_group
         (late,) = await take(consumer, 1)
         with pytest.raises(CommitFenced):
             await consumer.commit(early)
-        assert broker.committed() == {0: 6}
+        assert broker.committed() == BEGUN | {0: 6}
         await consumer.commit(late)
-        assert broker.committed() == {0: 7}
+        assert broker.committed() == BEGUN | {0: 7}
 
 
 async def test_patterns_that_differ_in_their_flags_stand_for_different_topics(
@@ -416,7 +419,7 @@ async def test_a_committed_offset_that_the_log_has_not_reached_resumes_at_its_en
     broker.append(0, b"a", b"b")
     async with member(client, commit="manual") as consumer:
         await take(consumer, 1)
-        await consumer.commit({TopicPartition("t", 0): 90})
+    broker.coordinator.groups["g"].positions[TOPIC_ID.hex()] = {0: Position(90)}
     async with member(client) as consumer:
         reading = asyncio.create_task(take(consumer, 1))
         await until(lambda: "continues at 2" in caplog.text)
@@ -455,7 +458,7 @@ async def test_a_running_member_commits_back_to_where_the_log_diverged(
         broker.break_streams()
         assert (await take(consumer, 1))[0].value == b"x"
         await consumer.commit()
-        assert broker.committed() == {0: 2}
+        assert broker.committed() == BEGUN | {0: 2}
 
 
 async def test_options_that_make_no_sense_are_refused(client: Client) -> None:

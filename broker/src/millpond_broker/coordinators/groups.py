@@ -38,12 +38,14 @@ from millpond_broker.core.groups.requests import (
     ListGroups,
     Rebalance,
     ReleaseName,
+    ResetPositions,
     Topic,
     Topics,
 )
 from millpond_broker.core.groups.sessions import Sessions
 from millpond_broker.core.groups.state import Group
 from millpond_broker.core.metadata.apply import EMPTY
+from millpond_broker.core.metadata.commands import GROUP_BEGINNINGS_LEVEL
 from millpond_broker.core.transactions.requests import Inquiry
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.observe.logs import event
@@ -127,7 +129,9 @@ class GroupCoordinator:
         self._has_lease = has_lease
         self._topics = topics
         self._retention_ms = retention_ms
+        self._feature_level = feature_level
         self._known_topics: object = None
+        self._counts_partitions = False
         self._sessions: Sessions | None = None
         # The latest of each member. Bounded by the streams that a broker takes.
         self._streams: dict[tuple[str, str], MemberStream] = {}
@@ -155,6 +159,8 @@ class GroupCoordinator:
         self._store_commits()
         self.host.serve([Call(caller, request)])
         self.reassignments.look(getattr(request, "group", ""))
+        if isinstance(request, ResetPositions):
+            self._due.add(request.group)  # it may not have read these topics before
         self._is_due.set()
 
     async def ask(self, request: object) -> Any:
@@ -268,9 +274,9 @@ class GroupCoordinator:
                 self.serve(None, Leave(group, members))
                 self._staged.lost(group, members)
                 event(_log, logging.INFO, "members_expired", group=group, members=len(members))
-        by_name = self._topics().by_name
-        if by_name is not self._known_topics:
-            self._known_topics = by_name
+        by_name, counts = self._topics().by_name, self._feature_level() >= GROUP_BEGINNINGS_LEVEL
+        if by_name is not self._known_topics or counts != self._counts_partitions:
+            self._known_topics, self._counts_partitions = by_name, counts
             self._due.update(self._machine.state.groups)
         if self._due or self._machine.unbalanced():
             self._is_due.set()
@@ -283,8 +289,9 @@ class GroupCoordinator:
             due = self._due.union(self._machine.unbalanced())
             self._due.clear()  # the same set, to which answers may add a group later
             for group in sorted(due):
+                request = Rebalance(group, self._topics(), self._feature_level() >= GROUP_BEGINNINGS_LEVEL)
                 try:
-                    self.host.serve([Call(_Rebalanced(self._due, group), Rebalance(group, self._topics()))])
+                    self.host.serve([Call(_Rebalanced(self._due, group), request)])
                     self.reassignments.look(group)
                 except MillpondError:  # the next tick tries again
                     self._due.add(group)

@@ -142,6 +142,7 @@ class Members:
         offsets = _offsets_of(done)
         await self._assigned(member, offsets)
         fenced: CommitFenced | None = None
+        stored = dict(offsets)
         try:
             await member.consumer.commit(offsets)
         except CommitFenced:
@@ -150,10 +151,11 @@ class Members:
                     await member.consumer.commit({key: offset})
                 except CommitFenced as error:
                     fenced = error
+                    del stored[key]
         member.in_hand = [
             record for record in member.in_hand if record.offset >= offsets.get(_key_of(record), 0)
         ]
-        for key, offset in offsets.items():  # of another gateway: what is done is not read again
+        for key, offset in stored.items():  # of another gateway: what is done is not read again
             if key in member.consumer.assignment and member.consumer.position(*key) < offset:
                 await member.consumer.seek(*key, offset=offset)
         if fenced is not None:

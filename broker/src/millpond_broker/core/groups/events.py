@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from millpond_broker.core.coordination import EventCodec
-from millpond_broker.core.metadata.commands import TRANSACTIONS_LEVEL
+from millpond_broker.core.metadata.commands import GROUP_BEGINNINGS_LEVEL, TRANSACTIONS_LEVEL
 
 AS_KNOWN: Final = -1
 """Older than all metadata."""
@@ -129,6 +129,14 @@ class StagedEnded(NamedTuple):
     is_committed: bool
 
 
+class Counted(NamedTuple):
+    """The group has seen a topic with this many partitions. Further ones are younger than the group."""
+
+    group: str
+    topic_id: str
+    partitions: int
+
+
 class OffsetsDeleted(NamedTuple):
     """The topic was deleted."""
 
@@ -163,7 +171,8 @@ CODEC: Final = EventCodec(
         "epoch-reached": EpochReached,
         "staged": Staged,
         "staged-ended": StagedEnded,
+        "counted": Counted,
     },
-    {"staged": TRANSACTIONS_LEVEL, "staged-ended": TRANSACTIONS_LEVEL},
+    {"staged": TRANSACTIONS_LEVEL, "staged-ended": TRANSACTIONS_LEVEL, "counted": GROUP_BEGINNINGS_LEVEL},
 )
 """These names are stored."""

@@ -7,24 +7,25 @@ one that another member holds is revoked, and follows when that member confirms 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from millpond_broker.core.coordination import Decision, Event
 from millpond_broker.core.groups import events as e
 from millpond_broker.core.groups.assignors import ASSIGNORS, DEFAULT, Partition
 from millpond_broker.core.groups.requests import Rebalance, Topics
-from millpond_broker.core.groups.state import Group
+from millpond_broker.core.groups.state import Group, Position, committed
 
 
 def rebalance(request: Rebalance, group: Group, epoch: int) -> Decision:
     """`epoch`: a new one, for what is assigned or revoked now."""
-    name, topics = request
+    name, topics, counts_partitions = request
     if topics.version < group.metadata_version:
         return Decision(reply=False)
     subscriptions = _subscriptions(group, topics)
     partitions = _partitions(subscriptions, topics)
-    deleted = [topic_id for topic_id in group.positions if topic_id not in topics.by_id]
-    if group.is_balanced and not deleted and _holds_exactly(group, partitions):
+    deleted = [topic_id for topic_id in {**group.positions, **group.counted} if topic_id not in topics.by_id]
+    grown = [*_grown(name, group, topics, {**partitions, **group.positions})] if counts_partitions else []
+    if group.is_balanced and not deleted and not grown and _holds_exactly(group, partitions):
         return Decision(reply=True)
     current = {partition: holding.target for partition, holding in group.held.items()}
     plan = ASSIGNORS[assignor_of(group)](subscriptions, partitions, current)
@@ -35,10 +36,24 @@ def rebalance(request: Rebalance, group: Group, epoch: int) -> Decision:
         if partition not in plan:
             moves.away(partition, group, topics)
     events, effects = moves.events()
-    events += [e.OffsetsDeleted(name, topic_id) for topic_id in deleted]
+    events = [*grown, *events, *(e.OffsetsDeleted(name, topic_id) for topic_id in deleted)]
     if events or not group.is_balanced:
         events.append(e.Rebalanced(name, topics.version))
     return Decision(events, reply=True, effects=effects)
+
+
+def _grown(name: str, group: Group, topics: Topics, topic_ids: Iterable[str]) -> Iterator[Event]:
+    """Let the group begin at offset 0 in partitions that were added to a topic that it reads (rule G10)."""
+    for topic_id in topic_ids:
+        _, partitions = topics.by_id.get(topic_id, ("", 0))
+        if partitions <= group.counted.get(topic_id, 0):
+            continue
+        if positions := group.positions.get(topic_id):
+            added = range(group.counted.get(topic_id, partitions), partitions)
+            yield from committed(
+                name, topic_id, {each: Position(0) for each in added if each not in positions}
+            )
+        yield e.Counted(name, topic_id, partitions)
 
 
 def _subscriptions(group: Group, topics: Topics) -> dict[str, frozenset[str]]:

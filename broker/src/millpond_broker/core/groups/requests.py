@@ -136,6 +136,8 @@ class Rebalance(NamedTuple):
 
     group: str
     topics: Topics
+    counts_partitions: bool = False
+    """Whether the cluster's feature level allows rule G10."""
 
 
 class ExpireGroups(NamedTuple):

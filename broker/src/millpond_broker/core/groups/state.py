@@ -103,6 +103,8 @@ class Group:
     """The epochs at which members were asked for partitions that they still hold."""
     positions: dict[str, dict[int, Position]] = field(default_factory=dict)
     """By topic id and partition."""
+    counted: dict[str, int] = field(default_factory=dict)
+    """By topic id, how many partitions it had at the last look (rule G10)."""
     staged: dict[Transaction, StagedPositions] = field(default_factory=dict)
     """Of transactions that have not ended, as far as the group knows (rule 23)."""
 
@@ -248,8 +250,13 @@ class GroupsState:
             for topic_id, positions in staged.positions.items():
                 group.positions.setdefault(topic_id, {}).update(positions)
 
+    def _counted(self, event: e.Counted) -> None:
+        self.groups[event.group].counted[event.topic_id] = event.partitions
+
     def _offsets_deleted(self, event: e.OffsetsDeleted) -> None:
-        del self.groups[event.group].positions[event.topic_id]
+        group = self.groups[event.group]
+        group.positions.pop(event.topic_id, None)
+        group.counted.pop(event.topic_id, None)
 
     def _deleted(self, event: e.GroupDeleted) -> None:
         del self.groups[event.group]
@@ -268,6 +275,7 @@ class GroupsState:
         e.Committed: _committed,
         e.Staged: _staged,
         e.StagedEnded: _staged_ended,
+        e.Counted: _counted,
         e.OffsetsDeleted: _offsets_deleted,
         e.GroupDeleted: _deleted,
         e.EpochReached: _epoch_reached,
@@ -288,6 +296,7 @@ class GroupsState:
                     patterns=group.patterns.copy(),
                     held=group.held.copy(),
                     positions={topic: positions.copy() for topic, positions in group.positions.items()},
+                    counted=group.counted.copy(),
                     staged={
                         transaction: StagedPositions(
                             staged.member,
@@ -325,6 +334,8 @@ def _events(groups: list[tuple[str, Group]], epoch: int) -> Iterator[Event]:
             yield e.Rebalanced(name, group.metadata_version)
         for topic_id, positions in group.positions.items():
             yield from committed(name, topic_id, positions)
+        for topic_id, partitions in group.counted.items():
+            yield e.Counted(name, topic_id, partitions)
         for transaction, staged in group.staged.items():
             for topic_id, positions in staged.positions.items():
                 yield from stage(name, transaction, staged.member, topic_id, positions)

@@ -77,6 +77,10 @@ class Cursor:
     """Whether an error of the partition is in the buffer. It is not subscribed again until that is raised."""
     paused: bool = False
     """Whether the program wants no records of it for now."""
+    times: range | None = None
+    """The timestamps of what was decoded lie in here. Only kept for a topic that was made anew, whose records
+    have the same name and offsets as those of the former one.
+    """
     compacted_to: int = 0
     """Records that were left out may have successors up to here: a reader that stops earlier lacks keys."""
     log_start: int = 0

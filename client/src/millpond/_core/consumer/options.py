@@ -10,7 +10,9 @@ from typing import Final
 from millpond._core.consumer.subscription import Start, Subscription
 from millpond._core.timestamps import check_number, milliseconds
 from millpond.wire.errors import InvalidConfig
+from millpond.wire.names import check_group_name
 
+ASSIGNORS: Final = ("balanced", "range", "round-robin")
 SESSION_S_MIN: Final = 1.0
 SESSION_S_MAX: Final = 1800.0
 """The partitions of a dead member can go unread for this long."""
@@ -81,3 +83,16 @@ def check_limits(buffer_bytes: int, trouble_timeout: float) -> None:
         raise InvalidConfig(key="buffer_bytes", reason=f"must be at least 1, not {buffer_bytes}")
     if not trouble_timeout > 0:
         raise InvalidConfig(key="trouble_timeout", reason=f"must be above 0, not {trouble_timeout}")
+
+
+def check_group(group: str, commit: str, assignor: str, partitions: Sequence[int] | None) -> None:
+    """Raises TypeError, ValueError, InvalidGroupName and InvalidConfig."""
+    if not isinstance(group, str):
+        raise TypeError(f"group must be a str, not {type(group).__name__}")
+    check_group_name(group)
+    if commit not in ("auto", "manual"):
+        raise ValueError(f"commit must be 'auto' or 'manual', not {commit!r}")
+    if assignor not in ASSIGNORS:
+        raise ValueError(f"assignor must be {' or '.join(map(repr, ASSIGNORS))}, not {assignor!r}")
+    if partitions is not None:
+        raise InvalidConfig(key="partitions", reason="the group assigns partitions; leave it out")

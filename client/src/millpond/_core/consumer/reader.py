@@ -7,7 +7,7 @@ that the user did not get yet, whether records are read one by one, polled, or a
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Generic, TypeVar
 
 from millpond._core.consumer.cursor import Cursor
@@ -156,6 +156,8 @@ class RecordReader(Generic[K, V]):
         self._cursor = item.cursor
         item.cursor.read_epoch = item.leader_epoch
         self._parts.extend(open_batch(item, self._reading))
+        if item.cursor.times is not None:
+            item.cursor.times = _widened(item.cursor.times, self._parts)
         if self.on_batch is not None:
             for part in self._parts:
                 if isinstance(part, RecordBatch):
@@ -163,3 +165,11 @@ class RecordReader(Generic[K, V]):
         if not self._parts:
             item.cursor.next_offset = item.next_offset
         return True
+
+
+def _widened(times: range, parts: Iterable[RecordBatch[Any, Any] | Refused]) -> range:
+    """The least range that has these times, and the timestamps of the parts."""
+    found = [times[0], times[-1]] if times else []
+    for part in parts:
+        found += part.timestamps if isinstance(part, RecordBatch) else [part.error.record.timestamp]
+    return range(min(found), max(found) + 1) if found else times

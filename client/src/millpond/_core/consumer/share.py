@@ -65,6 +65,8 @@ class Share:
         """A partition has gone with pending records, which another member reads again."""
         self._dropped: dict[Partition, tuple[Cursor, int]] = {}
         """Lost because the group dropped this member, and how far they were processed."""
+        self._first_ids: dict[TopicPartition, bytes] = {}
+        """The id of each topic when this member first read there. Records and offsets do not name it."""
         self._missed: set[Partition] = set()
         """Of those, the ones with records that no commit has covered, until they are handed out again."""
 
@@ -77,6 +79,8 @@ class Share:
         if cursor.floating:
             self._floating.add(partition)
         self._missed.discard(partition)
+        if self._first_ids.setdefault(cursor.key, cursor.topic_id) != cursor.topic_id:
+            cursor.times = range(0)
 
     def revoke(self, partitions: Iterable[Partition]) -> None:
         """The group revokes these partitions: no more of their records are handed out."""
@@ -312,7 +316,7 @@ class Share:
 
     def chosen(self, offsets: Mapping[TopicPartition, int]) -> dict[Partition, Position]:
         """Return the offsets that the program chose to commit. Raises CommitFenced for partitions that are
-        not read here.
+        not read here, and for offsets that may be those of a former topic with the same name.
         """
         partitions = {cursor.key: partition for partition, cursor in self.reading.items()}
         found = {}
@@ -326,6 +330,8 @@ class Share:
                 raise CommitFenced(group=self._member.group)
             cursor = self.reading[partition]
             is_read = offset <= self._hand.position(cursor)
+            if cursor.times is not None and not is_read:
+                raise CommitFenced(group=self._member.group)
             found[partition] = Position(offset, cursor.read_epoch if is_read else None)
         return found
 
@@ -334,9 +340,19 @@ class Share:
         record was handed out, and came back further on: the group would go back.
         """
         found = self.chosen({TopicPartition(record.topic, record.partition): record.offset + 1})
-        if any(record.offset < self._begun[partition] for partition in found):
+        (partition,) = found
+        times = self.reading[partition].times
+        if record.offset < self._begun[partition] or (times is not None and record.timestamp not in times):
             raise CommitFenced(group=self._member.group)
         return found
+
+    def unheard(self, offsets: Mapping[Cursor, int]) -> dict[TopicPartition, int]:
+        """Those of these offsets that may lie past the end of their logs, for all that this member knows."""
+        return {
+            cursor.key: offset
+            for cursor, offset in offsets.items()
+            if offset > max(cursor.high_watermark, self._hand.position(cursor))
+        }
 
     def moved(self, cursor: Cursor) -> None:
         """The program has moved to another position, which is committed for the group as well."""

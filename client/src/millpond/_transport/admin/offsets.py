@@ -16,6 +16,7 @@ from millpond.wire.errors import (
     ClusterUnavailable,
     MillpondError,
     NotLeader,
+    OffsetOutOfRange,
     OperationTimeout,
     UnknownPartition,
     UnknownTopic,
@@ -269,3 +270,24 @@ async def _ask(
                 told.next_record if told.HasField("next_record") else None,
             )
     return answers, failed
+
+
+async def past_the_end(
+    connection: Connection, offsets: Mapping[TopicPartition, int], deadline: Deadline
+) -> list[OffsetOutOfRange]:
+    """The errors of those offsets that their logs have not reached. Raises as `list_offsets`."""
+    questions = [
+        OffsetQuestion(await connection.topic(key.topic, deadline), key.partition, uncommitted=True)
+        for key in offsets
+    ]
+    return [
+        OffsetOutOfRange(
+            topic=key.topic,
+            partition=key.partition,
+            offset=offsets[key],
+            log_start=log.log_start,
+            log_end=log.log_end,
+        )
+        for key, log in (await list_offsets(connection, questions, deadline)).items()
+        if offsets[key] > log.log_end
+    ]

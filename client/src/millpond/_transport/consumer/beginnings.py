@@ -1,7 +1,7 @@
 """Finds out where a member of a group begins to read the partitions that it was assigned.
 
 That is where the group has committed last. Only where it has committed nothing does the consumer's `start`
-count, and the leaders may have to be asked what it means.
+count, and the leaders are asked what it means, so that it can be stored (rule G10).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from millpond._core.cluster_view import ClusterView
 from millpond._core.consumer.member import Partition, Position
 from millpond._core.consumer.subscription import Start
 from millpond._core.timestamps import milliseconds
-from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, list_offsets
+from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, ask_leaders, list_offsets
 from millpond._transport.connection import Connection
 from millpond.wire.errors import MillpondError, UnknownTopic
 from millpond.wire.record import TopicPartition
@@ -25,6 +25,9 @@ from millpond.wire.record import TopicPartition
 ATTEMPT_S: Final = 5.0
 """How long leaders are asked before the trouble is logged."""
 PAUSE_S: Final = 0.5
+BOUNDS_S: Final = 2.0
+"""How long leaders are asked where logs begin. One that is away must not keep other partitions waiting."""
+AGAIN_S: Final = 0.1
 
 _log: Final = logging.getLogger("millpond")
 
@@ -35,7 +38,9 @@ class Beginning(NamedTuple):
     key: TopicPartition
     position: Position
     is_floating: bool
-    """Wherever the log begins, instead of at `position`."""
+    """Wherever the log begins, if that is after `position`."""
+    is_known: bool
+    """Whether `position` can be stored."""
     is_compacted: bool
 
 
@@ -90,19 +95,37 @@ class Beginnings:
             if committed[partition] is None and partition[1] < self.partitions.get(partition[0], 0)
         }  # all records of a newer partition came while the group was there to read them
         answers = await self._ask(view, asked)
+        others = {key for partition, key in keys.items() if committed[partition] is None} - answers.keys()
+        answers |= await self._bounds(view, others)
         found = {}
         for partition, key in keys.items():
-            position = committed[partition]
-            if position is None and partition in asked:
-                position = self._start_position(answers.get(key))
-            is_compacted = view.topics[key.topic].compacted
-            found[partition] = Beginning(key, position or Position(0), position is None, is_compacted)
+            position, is_floating, answer = committed[partition], False, answers.get(key)
+            is_known = position is not None or answer is not None
+            if position is None:
+                start = self._start if partition in asked else "beginning"
+                position, is_floating = Position(start_offset(start, answer)), start == "beginning"
+                is_known = answer is not None and position.next_offset <= answer.log_end
+            found[partition] = Beginning(
+                key, position, is_floating, is_known, view.topics[key.topic].compacted
+            )
         return found
 
-    def _start_position(self, answer: OffsetAnswer | None) -> Position | None:
-        if answer is not None:
-            return Position(answer.high_watermark if self._start == "end" else answer.of_time)
-        return Position(self._start) if isinstance(self._start, int) else None
+    async def _bounds(
+        self, view: ClusterView, keys: set[TopicPartition]
+    ) -> dict[TopicPartition, OffsetAnswer]:
+        """Where logs begin and end, as far as their leaders answer soon."""
+        connection, found = self._connection, dict[TopicPartition, OffsetAnswer]()
+        deadline = connection.deadline(BOUNDS_S)
+        while left := sorted(keys - found.keys()):
+            questions = {
+                key: OffsetQuestion(view.topics[key.topic], key.partition, uncommitted=True) for key in left
+            }
+            answers, error = await ask_leaders(connection, questions, connection.left_s(deadline))
+            found |= answers
+            if error is None or not error.retriable or connection.left_s(deadline) <= AGAIN_S:
+                break
+            await asyncio.sleep(AGAIN_S)
+        return found
 
     async def _keys_of(self, partitions: Mapping[Partition, object]) -> dict[Partition, TopicPartition]:
         """Their names, once the client has heard of these topics. Those that are deleted have none."""

@@ -33,6 +33,7 @@ from millpond._core.consumer.member import (
 )
 from millpond._core.retry import Deadline
 from millpond._transport.admin import groups as calls
+from millpond._transport.admin.offsets import past_the_end
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.membership import Membership, group_offsets, positions_of
 from millpond._transport.opening import Openable
@@ -87,6 +88,8 @@ class GroupDelegate(Openable):
         self._revoked: set[Partition] = set()
         self._topic_names: dict[bytes, str] = {}
         """By topic id, as they were when one of them was not known."""
+        self._first_ids: dict[TopicPartition, bytes] = {}
+        """The id of the topic that clients may mean by the name of a partition."""
         kind = partial(KnownMember, member_id=member_id, is_returning=is_returning) if member_id else Member
         self._member: Final = kind(
             group,
@@ -187,6 +190,9 @@ class GroupDelegate(Openable):
             match self._member.events.popleft():
                 case StartReading(offsets=offsets):
                     self._held |= offsets.keys()
+                    self._first_ids = {
+                        key: each[0] for each, key in self._ids(self._names(offsets)).items()
+                    } | self._first_ids
                     self._revoked -= offsets.keys()
                 case Revoke(partitions=partitions):
                     self._held -= set(partitions)
@@ -202,12 +208,17 @@ class GroupDelegate(Openable):
     async def commit(
         self, offsets: Mapping[TopicPartition, GroupOffset], *, timeout: float | None = None
     ) -> frozenset[TopicPartition]:
-        """Commit these, and return those that were refused because the delegate does not hold the partition.
+        """Commit these, and return those that were refused because the delegate does not hold the partition,
+        or because they are of a former topic with its name.
 
         Raises OperationTimeout, after which some may have been committed.
         """
         deadline = self._connection.deadline(timeout)
-        ids = {key: each for each, key in self._ids(offsets).items() if self._member.holds(each)}
+        ids = {
+            key: each
+            for key, each in (await self._meant(offsets, deadline)).items()
+            if self._member.holds(each)
+        }
         refused = frozenset(offsets.keys() - ids.keys())
         positions = {ids[key]: Position(*offsets[key]) for key in ids}
         if positions:
@@ -254,7 +265,8 @@ class GroupDelegate(Openable):
 
         Returns whether they are. If not, the delegate does not hold all of these partitions.
         """
-        ids = {key: each for each, key in self._ids(offsets).items()}
+        deadline = self._connection.deadline(timeout)
+        ids = await self._meant(offsets, deadline)
         if ids.keys() != offsets.keys():
             return False
         positions = {each: Position(*offsets[key]) for key, each in ids.items()}
@@ -265,7 +277,6 @@ class GroupDelegate(Openable):
             producer_id=producer_id,
             producer_epoch=producer_epoch,
         )
-        deadline = self._connection.deadline(timeout)
         try:
             answer = await calls.ask_coordinator(
                 self._connection, "CommitInTransaction", self.group, request, deadline
@@ -273,6 +284,21 @@ class GroupDelegate(Openable):
         except UnknownMember:
             return False
         return not answer.fenced
+
+    async def _meant(
+        self, offsets: Mapping[TopicPartition, GroupOffset], deadline: Deadline
+    ) -> dict[TopicPartition, Partition]:
+        """The partitions of these offsets. Clients name topics without their ids, so that only the end of
+        its log shows that an offset is not of a topic which was made anew. Waits for nothing otherwise.
+        """
+        ids = {key: each for each, key in self._ids(offsets).items()}
+        anew = {
+            key: offsets[key].offset for key, (new, _) in ids.items() if self._first_ids.get(key, new) != new
+        }
+        for error in await past_the_end(self._connection, anew, deadline):
+            del ids[TopicPartition(error.topic, error.partition)]
+        self._first_ids |= {key: ids[key][0] for key in anew if key in ids}
+        return ids
 
     # --- names ------------------------------------------------------------------------------------------
 

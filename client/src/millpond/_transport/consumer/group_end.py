@@ -1,50 +1,113 @@
-"""Finds out when a group with `stop="end"` has read everything, also in the partitions of other members."""
+"""Finds out when a group has read everything up to where a member with `stop="end"` was to stop (rule 24)."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from typing import Any, Final
 
 from millpond._core.consumer.member import Member, Partition, Position
 from millpond._core.consumer.reader import RecordReader
 from millpond._core.consumer.share import Share
+from millpond._core.retry import Deadline
+from millpond._transport.admin.ends import find_ends
+from millpond._transport.admin.offsets import ATTEMPT_S, OffsetQuestion, ask_leaders
+from millpond._transport.connection import Connection
+from millpond.wire.record import TopicPartition
 
-END_CHECK_S: Final = 0.1
-"""How often a member asks whether the others have reached the end, too."""
+LOOK_S: Final = 0.1
+"""How often it asks whether the other members have reached the end, too."""
+ANSWER_S: Final = 1.0
+"""How long it waits for the coordinator, which does not answer if the stream breaks."""
 
 
 class GroupEnd:
-    """`changed` is called when the member has something to ask, and at the end."""
+    """`find` the ends, then `look` until they are reached. `changed` wakes the consumer."""
 
     def __init__(
-        self, member: Member, share: Share, hand: RecordReader[Any, Any], changed: Callable[[], None]
+        self,
+        connection: Connection,
+        member: Member,
+        share: Share,
+        hand: RecordReader[Any, Any],
+        changed: Callable[[], None],
     ) -> None:
+        self.is_reached = False
         self.stops: dict[Partition, int] = {}
         """Where each partition ends that has something to read."""
-        self.is_reached = False
+        self._connection = connection
         self._member = member
         self._share = share
         self._hand = hand
         self._changed = changed
+        self._questions: dict[Partition, OffsetQuestion] = {}
+        self._committed: Mapping[Partition, Position] | None = None
+        self._empty: dict[Partition, tuple[int, int]] = {}
+        """A committed offset, and up to where no record follows it."""
+
+    async def find(self, keys: Iterable[TopicPartition], deadline: Deadline, *, is_uncommitted: bool) -> None:
+        """Raises as `find_ends`."""
+        topics = self._connection.view.topics
+        questions = {
+            key: OffsetQuestion(topics[key.topic], key.partition, uncommitted=is_uncommitted) for key in keys
+        }
+        for key, log in (await find_ends(self._connection, questions.values(), deadline)).items():
+            if log.high_watermark > log.log_start:
+                partition = questions[key].topic.topic_id, key.partition
+                self.stops[partition], self._questions[partition] = log.high_watermark, questions[key]
 
     async def look(self) -> None:
-        """Until the end is reached."""
-        while not self.is_reached:
+        """Until this member has read all of its partitions, and others have committed the rest."""
+        reading = self._share.reading
+        while True:
             if self._hand.finished and self._member.is_joined:
-                others = [partition for partition in self.stops if partition not in self._share.reading]
-                if others:
-                    self._member.ask(others, self._see)
+                others = [partition for partition in self.stops if partition not in reading]
+                done = await self._done(others) if others else set()
+                if self._hand.finished and all(each in reading or each in done for each in self.stops):
+                    self.is_reached = True
                     self._changed()
-                else:
-                    self._see({})
-            await asyncio.sleep(END_CHECK_S)
+                    return
+            await asyncio.sleep(LOOK_S)
 
-    def _see(self, committed: Mapping[Partition, Position]) -> None:
-        if self._hand.finished and all(
-            partition in self._share.reading
-            or (partition in committed and committed[partition].next_offset >= stop)
-            for partition, stop in self.stops.items()
-        ):
-            self.is_reached = True
-            self._changed()
+    async def _done(self, partitions: list[Partition]) -> set[Partition]:
+        """Those in which the group has no record left. Its offset may lie before markers."""
+        committed = await self._ask_group(partitions)
+        if committed is None:
+            return set()
+        for partition in partitions:
+            offset = committed[partition].next_offset if partition in committed else 0
+            if partition not in self._empty or self._empty[partition][0] != offset:
+                self._empty[partition] = offset, offset
+        short = {
+            TopicPartition(self._questions[each].topic.name, each[1]): each
+            for each in partitions
+            if self._empty[each][1] < self.stops[each]
+        }
+        questions = {
+            key: self._questions[each]._replace(next_offset=self._empty[each][1])
+            for key, each in short.items()
+        }
+        answers, _ = await ask_leaders(self._connection, questions, ATTEMPT_S)
+        for key, log in answers.items():
+            offset, empty_to = self._empty[short[key]]
+            if log.waiting_records == 0:  # all that a broker of an earlier version tells
+                empty_to = log.high_watermark
+            self._empty[short[key]] = offset, max(empty_to, log.next_record or 0)
+        return {each for each in partitions if self._empty[each][1] >= self.stops[each]}
+
+    async def _ask_group(self, partitions: list[Partition]) -> Mapping[Partition, Position] | None:
+        """What the group has committed; None: there is no answer yet."""
+        told = asyncio.Event()
+
+        def take(committed: Mapping[Partition, Position]) -> None:
+            self._committed = committed
+            told.set()
+
+        self._member.ask(partitions, take)
+        self._changed()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(ANSWER_S):
+                await told.wait()
+        committed, self._committed = self._committed, None
+        return committed
