@@ -22,7 +22,8 @@ from millpond._core.retry import Deadline
 from millpond._core.scopes import entered
 from millpond._core.serdes import Deserializer, SerdeContext, Serializer, decode_with
 from millpond._core.table_values import TableValues
-from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
+from millpond._transport.admin.ends import find_ends
+from millpond._transport.admin.offsets import OffsetQuestion
 from millpond._transport.connection import Connection
 from millpond._transport.opening import Openable
 from millpond._transport.tasks import Tasks
@@ -73,10 +74,21 @@ class _Follower(Consumer[K, V]):
 
     _first_view: ClusterView
     _is_replaced = False
+    on_idle: Callable[[], None]
+    """Called before it waits: its positions may have passed markers, of which no batch tells."""
 
     @property
     def topic_id(self) -> bytes:
         return self._first_view.topics[self._subscription.topics[0]].topic_id
+
+    def compacted_to(self, key: TopicPartition) -> int:
+        """Before it has read up to here, it may lack keys whose records compaction has removed."""
+        cursor = self._fetcher.cursors.get(key)
+        return 0 if cursor is None else cursor.compacted_to
+
+    async def _wait(self, deadline: Deadline | None) -> bool:
+        self.on_idle()
+        return await super()._wait(deadline)
 
     async def _begin(self, view: ClusterView, wanted: Sequence[TopicPartition], deadline: Deadline) -> None:
         self._first_view = view
@@ -252,7 +264,8 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
             await self._until(ack.partition, ack.offset + 1, deadline)
 
     async def catch_up(self, *, timeout: float | None = None) -> None:
-        """Wait until the table has everything that anybody had written to its topic before this call.
+        """Wait until the table has everything that anybody had written to its topic before this call. Open
+        transactions are waited for, as by a consumer with `stop="end"`.
 
         Raises OperationTimeout, what has ended the table, and InvalidRequest in `on_change`.
         """
@@ -264,8 +277,10 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         doubts = self._doubts
         topic = await self._connection.topic(self.topic, deadline)
         questions = [OffsetQuestion(topic, number) for number in range(len(topic.partitions))]
-        for key, answer in (await list_offsets(self._connection, questions, deadline)).items():
+        for key, answer in (await find_ends(self._connection, questions, deadline)).items():
             await self._until(key.partition, answer.high_watermark, deadline)
+            while (end := self._consumer.compacted_to(key)) > self._position(key.partition):
+                await self._until(key.partition, end, deadline)
         self._doubts_settled = max(self._doubts_settled, doubts)
 
     @property
@@ -313,7 +328,9 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
     # --- following the topic ----------------------------------------------------------------------------
 
     def _new_consumer(self) -> _Follower[K, V]:
-        return _Follower(self._connection, self.topic, stop="end", **self._deserializers)
+        consumer = _Follower[K, V](self._connection, self.topic, stop="end", **self._deserializers)
+        consumer.on_idle = self._advanced
+        return consumer
 
     async def _read_all(self) -> tuple[_Follower[K, V], TableValues]:
         """Read the topic up to its present end. Return the consumer, which goes on from there."""

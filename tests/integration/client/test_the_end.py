@@ -74,7 +74,7 @@ async def by_table(client: Client, topic: str) -> set[Any]:
         return set(table)
 
 
-@pytest.mark.parametrize("read", [by_consumer, by_worker, by_table])
+@pytest.mark.parametrize("read", [by_consumer, by_group, by_worker, by_table])
 async def test_a_committed_transaction_is_read_whole_although_an_older_one_is_open(
     client: Client, topic: str, waiting: asyncio.Event, read: Callable[[Client, str], Awaitable[set[Any]]]
 ) -> None:
@@ -160,3 +160,48 @@ async def test_a_shift_counts_records(client: Client, topic: str) -> None:
     await client.admin.reset_offsets(topic, topic, shift=-(10**30))
     await client.admin.reset_offsets(topic, topic, shift=3)
     assert await by_group(client, topic) == {b"d"}
+
+
+async def test_members_that_commit_each_record_reach_the_end_although_markers_follow(
+    client: Client, topic: str
+) -> None:
+    await client.admin.create_topic(topic, partitions=2)
+    async with client.producer(transactional_id=topic) as producer, client.producer() as plain:
+        await write(producer, topic, b"a", b"b")
+        for _ in range(30):  # more than a leader passes over for one question
+            await write(producer, topic, b"aborted", b"aborted", aborts=True)
+        options: Any = {"group": topic, "stop": "end", "commit": "manual"}
+        async with client.consumer(topic, **options) as one, client.consumer(topic, **options) as other:
+            for number in range(2):
+                await plain.send(topic, b"behind the end", partition=number)
+            while (len(one.assignment), len(other.assignment)) != (1, 1):
+                await client.admin.describe_group(topic)
+
+            async def work(consumer: Any) -> bytes:
+                done = b""
+                async for record in consumer:
+                    await consumer.commit(record)
+                    done += record.value
+                return done
+
+            assert sorted(await asyncio.gather(work(one), work(other))) == [b"a", b"b"]
+
+
+async def test_a_table_catches_up_behind_an_open_transaction_and_over_markers(
+    millpond_cluster: LocalCluster, client: Client, topic: str, waiting: asyncio.Event
+) -> None:
+    await client.admin.create_topic(topic, partitions=2, config={"cleanup_policy": "compact"})
+    async with (
+        millpond_cluster.client(timeout=60.0) as another,
+        another.table(topic) as table,
+        client.producer(transactional_id=f"{topic}-slow") as slow,
+        client.producer(transactional_id=topic) as bank,
+    ):
+        async with slow.transaction() as transaction:
+            await slow.send(topic, b"aborted", key=b"aborted", partition=0)
+            await write(bank, topic, b"debit", b"credit")
+            catching_up = asyncio.ensure_future(table.catch_up())
+            await waiting.wait()
+            await transaction.abort()
+        await catching_up
+        assert set(table) == {b"debit", b"credit"}
