@@ -76,7 +76,37 @@ def fill(client: Any) -> dict[str, Any]:
         schema = client.admin.register_schema("orders-value", {"type": "string"})
         found["schemas"] = {"orders-value": schema.id}
         found["committed"] = transact(client)
+    if "has_grown" in client.admin.describe_topic("orders").config:
+        found["scheduled"] += schedule_in_transactions(client, at + 1)
+        found["table"] = grow_and_compact(client)
     return found
+
+
+def schedule_in_transactions(client: Any, at: int) -> list[list[Any]]:
+    """Commit one and abort one. Return what counts."""
+    with client.producer(transactional_id="reminding") as producer:
+        for name in ("committed", "aborted"):
+            with producer.transaction() as transaction:
+                producer.schedule("orders", b"later", at=at, id=name, key=b"k")
+                if name == "aborted":
+                    producer.cancel("orders", "mine")
+                    transaction.abort()
+    return [["committed", at, "k"]]
+
+
+def grow_and_compact(client: Any) -> list[str]:
+    """Delete most keys after they have moved to other partitions. Return those that are left."""
+    keys = [b"%d" % number for number in range(10)]
+    client.admin.create_topic("people", partitions=2)
+    with client.producer() as producer:
+        producer.send_many("people", [b"here"] * len(keys), keys=keys)
+    client.admin.alter_topic("people", partitions=3)
+    client.admin.alter_topic("people", config={"cleanup_policy": "compact"})
+    with client.table("people") as table:
+        for key in keys[2:]:
+            table.delete(key)
+    client.admin.compact_topic("people")
+    return ["0", "1"]
 
 
 def transact(client: Any) -> list[str]:

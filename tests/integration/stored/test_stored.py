@@ -53,6 +53,9 @@ async def check(client: Client, expected: dict[str, Any]) -> None:
     if "committed" in expected:
         async with client.consumer("invoices", stop="end") as consumer:
             assert [each.value.decode() async for each in consumer] == expected["committed"]
+    if "table" in expected:
+        async with client.table("people", key_deserializer=bytes.decode) as table:
+            assert sorted(table) == expected["table"]
     async with client.producer() as producer:
         assert (await producer.send("orders", b"new")).offset > 0
 
