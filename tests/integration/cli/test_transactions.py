@@ -52,3 +52,24 @@ def test_the_lag_of_a_group_names_the_transaction_that_holds_it_up(cli: Cli, clu
             assert held_up.pop("seconds") > 0
             assert held_up == {"offset": 1, "transactional_id": topic}
         assert client.admin.describe_group(topic).offsets[0].held_up is None
+
+
+@pytest.mark.parametrize("until", [(), ("--until", "end"), ("--until", "100")])
+def test_consume_does_not_print_half_of_a_committed_transaction(
+    cli: Cli, cluster: LocalCluster, until: tuple[str, ...]
+) -> None:
+    topic = cli.topic(partitions=2)
+    with (
+        cluster.sync_client() as client,
+        client.producer(transactional_id=f"{topic}-slow", transaction_timeout=300) as slow,
+        client.producer(transactional_id=topic) as bank,
+    ):
+        with slow.transaction():
+            slow.send(topic, b"slow", partition=0)
+            with bank.transaction():
+                bank.send(topic, b"debit", partition=0)
+                bank.send(topic, b"credit", partition=1)
+            failed = cli.run("consume", topic, *until, "--timeout", "2", status=1)
+            assert not failed.stdout
+            assert f"open in {topic}-0 at offset 0".encode() in failed.stderr
+        assert sorted(cli.text("consume", topic, *until).split()) == ["credit", "debit", "slow"]

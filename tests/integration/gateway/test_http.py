@@ -273,6 +273,24 @@ def test_a_member_gets_messages_again_until_they_are_done_through_any_gateway(
     assert topic not in [each["group"] for each in gateway.ok("GET", "/v1/groups")["groups"]]
 
 
+def test_what_is_done_of_a_deleted_topic_skips_nothing_in_a_new_one_with_its_name(
+    gateway: Gateway, cluster: LocalCluster
+):
+    topic = gateway.topic()
+    gateway.ok("POST", f"/v1/topics/{topic}/messages", [{"value": "old"}])
+    joined = gateway.ok("POST", "/subscribe", {"group": topic, "topics": [topic]})
+    old = gateway.ok("POST", joined["poll"], {"wait": 30})
+    with cluster.sync_client() as client, client.producer() as producer:
+        client.admin.delete_topic(topic)
+        client.admin.create_topic(topic, partitions=1)
+        producer.send_many(topic, [b"first", b"second"])
+        while [each.committed for each in client.admin.describe_group(topic).offsets] != [0]:
+            pass
+    assert gateway.call("POST", joined["poll"], {"done": old["done"]}).status == 409
+    assert values(gateway.ok("POST", joined["poll"], {"wait": 30})) == ["first", "second"]
+    gateway.ok("DELETE", joined["poll"].removesuffix("/poll"))
+
+
 def test_the_description_names_every_route(gateway: Gateway):
     description = gateway.ok("GET", "/openapi.json")
     assert {"/produce", "/consume", "/subscribe", "/v1/topics"} <= description["paths"].keys()
