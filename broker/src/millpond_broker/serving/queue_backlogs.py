@@ -23,6 +23,7 @@ from millpond_broker.core.queues.progress import Progress
 from millpond_broker.core.queues.settings import QueueSettings, day_of, queue_topic
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.observe.logs import event
+from millpond_broker.replication.lag import hidden_in
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import Partitions
 from millpond_broker.serving.deliveries import Deliveries
@@ -166,7 +167,10 @@ class Backlogs:
         place = group, partition.topic_id, partition.name.partition
         start = max(progress.head, self._cut_to.get(place, 0))
         self._cut_to[place] = max(start, end)
-        if lost := sum(part.end - part.start for part in progress.settled.missing(start, end)):
+        hidden = hidden_in(partition)
+        if lost := sum(
+            part.end - part.start - hidden(*part) for part in progress.settled.missing(start, end)
+        ):
             self._deliveries.moved.setdefault(place, Moved()).cut += lost
             event(_log, logging.WARNING, "messages_cut", group=group, log=str(partition.name), messages=lost)
 
