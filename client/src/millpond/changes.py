@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from datetime import datetime
 from functools import partial
@@ -15,6 +16,8 @@ from millpond._transport.producer.topic import BoundTopic, HeadersLike, Where
 from millpond.wire.companions import Priority
 from millpond.wire.errors import BufferFull, InvalidRequest
 from millpond.wire.partitioner import partition_for
+from millpond.wire.record import Headers
+from millpond.wire.trace_context import context_in, with_context
 
 if TYPE_CHECKING:
     from millpond.producer import Producer
@@ -23,6 +26,8 @@ if TYPE_CHECKING:
 
 CHANGES_MAX: Final = 1_000_000
 """Of one transaction. They are in memory until its end, unlike what the producer itself sends in it."""
+SCHEDULED_TOGETHER: Final = 200
+"""Scheduled messages that are under way at a time."""
 
 
 class Changes:
@@ -33,13 +38,23 @@ class Changes:
     are given is copied, and written at the commit, which raises TransactionAborted if something is refused.
     """
 
-    def __init__(self, producer: Producer[Any, Any]) -> None:
+    def __init__(self, producer: Producer[Any, Any], below: Draft | None = None) -> None:
         self._producer = producer
         self._transactional = producer._transactions()  # noqa: SLF001 - its other half
-        self._draft = Draft(self._transactional)
+        self._draft: Draft = Draft(self._transactional, below)
         self._calls: list[Callable[[Deadline], Awaitable[object]]] = []
+        self._unordered: list[Callable[[], Awaitable[object]]] = []
+        """Scheduled messages that cannot replace each other."""
         self._noted = 0
         self._takes_changes = False
+
+    def _enter(self) -> None:
+        """The caller is inside from now on."""
+        self._takes_changes = True
+        self._draft.enter()
+
+    def _close(self) -> None:
+        self._takes_changes = self._draft.is_open = False
 
     def send(
         self,
@@ -55,7 +70,7 @@ class Changes:
     ) -> None:
         """Send a record with the transaction. The arguments are those of `Producer.send`."""
         self._note()
-        had = headers_of(headers if ttl is None else expiring(headers, ttl))
+        had = self._in_trace(headers if ttl is None else expiring(headers, ttl))
         record = partial(
             _write,
             value=copied(value),
@@ -69,8 +84,12 @@ class Changes:
     def schedule(self, topic: str, value: Any, **options: Any) -> None:
         """Schedule a message with the transaction. The arguments are those of `Producer.schedule`."""
         self._note()
-        call = partial(self._producer.schedule, topic, copied(value), **copied(options))
-        self._calls.append(lambda _deadline: call())
+        had = self._in_trace(options.pop("headers", None))
+        call = partial(self._producer.schedule, topic, copied(value), headers=had, **copied(options))
+        if options.get("id") is None:
+            self._unordered.append(call)
+        else:
+            self._calls.append(lambda _deadline: call())
 
     def set(self, table: Table[Any, Any] | SyncTable[Any, Any], key: Any, value: Any) -> None:
         """Store a value in a table with the transaction. Inside the transaction the table has it at once."""
@@ -99,15 +118,25 @@ class Changes:
             raise InvalidRequest(reason=f"a transaction of {name!r} may have up to {CHANGES_MAX} changes")
         self._noted += 1
 
-    def _forget_if_stale(self) -> bool:
-        """Forget all changes if a table has changed since it was read for them. Return whether one has."""
-        tables = self._draft.tables
-        values = [(draft, draft.table._values) for draft in tables.values()]  # noqa: SLF001 - its other half
-        if not any(draft.is_stale(now.latest, now.version) for draft, now in values):
-            return False
-        tables.clear()
-        self._calls.clear()
-        self._noted = 0
+    def _in_trace(self, headers: HeadersLike | None) -> Headers:
+        """Headers with the trace that the caller is in: another task may do the writing."""
+        had, tracer = headers_of(headers), self._producer._connection.telemetry.tracer  # noqa: SLF001 - its other half
+        around = None if tracer is None or context_in(had) else tracer.around.current()
+        return had if around is None else with_context(had, around)
+
+    def _absorb(self, other: Changes) -> bool:
+        """Add the changes of a job to these, unless it has read a value of a table that has changed since, or
+        that these change. Return whether they were added.
+        """
+        drafts = other._draft.tables.values()
+        for draft in drafts:
+            now = draft.table._values  # noqa: SLF001 - its other half
+            if draft.is_stale(now.latest, now.version, self._draft.of(draft.table).changed):
+                return False
+        for draft in drafts:
+            self._draft.of(draft.table).changed.update(draft.changed)
+        self._calls += other._calls
+        self._unordered += other._unordered
         return True
 
     def _topic(self, name: str, priority: Priority | None) -> BoundTopic[Any, Any]:
@@ -118,6 +147,11 @@ class Changes:
         """Hand everything to the producer."""
         for call in self._calls:
             await call(deadline)
+        for at in range(0, len(self._unordered), SCHEDULED_TOGETHER):
+            calls = (each() for each in self._unordered[at : at + SCHEDULED_TOGETHER])
+            for result in await asyncio.gather(*calls, return_exceptions=True):
+                if isinstance(result, BaseException):
+                    raise result
         for draft in [each for each in self._draft.tables.values() if each.changed]:
             topic = self._producer._bound(draft.table.topic, draft.table._producer)  # noqa: SLF001 - its other halves
             for key, value in draft.changed.items():

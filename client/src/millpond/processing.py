@@ -9,11 +9,13 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from millpond._core.worker.messages import Message, Verdict
+from millpond._transport.tasks import Tasks
 from millpond._transport.worker.handlers import is_asynchronous
 from millpond.changes import Changes
 from millpond.group_consumer import GroupConsumer
@@ -37,7 +39,9 @@ Handler = Callable[[Any, Changes], object]
 Wait = Callable[[Callable[[], Coroutine[Any, Any, Any]]], Awaitable[Any]]
 
 RECORDS_TOGETHER: Final = 100
-"""In one transaction of a group, unless the program says otherwise."""
+"""Records or messages in one transaction, unless the program says otherwise."""
+RUN_AGAIN_S: Final = 30.0
+"""How long a transaction waits for a handler that runs again. After that the job goes into a later one."""
 FAILURES_MAX: Final = 10
 """Transactions of a group that the cluster may abort in a row before the error is raised."""
 AGAIN_S: Final = 0.5
@@ -161,16 +165,55 @@ async def process_messages(producer: Producer[Any, Any], worker: Worker[Any, Any
     async def in_task(message: Message[Any, Any]) -> object:
         return await jobs.do(message, on_loop)
 
-    await worker.run(
-        in_task if is_asynchronous(handler) else lambda message: run_here(jobs.do(message, in_thread))
-    )
+    try:
+        await worker.run(
+            in_task if is_asynchronous(handler) else lambda message: run_here(jobs.do(message, in_thread))
+        )
+    finally:
+        await jobs.close()
     if jobs.failure is not None:
         raise jobs.failure
 
 
+class _Job:
+    """A message between the runs of its handler and its commit."""
+
+    def __init__(self, message: Message[Any, Any]) -> None:
+        self.message = message
+        self.changes: Changes | None = None
+        """Of the latest run. None: the handler has to run."""
+        self.is_alone = False
+        """It gets a transaction for itself, since one that it shared was refused."""
+        self.answer: asyncio.Future[Transaction | None] | None = None
+        """What it waits for: its end, or the open transaction in which it has to run again."""
+        self.has_run: asyncio.Future[None] | None = None
+        """What that transaction waits for."""
+
+    @property
+    def waits(self) -> bool:
+        return self.answer is not None and not self.answer.done()
+
+    def tell(self, what: Transaction | BaseException | None) -> None:
+        if self.answer is None or self.answer.done():  # its handler was cancelled
+            self.message.release()
+        elif isinstance(what, BaseException):
+            self.answer.set_exception(what)
+        else:
+            self.answer.set_result(what)
+
+    def leave_turn(self) -> bool:
+        """Let a transaction go on that waits for the handler. Return whether one did."""
+        has_run, self.has_run = self.has_run, None
+        if has_run is None or has_run.done():
+            return False
+        has_run.set_result(None)
+        return True
+
+
 class _Jobs:
-    """Handlers run side by side, and their transactions take turns only to commit. One that has read a value
-    of a table that has changed by then runs again, during its turn.
+    """Handlers run side by side, and one task commits: each transaction has the jobs that were ready when it
+    began, in that order. A job that has read a value of a table that has changed since runs again, while the
+    transaction waits for it.
     """
 
     def __init__(self, producer: Producer[Any, Any], worker: Worker[Any, Any], handler: Handler) -> None:
@@ -179,53 +222,138 @@ class _Jobs:
         self._producer = producer
         self._worker = worker
         self._handler = handler
+        self._loop = asyncio.get_running_loop()
+        # Bounded by the worker's concurrency.
+        self._ready: deque[_Job] = deque()
+        self._has_ready = asyncio.Event()
+        self._is_closed = False
+        self._tasks = Tasks("worker")
+        self._tasks.start(self._commit_all(), "commits")
+
+    async def close(self) -> None:
+        """Commit no more. Threads that outlast the worker find their messages given back."""
+        self._is_closed = True
+        await self._tasks.stop()
+        while self._ready:
+            self._give_back(self._ready.popleft())
+
+    # --- in the task or thread of a handler ------------------------------------------------------------
 
     async def do(self, message: Message[Any, Any], wait: Wait) -> object:
-        """Handle a message. Return what the handler has returned."""
+        """Handle a message, and wait for its commit. Return what the handler has returned."""
+        job, below = _Job(message), None
+        try:
+            while True:
+                changes = Changes(self._producer, None if below is None else below._draft)  # noqa: SLF001 - its other half
+                changes._enter()  # noqa: SLF001 - as above
+                try:
+                    result = await _handle(self._handler, message, changes, wait)
+                finally:
+                    changes._close()  # noqa: SLF001 - as above
+                if not _is_done(message) or (below := await wait(partial(self._offer, job, changes))) is None:
+                    return result
+        finally:
+            if job.has_run is not None:
+                self._loop.call_soon_threadsafe(job.leave_turn)
+
+    async def _offer(self, job: _Job, changes: Changes) -> Transaction | None:
+        if self._is_closed:
+            job.message.release()
+            return None
+        job.changes, job.answer = changes, self._loop.create_future()
+        is_late = job.has_run is not None
+        if not job.leave_turn():
+            job.changes = None if is_late else changes  # it may have seen changes that were aborted since
+            self._ready.append(job)
+            self._has_ready.set()
+        return await job.answer
+
+    # --- in the task that commits -----------------------------------------------------------------------
+
+    async def _commit_all(self) -> None:
+        while True:
+            if not self._ready:
+                self._has_ready.clear()
+                await self._has_ready.wait()
+            jobs = [self._ready.popleft()]
+            while (
+                self._ready
+                and len(jobs) < RECORDS_TOGETHER
+                and not (jobs[0].is_alone or self._ready[0].is_alone)
+            ):
+                jobs.append(self._ready.popleft())
+            try:
+                await self._commit(jobs)
+            except Exception as error:  # also what a serializer raises: it is the failure of a job
+                self._failed(jobs, error)
+            except BaseException:  # cancelled: the transaction may have acknowledged them, or not
+                for job in jobs:
+                    self._give_back(job)
+                raise
+            else:
+                for job in jobs:
+                    job.tell(None)
+
+    async def _commit(self, jobs: list[_Job]) -> None:
+        """Jobs that are not part of the transaction are taken out of the list."""
         transaction = self._producer.transaction()
         transaction._has_consumers = False  # noqa: SLF001 - its other half
-        transaction._enter()  # noqa: SLF001 - as above
-        try:
-            result = await _handle(self._handler, message, transaction, wait)
-            if _is_done(message) and await wait(partial(self._begin, message, transaction)):
-                if transaction._forget_if_stale():  # noqa: SLF001 - as above
-                    result = await _handle(self._handler, message, transaction, wait)
-                if _is_done(message):
-                    await wait(partial(self._commit, message, transaction))
-        finally:
-            if not transaction._is_decided:  # noqa: SLF001 - as above
-                await wait(transaction._abort)  # noqa: SLF001 - as above
-        return result
+        async with transaction:
+            for job in [*jobs]:
+                if not await self._add(job, transaction):
+                    jobs.remove(job)
+                elif job.message.outcome is None:
+                    transaction.ack(job.message)
+                else:
+                    _log.warning(
+                        "message %s was acknowledged by its handler, before its commit", job.message.id
+                    )
 
-    async def _begin(self, message: Message[Any, Any], transaction: Transaction) -> bool:
-        try:
-            await transaction._begin()  # noqa: SLF001 - its other half
-        except MillpondError as error:
-            self._failed(message, error)
-            return False
-        return True
+    async def _add(self, job: _Job, transaction: Transaction) -> bool:
+        """Add a job's changes. False: it has none that count, or it will offer them again."""
+        for is_last in (False, True):
+            if not job.waits:  # it was cancelled, has failed, or is still at work
+                if job.answer is not None and job.answer.cancelled():
+                    job.message.release()
+                return False
+            if not _is_done(job.message):  # its time is over
+                job.tell(None)
+                return False
+            if job.changes is not None and transaction._absorb(job.changes):  # noqa: SLF001 - its other half
+                return True
+            if is_last:  # another program has changed the table meanwhile
+                job.changes = None
+                self._ready.append(job)
+                return False
+            job.changes, job.has_run = None, self._loop.create_future()
+            has_run = job.has_run
+            job.tell(transaction)
+            await asyncio.wait([has_run], timeout=RUN_AGAIN_S)
+            has_run.cancel()
+        return False
 
-    async def _commit(self, message: Message[Any, Any], transaction: Transaction) -> None:
-        if message.outcome is Verdict.ACK:
-            _log.warning("message %s was acknowledged by its handler, before its transaction", message.id)
-        else:
-            transaction.ack(message)
-        try:
-            await transaction.commit()
-        except MillpondError as error:
-            self._failed(message, error)
-
-    def _failed(self, message: Message[Any, Any], error: MillpondError) -> None:
-        """Give a message back that is not to blame. Otherwise raise, which counts as its failure."""
-        if isinstance(error, ProducerFenced) or self._producer._pipeline.closed:  # noqa: SLF001 - its other half
+    def _failed(self, jobs: list[_Job], error: Exception) -> None:
+        """Give back messages that are not to blame. Otherwise the error counts as the job's failure."""
+        is_over = isinstance(error, ProducerFenced) or self._producer._pipeline.closed  # noqa: SLF001 - its other half
+        if isinstance(error, MillpondError) and is_over:
             self.failure = error
             self._worker._taking.end()  # noqa: SLF001 - as above
-            message.release()
-        elif _may_pass(error) or error.outcome is Outcome.UNKNOWN:
-            _log.warning("%s; message %s goes back to its queue", error, message.id)
-            message.release(AGAIN_S)
+        elif isinstance(error, MillpondError) and (_may_pass(error) or error.outcome is Outcome.UNKNOWN):
+            _log.warning("%s; %d message(s) go back to their queue", error, len(jobs))
+        elif len(jobs) == 1:
+            jobs[0].tell(error)
+            return
         else:
-            raise error
+            for job in reversed(jobs):
+                job.changes, job.is_alone = None, True
+                self._ready.appendleft(job)
+            return
+        for job in jobs:
+            self._give_back(job)
+
+    def _give_back(self, job: _Job) -> None:
+        job.message.release(AGAIN_S)
+        job.tell(None)
 
 
 def _is_done(message: Message[Any, Any]) -> bool:

@@ -489,8 +489,8 @@ class Producer(Delivering, Generic[K, V]):
         once. The handler itself may be called again. It can be `async`, or a plain function.
 
         With a consumer, up to `max_records` (100) share a transaction. An exception of the handler aborts
-        that, and is raised. With a worker, each message has its own, `concurrency` handlers run at a time,
-        and an exception is a failure of the message, as in `Worker.run`.
+        that, and is raised. With a worker, `concurrency` handlers run at a time, and those that are ready
+        share a transaction. An exception is a failure of that message alone, as in `Worker.run`.
 
         What the cluster aborts is handled again. Raises ProducerFenced if another producer takes the id.
         """

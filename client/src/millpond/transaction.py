@@ -84,8 +84,8 @@ class Transaction(Changes):
         if current_draft(self._transactional) is not None:
             name = self._transactional.id
             raise InvalidRequest(reason=f"the caller is inside a transaction of {name!r}; they do not nest")
-        self._is_used = self._takes_changes = True
-        self._draft.enter()
+        self._is_used = True
+        super()._enter()
 
     async def _begin(self) -> None:
         try:
@@ -158,7 +158,7 @@ class Transaction(Changes):
                 self._doubt(writes, error)
             await self._abort()
             raise
-        self._draft.is_open = False
+        self._close()
         for table in self._tables():
             table._take_own(writes.kept)  # noqa: SLF001 - its other half
         writes.kept.clear()
@@ -195,7 +195,8 @@ class Transaction(Changes):
             await self._abort()
 
     async def _abort(self) -> None:
-        self._is_decided, self._takes_changes, self._draft.is_open = True, False, False
+        self._is_decided = True
+        self._close()
         for message in self._messages:
             message.outcome = None
         self._messages.clear()

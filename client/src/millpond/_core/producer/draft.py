@@ -14,9 +14,11 @@ T = TypeVar("T")
 class TableDraft:
     """What one transaction has read of a table, and has changed. A value of None is a key that is missing."""
 
-    def __init__(self, table: Any) -> None:
+    def __init__(self, table: Any, below: Mapping[Any, Any]) -> None:
+        """`below`: changes that come before its own in the same commit."""
         self.table = table
         self.changed: dict[Any, Any] = {}
+        self._below = below
         self._read: dict[Any, Any] = {}
         """The value that each key had when it was first looked up."""
         self._read_all_at: int | None = None
@@ -30,7 +32,7 @@ class TableDraft:
         if key in self.changed:
             return copied(self.changed[key])
         try:
-            value = values[key]
+            value = self._below[key] if key in self._below else values[key]
         except KeyError:
             value = None
         self._read.setdefault(key, value)
@@ -43,25 +45,34 @@ class TableDraft:
         """All keys that have a value."""
         if self._read_all_at is None:
             self._read_all_at = version
-        return [key for key, value in (values.copy() | self.changed).items() if value is not None]
+        return [
+            key
+            for key, value in {**values.copy(), **self._below, **self.changed}.items()
+            if value is not None
+        ]
 
-    def is_stale(self, values: Mapping[Any, Any], version: int) -> bool:
-        """Whether something has changed since it was read."""
-        if self._read_all_at not in (None, version):
+    def is_stale(self, values: Mapping[Any, Any], version: int, changed: Mapping[Any, Any]) -> bool:
+        """Whether something has changed since it was read, or is about to be `changed`."""
+        is_unseen = bool(changed) and changed is not self._below
+        if self._read_all_at is not None and (is_unseen or self._read_all_at != version):
             return True
-        return any(differs(value, values.get(key)) for key, value in self._read.items())
+        return any(differs(value, changed.get(key, values.get(key))) for key, value in self._read.items())
 
 
 class Draft(Scope):
     """See the module. `producer` stands for the one whose transaction it is."""
 
-    def __init__(self, producer: object) -> None:
+    def __init__(self, producer: object, below: Draft | None = None) -> None:
         self.producer = producer
         self.tables: dict[int, TableDraft] = {}
+        self._below = below
 
     def of(self, table: object) -> TableDraft:
         """What the transaction knows of a table."""
-        return self.tables.get(id(table)) or self.tables.setdefault(id(table), TableDraft(table))
+        if (known := self.tables.get(id(table))) is not None:
+            return known
+        below = {} if self._below is None else self._below.of(table).changed
+        return self.tables.setdefault(id(table), TableDraft(table, below))
 
 
 def current_draft(producer: object = None) -> Draft | None:
