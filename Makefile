@@ -65,7 +65,7 @@ GRPCIO_NEWEST := grpcio<2
 STUBS := client/src/millpond/v1
 
 .DELETE_ON_ERROR:
-.PHONY: help demo up down chaos test proofs proofs-simulated proofs-real pytest test-python check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim failover upgrade soak stalled bench bench-kafka bench-queues compare figures docs deploy-check kafka-check clean
+.PHONY: help demo up down chaos test proofs proofs-simulated proofs-real pytest test-python check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim failover upgrade bank soak stalled bench bench-kafka bench-queues compare figures docs deploy-check kafka-check clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "%-17s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -140,6 +140,9 @@ kafka-check: $(VENV)/.installed-dev .kafka/.installed .kafka/kcat/.installed ## 
 
 upgrade: $(VENV)/.installed-dev ## three brokers of an earlier version, FROM=commit, get today's one by one under load, with an account of every record; to tests/proofs.txt
 	$(BIN)/python -m tests.upgrade $(if $(FROM),--commit $(FROM))
+
+bank: $(VENV)/.installed-dev ## MINUTES=n of kills for the bank of docs/examples and its brokers: SEED=n; to tests/proofs.txt
+	$(BIN)/python -m tests.chaos.bank --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
 soak: $(VENV)/.installed-dev ## MINUTES=n of everything that clients do, at once: do memory, descriptors or threads grow? To tests/proofs.txt
 	$(BIN)/python -m tests.soak --minutes $(MINUTES)
