@@ -139,7 +139,7 @@ async def test_a_commit_whose_client_closes_before_the_answer_has_an_unknown_out
 async def test_records_come_again_after_a_caught_exception_if_offsets_come_first(
     client: Client, millpond_topic: str, failing: bytes
 ) -> None:
-    """The copy of docs/transactions.md. The first two of these records are in its very first transaction."""
+    """The first two of these records are in the very first transaction."""
     source, target = millpond_topic, f"{millpond_topic}-copy"
     values, seen = [b"%d" % number for number in range(6)], []
     await client.admin.create_topic(target, partitions=1)
