@@ -5,7 +5,9 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
-from millpond.backup import back_up, opened, restore
+import pytest
+
+from millpond.backup import back_up, opened, restore, writing
 from millpond.testing import LocalCluster
 
 
@@ -33,3 +35,27 @@ async def test_the_lag_in_a_restored_topic_counts_neither_markers_nor_what_was_a
             await client.admin.reset_offsets(topic, topic, to=offset)
             (found,) = (await client.admin.describe_group(topic)).offsets
             assert (found.committed, found.log_end, found.lag_records) == (offset, 9, records)
+
+
+async def test_a_transaction_is_whole_in_a_backup_during_which_its_topic_grows(
+    millpond_cluster: LocalCluster, millpond_topic: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    topic, find_cut = millpond_topic, writing.find_cut
+    async with millpond_cluster.client() as client:
+        await client.admin.create_topic(topic, partitions=1)
+
+        async def after_growth(*arguments):
+            monkeypatch.setattr(writing, "find_cut", find_cut)
+            await client.admin.alter_topic(topic, partitions=2)
+            async with client.producer(transactional_id=topic) as producer, producer.transaction():
+                await producer.send(topic, b"Ann -5", partition=0)
+                await producer.send(topic, b"Bob +5", partition=1)
+            return await find_cut(*arguments)
+
+        monkeypatch.setattr(writing, "find_cut", after_growth)
+        async with opened(str(tmp_path / "backup"), is_new=True) as store:
+            await back_up(client, store, topics=[topic])
+            await client.admin.delete_topic(topic)
+            await restore(client, store, topics=[topic])
+        async with client.consumer(topic, stop="end") as consumer:
+            assert sorted([record.value async for record in consumer]) == [b"Ann -5", b"Bob +5"]

@@ -377,13 +377,19 @@ class _Run:
             questions = [
                 OffsetQuestion(self._connection.view.topics[name], partition)
                 for name, topic in self._topics.items()
-                for partition in range(topic.request["partitions"])  # later ones are for the next snapshot
+                for partition in range(topic.request["partitions"])
             ]
             try:
-                return await find_cut(self._connection, questions)
+                cut = await find_cut(self._connection, questions)
             except UnknownTopic:
                 if not self._leave_out_deleted():
                     raise
+                continue
+            grown = await calls.read_grown(self._connection, self._topics)
+            self._topics = {**self._topics, **grown}
+            self._leave_out_deleted()
+            if not grown:  # otherwise a transaction before the cut may have records in a new partition
+                return cut
 
     def _plan(
         self, cut: Cut, before: Mapping[str, TopicCopy], files: set[str]

@@ -91,6 +91,18 @@ async def read_metadata(connection: Connection, deadline: Deadline) -> Stored:
     return Stored(found.cluster_id, topics, requests)
 
 
+async def read_grown(connection: Connection, topics: Mapping[str, StoredTopic]) -> dict[str, StoredTopic]:
+    """Return those of the topics that have more partitions by now, as they are now."""
+    now = (await read_metadata(connection, connection.deadline(None))).topics
+    return {
+        name: now[name]
+        for name, old in topics.items()
+        if name in now
+        and now[name].id == old.id
+        and now[name].request["partitions"] > old.request["partitions"]
+    }
+
+
 async def read_positions(connection: Connection, deadline: Deadline) -> dict[str, tuple[GroupPosition, ...]]:
     """The committed offsets of all consumer groups, in topics that there are."""
     found = {}
