@@ -65,7 +65,7 @@ GRPCIO_NEWEST := grpcio<2
 STUBS := client/src/millpond/v1
 
 .DELETE_ON_ERROR:
-.PHONY: help demo up down chaos test proofs proofs-simulated proofs-real pytest test-python check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim failover upgrade bank soak stalled bench bench-kafka bench-queues compare figures docs deploy-check kafka-check clean
+.PHONY: help demo up down chaos test proofs proofs-simulated proofs-real pytest test-python check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster failover upgrade bank soak stalled bench bench-kafka bench-queues compare figures docs deploy-check kafka-check clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "%-17s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -126,8 +126,11 @@ storage-fuzz: $(VENV)/.installed-dev ## EXAMPLES=n runs of the log on the simula
 fuzz: $(VENV)/.installed-dev ## SEEDS=n runs of the metadata group under faults, from FIRST on; to tests/proofs.txt
 	$(BIN)/python -m tests.sim.raft --seeds $(SEEDS) --first $(FIRST)
 
-sim: $(VENV)/.installed-dev ## SEEDS=n runs of whole brokers under faults, from FIRST on, or one: SEED=n; GROUP=1, QUEUE=1, TRANSACTIONS=1: each with a consumer group, a work queue, transactions; COVERAGE=1: lines; to tests/proofs.txt
-	PYTHONHASHSEED=0 $(BIN)/python -m tests.sim.cluster $(if $(COVERAGE),--coverage) $(if $(GROUP),--group) $(if $(QUEUE),--queue) $(if $(TRANSACTIONS),--transactions) $(if $(SEED),--replay $(SEED),--seeds $(SEEDS) --first $(FIRST))
+sim: $(VENV)/.installed-dev ## SEEDS=n runs of the mixed world, where all features meet under faults, from FIRST on, or one: SEED=n; COVERAGE=1: lines; to tests/proofs.txt
+	PYTHONHASHSEED=0 $(BIN)/python -m tests.sim.mixed $(if $(COVERAGE),--coverage) $(if $(SEED),--replay $(SEED),--seeds $(SEEDS) --first $(FIRST))
+
+sim-cluster: $(VENV)/.installed-dev ## likewise of replication, judged on the wire; GROUP=1, QUEUE=1: each with a consumer group, a work queue
+	PYTHONHASHSEED=0 $(BIN)/python -m tests.sim.cluster $(if $(COVERAGE),--coverage) $(if $(GROUP),--group) $(if $(QUEUE),--queue) $(if $(SEED),--replay $(SEED),--seeds $(SEEDS) --first $(FIRST))
 
 failover: $(VENV)/.installed-dev ## KILLS=n times SIGKILL of a leader: until the next acknowledged write, and is all read; to tests/proofs.txt
 	$(BIN)/python -m tests.bench.failover --kills $(KILLS)

@@ -1,5 +1,5 @@
 """Whole brokers under faults: nothing that was acknowledged is lost, and whatever is planted is noticed. More
-seeds: `make sim`.
+seeds: `make sim-cluster`.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from tests.sim.cluster.mutants import MUTANTS, Mutant
 
 SEEDS = 16
 SEED_SECONDS = 12
-"""Of faults, in each of them: more of them in as much time as longer ones would take. `make sim` has 20."""
+"""Of faults, in each of them: more of them in as much time as longer ones would take. By hand: 20."""
 SECONDS_MAX = 600
 TRIES = 25
 RUN = (

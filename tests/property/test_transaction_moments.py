@@ -84,7 +84,7 @@ class Scene:
         """Let the producer commit and markers be written, until nothing is open."""
         self._patch.undo()
         self._may_commit = True
-        self.until(lambda: not self.open_partitions() and self.run.is_whole())
+        self.until(lambda: not self.open_partitions() and self.world.is_whole())
         self.until(lambda: self.outcome is not None or self.producer.owner.is_dead)
 
     def open_partitions(self) -> int:
@@ -144,7 +144,7 @@ class Scene:
 
 def play(story: Callable[[Scene], None]) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        plan = Plan(0, clients="sdk", group=False, queue=False, transactions=False)
+        plan = Plan(0, clients="sdk", group=False, queue=False)
         report = run(replace(plan, story=lambda simulated: story(Scene(simulated, patch))))
     assert report.anomaly is None, f"{report.anomaly}: {report.detail}"
 
@@ -204,7 +204,7 @@ def lose(scene: Scene, hosts: list[BrokerHost], seconds: float) -> None:
         scene.world.run(seconds)
     for host in hosts:
         host.start()
-    scene.until(scene.run.is_whole)
+    scene.until(scene.world.is_whole)
 
 
 @MOMENTS

@@ -1,4 +1,4 @@
-"""Whole brokers under faults: `python -m tests.sim.cluster --seeds 1000`, or `make sim`.
+"""Whole brokers under faults: `python -m tests.sim.cluster --seeds 1000`, or `make sim-cluster`.
 
 Runs seeds on all cores, and appends the result to tests/proofs.txt. A seed that fails tells how to run it
 again: the same seed at the same commit is the same run. `--replay SEED` shows its last events, and writes its
@@ -16,11 +16,14 @@ import time
 from collections.abc import Iterable, Sequence
 from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 from millpond._core.history.operations import to_lines
 from tests import proofs
 from tests.sim.cluster.covered import lines_told
 from tests.sim.cluster.run import RUN_SECONDS, Report, run_seed
+
+R = TypeVar("R", bound=Report)
 
 TOLD_MAX = 20
 """Failures that are told one by one."""
@@ -43,7 +46,6 @@ def main() -> int:
                 names_modules=True,
                 group=options.group or None,
                 queue=options.queue or None,
-                transactions=options.transactions or None,
             )
         ]
         print("\n".join(reports[0].trace))
@@ -64,9 +66,8 @@ def main() -> int:
                     coverage=coverage,
                     group=options.group or None,
                     queue=options.queue or None,
-                    transactions=options.transactions or None,
                 )
-                reports = _collect(pool.imap_unordered(runner, seeds, chunksize=2), options.seeds)
+                reports = collect(pool.imap_unordered(runner, seeds, chunksize=2), options.seeds)
             if coverage is not None:
                 print("\n".join(lines_told(coverage)))
     _tell_modules(reports)
@@ -74,8 +75,7 @@ def main() -> int:
     if options.replay is None and not options.unproven:
         _prove(
             reports,
-            f"{' GROUP=1' if options.group else ''}{' QUEUE=1' if options.queue else ''}"
-            f"{' TRANSACTIONS=1' if options.transactions else ''}",
+            f"{' GROUP=1' if options.group else ''}{' QUEUE=1' if options.queue else ''}",
         )
     return int(any(report.anomaly for report in reports))
 
@@ -90,7 +90,6 @@ def _options() -> argparse.Namespace:
         "--group", action="store_true", help="a consumer group reads in all of them, not only in some"
     )
     parser.add_argument("--queue", action="store_true", help="likewise workers that share a queue")
-    parser.add_argument("--transactions", action="store_true", help="likewise writers of transactions")
     parser.add_argument("--replay", type=int, metavar="SEED", help="this seed alone, with its last events")
     parser.add_argument(
         "--history", type=Path, help="where to write the history of the seed that is replayed"
@@ -102,7 +101,8 @@ def _options() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def _collect(reports: Iterable[Report], count: int) -> list[Report]:
+def collect(reports: Iterable[R], count: int) -> list[R]:
+    """These, by seed. Failures are told as they come."""
     collected = []
     for number, report in enumerate(reports, start=1):
         collected.append(report)
@@ -130,7 +130,6 @@ def _tell(reports: Sequence[Report], seconds: float, options: argparse.Namespace
     for report in failed[:TOLD_MAX]:
         replicas = "" if options.replicas is None else f" --replicas {options.replicas}"
         group = f"{' --group' if options.group else ''}{' --queue' if options.queue else ''}"
-        group += " --transactions" if options.transactions else ""
         length = "" if options.seconds == RUN_SECONDS else f" --seconds {options.seconds:g}"
         print(
             f"{report.anomaly}: python -m tests.sim.cluster --replay {report.seed}{replicas}{length}{group}"
@@ -153,7 +152,7 @@ def _prove(reports: Sequence[Report], what: str) -> None:
     failed = sum(report.anomaly is not None for report in reports)
     seeds = f"{reports[0].seed}-{reports[-1].seed}"
     result = "clean" if not failed else f"FAILED ({failed})"
-    proofs.note(f"sim SEEDS={len(reports)} ({seeds}){what} {result}")
+    proofs.note(f"sim-cluster SEEDS={len(reports)} ({seeds}){what} {result}")
 
 
 if __name__ == "__main__":

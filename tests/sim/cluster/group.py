@@ -2,17 +2,26 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from random import Random
-from typing import TYPE_CHECKING, Any, Final
+from types import ModuleType
+from typing import TYPE_CHECKING, Final
+from unittest.mock import patch
 
+from millpond._transport.producer import scheduling
+from millpond.backup import writing
+from millpond.wire import schedules
 from millpond.wire.partitioner import partition_for
-from millpond_broker.coordinators import groups as coordinators
-from millpond_broker.coordinators import queues as queue_coordinators
-from millpond_broker.coordinators import transactions
 from millpond_broker.core import coordination
-from millpond_broker.core.cluster.internal_topics import GROUPS, QUEUES, TRANSACTIONS
+from millpond_broker.core.cluster.internal_topics import (
+    GROUPS,
+    QUEUES,
+    SCHEDULED,
+    TRANSACTIONS,
+    InternalTopic,
+)
 from millpond_broker.peers.port import Purpose
 from tests.sim.cluster.clients import Key
 from tests.sim.cluster.crowd import Crowd
@@ -30,7 +39,7 @@ CALM_SECONDS: Final = 2.0
 COORDINATORS_KILLED: Final = 5
 PAUSES: Final = 4
 COORDINATORS: Final = 2
-"""Partitions of `__groups` and `__queues`: sixteen would take most of a run's time, and only one is used."""
+"""Partitions of each internal topic: sixteen would take most of a run's time."""
 
 
 class ConsumerGroup(Crowd[MemberProcess]):
@@ -153,22 +162,21 @@ def _live_calmly(run: Run, changes: tuple[str, ...]) -> None:
 
 @contextmanager
 def small_coordinators(seed: int) -> Iterator[None]:
-    """While it lasts, `__groups` and `__queues` have few partitions, and coordinators write snapshots more or
+    """While it lasts, internal topics have few partitions, and coordinators write snapshots more or
     less often.
     """
     size = Random(f"snapshots {seed}").choice((2 << 10, 16 << 10, coordination.SNAPSHOT_AFTER_BYTES))
-    constants: list[tuple[Any, str, Any]] = [
-        (coordinators, "GROUPS", GROUPS._replace(partitions=COORDINATORS)),
-        (queue_coordinators, "GROUPS", GROUPS._replace(partitions=COORDINATORS)),
-        (queue_coordinators, "QUEUES", QUEUES._replace(partitions=COORDINATORS)),
-        (transactions, "TRANSACTIONS", TRANSACTIONS._replace(partitions=COORDINATORS)),
-        (coordination, "SNAPSHOT_AFTER_BYTES", size),
-    ]
-    before = [(module, name, getattr(module, name)) for module, name, _ in constants]
-    for module, name, value in constants:
-        setattr(module, name, value)
-    try:
+    with ExitStack() as stack:
+        stack.enter_context(patch.object(coordination, "SNAPSHOT_AFTER_BYTES", size))
+        for topic in (GROUPS, QUEUES, TRANSACTIONS, SCHEDULED):
+            for module, name in _naming(topic):
+                stack.enter_context(patch.object(module, name, topic._replace(partitions=COORDINATORS)))
+        for module in (schedules, scheduling, writing):
+            stack.enter_context(patch.object(module, "PARTITIONS", COORDINATORS))
         yield
-    finally:
-        for module, name, value in before:
-            setattr(module, name, value)
+
+
+def _naming(topic: InternalTopic) -> list[tuple[ModuleType, str]]:
+    """The modules of the broker that have this constant, each with its name there."""
+    modules = [module for name, module in sys.modules.items() if name.startswith("millpond_broker.")]
+    return [(module, name) for module in modules for name, value in vars(module).items() if value is topic]

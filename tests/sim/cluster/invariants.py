@@ -18,6 +18,7 @@ high watermark are compared once on each replica, and again, all of them, on eac
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
@@ -108,6 +109,8 @@ class Invariants:
         """Before which offset somebody wants records gone."""
         self.only_pauses = False
         """Brokers are paused, and nothing else happens to them: then stale leaders are silent."""
+        self.on_leader: Callable[[BrokerHost, Partition], None] = lambda *_told: None
+        """Told of each leader whose log or high watermark has moved."""
         world.on_answered = self.answered
         world.on_gone.append(self._gone)
 
@@ -132,6 +135,8 @@ class Invariants:
         image = self._world.voters.snapshots[self._world.voters.last_index]
         if image.version != self._version:
             self._version = image.version
+            for key, truth in self._truths.items():
+                truth.is_compacted |= _is_compacted(image, key)
             moved = {
                 (topic.topic_id, number): None
                 for topic in image.topics.values()
@@ -139,6 +144,12 @@ class Invariants:
             }
         for key in moved:
             self._look_at_members(image, key)
+
+    def look_again(self, broker_id: int, log: Log) -> None:
+        """Something else of this log has changed than what is compared after each round."""
+        for seen in self._seen[broker_id].values():
+            if seen.log is log:
+                seen.log_end = -1
 
     # --- one replica --------------------------------------------------------------------------------------
 
@@ -159,7 +170,10 @@ class Invariants:
         start = max(min(seen.compared_to, log.log_end), log.log_start)
         self._compare(log, start, min(high_watermark, truth.high_watermark), truth, where)
         if leader is not None:
-            self._commit(log, high_watermark, truth, where)
+            # A restore lets an empty log begin later, which commits nothing. After a fail-over it asks again.
+            if not (partition.options.is_restoring and log.log_start == high_watermark):
+                self._commit(log, high_watermark, truth, where)
+            self.on_leader(host, partition)
         seen.compared_to = max(start, high_watermark)
         seen.note(partition)
 
@@ -201,7 +215,7 @@ class Invariants:
     def _compare(
         self, log: Log, start: int, end: int, truth: _Truth, where: str, *, name: str = "log-matching"
     ) -> None:
-        if truth.is_compacted:  # each replica has batches of its own: see `compacted`
+        if truth.is_compacted:  # each replica has batches of its own: see `mixed.judge`
             return
         for base, batch in _batches(log, start, end, where):
             known = truth.batches.get(base)
@@ -229,7 +243,8 @@ class Invariants:
             if member in cut or partition is None or partition.log is None:
                 continue
             log = partition.log
-            is_sound = log.failure is None and log.corruption is None  # who is not says so, and leaves
+            # Who is not sound says so, and takes no part until it has left.
+            is_sound = log.failure is None and log.corruption is None and not partition.has_lost
             if is_sound and log.durable_end < truth.high_watermark:
                 told = f"broker {member} has {topic.name}-{key[1]} up to {log.durable_end}"
                 raise Anomaly("isr-reaches-hw", f"{told}, and {truth.high_watermark} is committed: {state}")
@@ -302,10 +317,13 @@ class Invariants:
     def _truth(self, key: Key) -> _Truth:
         truth = self._truths.get(key)
         if truth is None:
-            topic = self._world.voters.snapshots[self._world.voters.last_index].topics.get(key[0])
-            is_compacted = topic is not None and topic.config.cleanup_policy != "delete"
-            truth = self._truths[key] = _Truth(is_compacted=is_compacted)
+            truth = self._truths[key] = _Truth(is_compacted=_is_compacted(self._world.image, key))
         return truth
+
+
+def _is_compacted(image: MetadataImage, key: Key) -> bool:
+    topic = image.topics.get(key[0])
+    return topic is not None and topic.config.cleanup_policy != "delete"
 
 
 def _batches(log: Log, start: int, end: int, where: str) -> list[tuple[int, Committed]]:

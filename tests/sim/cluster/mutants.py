@@ -45,7 +45,6 @@ class Mutant:
     """Or "sdk", where it is the SDK that something is wrong with, or that finds it."""
     has_group: bool = False
     has_queue: bool = False
-    has_transactions: bool = False
     story: Callable[[Run], None] | None = None
     """What happens instead of faults."""
 
@@ -59,7 +58,6 @@ class Mutant:
             clients=self.clients,
             group=self.has_group,
             queue=self.has_queue,
-            transactions=self.has_transactions,
             story=self.story,
         )
         if sound:

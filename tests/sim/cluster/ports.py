@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import heapq
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -84,24 +85,26 @@ class DiskSpeed:
 
 
 class SimBlocking:
-    """`Blocking`, as by a thread of its own: one call after another, each at some instant of its time."""
+    """`Blocking`, as by threads of its own: in each, one call after another, at some instant of its time."""
 
-    def __init__(self, loop: SimLoop, owner: Owner, random: Random, speed: DiskSpeed) -> None:
+    def __init__(
+        self, loop: SimLoop, owner: Owner, random: Random, speed: DiskSpeed, threads: int = 1
+    ) -> None:
         self._loop = loop
         self._owner = owner
         self._random = random
         self._speed = speed
-        self._free_at = 0.0
+        self._free_at = [0.0] * threads
 
     async def run(self, call: Callable[[], T]) -> T:
         if self._owner.is_dead:
             raise SimulatedCrash
         future: asyncio.Future[T] = self._loop.create_future()
-        began = max(self._loop.time(), self._free_at)
+        began = max(self._loop.time(), self._free_at[0])
         takes = self._random.uniform(self._speed.least, self._speed.most) + self._speed.stall
-        self._free_at = began + takes
+        heapq.heapreplace(self._free_at, began + takes)
         acts_at = began + takes * self._random.random()
-        self._loop.call_at(acts_at, self._act, call, future, self._free_at, context=self._owner.context)
+        self._loop.call_at(acts_at, self._act, call, future, began + takes, context=self._owner.context)
         try:
             return await asyncio.shield(future)
         except asyncio.CancelledError:

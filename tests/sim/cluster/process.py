@@ -8,19 +8,20 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from dataclasses import replace
+from functools import cache
 from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING, Final
 
 from millpond.v1 import produce_pb2
+from millpond_broker.app import assemble
+from millpond_broker.config import Config, load
 from millpond_broker.core.replication.leader import Acks
-from millpond_broker.core.storage.batch_checks import AdmissionLimits
 from millpond_broker.metadata.log import MetadataLog
 from millpond_broker.metadata.member_log import MemberLog, MemberOptions, VoterLog
 from millpond_broker.observe.metrics import BrokerMetrics
-from millpond_broker.serving.broker import ROLE, Broker, BrokerOptions
-from millpond_broker.serving.fetch import FetchLimits
-from millpond_broker.serving.produce import ProduceLimits
+from millpond_broker.serving.broker import LOGS_AT_ONCE, ROLE, Broker
 from millpond_broker.storage.directory import DataDirectory
 from tests.sim.cluster.calls import CALL, Seen, client_address_of, methods_of, serve_calls, unseen
 from tests.sim.cluster.metadata_log import SimMetadataLog
@@ -39,22 +40,23 @@ REAP_SECONDS: Final = 1.0
 """After a death: what is left of its tasks is cancelled once more."""
 
 
-def options_of(broker_id: int) -> BrokerOptions:
-    """As small as they may be: bounds are to be met."""
-    return BrokerOptions(
-        broker_id=broker_id,
-        data_dir=DATA_DIR,
-        rack="",
-        peer_address=address_of(broker_id),
-        version="simulated",
-        limits=AdmissionLimits(),
-        produce=ProduceLimits(stream_bytes_max=16 << 10, total_bytes_max=256 << 10),
-        fetch=FetchLimits(credit_bytes_max=64 << 10, chunk_bytes=4 << 10),
-        streams_max=1000,
-        partitions_max=200,
-        upkeep_seconds=0.5,
-        group_retention_ms=90 * 24 * 3_600_000,
-        stop_seconds_max=3.0,
+@cache
+def config_of(broker_id: int) -> Config:
+    """Bounds are to be met, and so some are smaller than a file could set them."""
+    usual = load(None, {}, {"broker.id": str(broker_id), "broker.data_dir": str(DATA_DIR)})
+    return replace(
+        usual,
+        limits=replace(
+            usual.limits,
+            produce_stream_bytes_max=16 << 10,
+            produce_bytes_max=256 << 10,
+            fetch_stream_bytes_max=64 << 10,
+            fetch_chunk_bytes=4 << 10,
+            streams_max=1000,
+            partitions_max=200,
+            upkeep_ms=500,
+            stop_timeout_ms=3000,
+        ),
     )
 
 
@@ -111,11 +113,12 @@ class BrokerHost:
                 return SimMetadataLog(world.voters, owner, self.broker_id, random.randbytes(16))
             return await self._open_subscribed(directory, files, streams, disk)
 
-        broker = self.broker = Broker(
-            options_of(self.broker_id),
+        broker = self.broker = assemble(
+            config_of(self.broker_id),
             files,
             syncs=SimBlocking(loop, owner, random, self.speed),
             disk=disk,
+            logs=SimBlocking(loop, owner, random, self.speed, threads=LOGS_AT_ONCE),
             clock=self.clock,
             metrics=BrokerMetrics(),
             new_id=lambda: random.randbytes(16),

@@ -96,8 +96,8 @@ def brokers_restart(run: Run) -> None:
     run.world.run(CALM_SECONDS)
     for host in run.world.hosts.values():
         host.stop()
-        run.world.run(RESTART_SECONDS, lambda: not run.is_whole())
-        run.world.run(RESTART_SECONDS, run.is_whole)
+        run.world.run(RESTART_SECONDS, lambda: not run.world.is_whole())
+        run.world.run(RESTART_SECONDS, run.world.is_whole)
     run.world.run(CALM_SECONDS)
 
 

@@ -11,7 +11,6 @@ from typing import Any, Final
 
 from millpond._core.history.checker import check
 from millpond._core.history.operations import OK, Operation, Send
-from millpond_broker.core.metadata.apply import BrokerState
 from tests.sim.cluster.covered import MODULES_EVERY, covering, noting_modules
 from tests.sim.cluster.group import ConsumerGroup, small_coordinators
 from tests.sim.cluster.group_judge import GroupJudge
@@ -30,7 +29,6 @@ from tests.sim.cluster.queue import WorkQueue
 from tests.sim.cluster.queue_judge import QueueJudge
 from tests.sim.cluster.sdk import installed
 from tests.sim.cluster.topics import CHANGES
-from tests.sim.cluster.transactions import Transactions
 from tests.sim.cluster.workload import ModelWorkload, SdkWorkload, Workload
 from tests.sim.cluster.world import Anomaly, World, running
 from tests.sim.loop import Failed, Idle, Livelock, SimLoop
@@ -53,8 +51,6 @@ they work on a record.
 """
 QUEUES: Final = 0.3
 """Of the runs with the SDK, those in which workers share a queue, too."""
-TRANSACTIONS: Final = 0.3
-"""Of the runs with the SDK, those in which some write in transactions, too."""
 QUEUE_SECONDS: Final = 120.0
 """In which everything in it is settled. Some messages fail several times."""
 MESSAGE_SECONDS: Final = 0.4
@@ -81,8 +77,6 @@ class Plan:
     """Whether a consumer group reads, too."""
     queue: bool | None = None
     """Whether workers share a queue, too."""
-    transactions: bool | None = None
-    """Whether some write in transactions, too."""
 
     @property
     def models(self) -> bool:
@@ -106,14 +100,6 @@ class Plan:
             return False
         drawn = self.mix is None and Random(f"queue in {self.seed}").random() < QUEUES
         return drawn if self.queue is None else self.queue
-
-    @property
-    def has_transactions(self) -> bool:
-        """Whether some write in transactions, too."""
-        if self.models:
-            return False
-        drawn = self.mix is None and Random(f"transactions in {self.seed}").random() < TRANSACTIONS
-        return drawn if self.transactions is None else self.transactions
 
     @property
     def takes_unsynced(self) -> bool:
@@ -179,20 +165,16 @@ class Run:
                 self.workload.on_acknowledged = lambda *told: (tell(*told), queue_judge.acknowledged(*told))
             self.queue = WorkQueue(world, queue_judge, self.workload.next_id)
 
-        self.transactions: Transactions | None = None
-        if plan.has_transactions:
-            self.transactions = Transactions(world, self.history, self.workload.next_id)
-
     @property
     def crowds(self) -> list[Any]:
         """All that there are."""
-        return [crowd for crowd in (self.group, self.queue, self.transactions) if crowd is not None]
+        return [crowd for crowd in (self.group, self.queue) if crowd is not None]
 
     def start(self) -> None:
         """All brokers run, and there is a topic."""
         for host in self.world.hosts.values():
             host.start()
-        self._until(START_SECONDS, self.is_ready, "stuck", "brokers do not start")
+        self._until(START_SECONDS, self.world.is_ready, "stuck", "brokers do not start")
         replicas = self.plan.replicas or self.random.choice((3, 3, 3, 2))
         partitions = self.random.choice((1, 2, 3)) + (0 if self.group is None else 2)
         self.workload.create(partitions, replicas, self._config(), START_SECONDS)
@@ -232,29 +214,9 @@ class Run:
 
     # --- what is so -------------------------------------------------------------------------------------
 
-    def is_ready(self) -> bool:
-        """All brokers take clients."""
-        return all(host.is_ready for host in self.world.hosts.values())
-
     def is_well(self) -> bool:
         """Everything sent has an outcome, and the cluster is whole."""
-        is_over = self.transactions is None or self.transactions.is_done
-        return self.workload.is_done and is_over and self.is_whole()
-
-    def is_whole(self) -> bool:
-        """Every broker is unfenced, and every replica in sync."""
-        if not self.is_ready():
-            return False
-        image = self.world.voters.snapshots[self.world.voters.last_index]
-        if any(broker.state is not BrokerState.RUNNING for broker in image.brokers.values()):
-            return False
-        return all(
-            state.leader is not None
-            and len(state.isr) == len(state.replicas)
-            and not (state.adding or state.removing)
-            for topic in image.topics.values()
-            for state in topic.partitions
-        )
+        return self.workload.is_done and self.world.is_whole()
 
     def _until(self, seconds: float, done: Callable[[], bool], name: str, what: str) -> None:
         if not self.world.run(seconds, done):
@@ -325,20 +287,18 @@ def run_seed(
     names_modules: bool = False,
     group: bool | None = None,
     queue: bool | None = None,
-    transactions: bool | None = None,
 ) -> Report:
     """One seed as it is run by the thousand, in processes that find it here. `coverage`: the directory where
     the lines that it runs are kept. `names_modules`: also where the seed is none of those that do.
     `group`, `queue`: as `Plan` has them.
     """
-    clients = "sdk" if group or queue or transactions else None
+    clients = "sdk" if group or queue else None
     plan = Plan(
         seed,
         replicas=replicas,
         seconds=seconds,
         group=group,
         queue=queue,
-        transactions=transactions,
         clients=clients,
     )
     if coverage is not None:

@@ -10,6 +10,7 @@ while brokers are struck. A schema here is a set of numbers, which reads what wa
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import pairwise
@@ -18,6 +19,7 @@ from typing import Final
 
 from millpond.client import Client as SdkClient
 from millpond.schema_admin import SchemaVersion
+from millpond.wire.batch import decode_batch
 from millpond.wire.errors import MillpondError
 from millpond.wire.schemas import framed
 from millpond_broker.coordinators import record_checks
@@ -26,7 +28,6 @@ from millpond_broker.schemas.messages import Judge, Learn, Stored, Verdict, Whol
 from millpond_broker.schemas.values import Judging
 from tests.sim.cluster.nemesis import NETWORK, PROCESSES, Mix
 from tests.sim.cluster.run import HEAL_SECONDS, Plan, Run
-from tests.sim.cluster.schedules import committed_values
 from tests.sim.cluster.sdk import SdkProcess, installed
 from tests.sim.cluster.world import Anomaly, World, running
 from tests.sim.loop import SimLoop
@@ -187,7 +188,7 @@ def run(seed: int) -> dict[str, int]:
             each.stopping = True
         _until(world, lambda: simulated.is_well() and all(each.is_done for each in processes))
         _judge_all(world, promises)
-        wrong = [value for value in committed_values(simulated, CHECKED) if not value.endswith(GOOD)]
+        wrong = [value for value in _committed_values(simulated, CHECKED) if not value.endswith(GOOD)]
         if wrong:
             raise Anomaly("schema-unchecked", f"{wrong[:5]}")
         return world.counts
@@ -236,3 +237,24 @@ def _without_processes() -> Iterator[None]:
     finally:
         for module, checking in zip(modules, before, strict=True):
             setattr(module, "ProcessChecking", checking)  # noqa: B010 - put back
+
+
+def _committed_values(simulated: Run, name: str) -> Counter[bytes]:
+    """The committed records of a topic, as its leaders have them."""
+    image = simulated.workload.image()
+    topic = image.topics[image.topic_ids[name]]
+    found: Counter[bytes] = Counter()
+    for number, state in enumerate(topic.partitions):
+        broker = None if state.leader is None else simulated.world.hosts[state.leader].broker
+        if broker is None or broker._partitions is None:
+            continue
+        try:
+            partition = broker._partitions.find(topic.topic_id, number)
+            offset, end = partition.bounds()[:2]
+            while offset < end:
+                for stored in partition.read(offset, 1 << 20):
+                    found.update(value for value in decode_batch(stored.batch).values if value is not None)
+                    offset = stored.batch.header.next_offset
+        except MillpondError:
+            continue
+    return found

@@ -8,21 +8,25 @@ from __future__ import annotations
 
 import logging
 import random
+import sys
+import time
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
+from datetime import datetime, tzinfo
+from types import ModuleType
 from typing import Any
 from weakref import WeakSet
 
 import grpc.aio
 
 import millpond
-import millpond.group_consumer
 import millpond.worker
-from millpond._transport import process
+from millpond._transport import own_loop, process
 from millpond._transport.producer import pipeline
 from millpond._transport.tasks import Tasks
-from millpond._transport.worker import failures, streams, taking
+from millpond._transport.worker import taking
+from millpond.backup import writing
 from millpond.client import Client as SdkClient
 from millpond.wire.errors import ClusterUnavailable
 from tests.sim.cluster.calls import Channel, client_address_of
@@ -79,7 +83,7 @@ class SdkProcess(Client):
 
 
 class _Time:
-    """`time`, as the SDK uses it."""
+    """`time` and `datetime`, as the SDK uses them."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -92,6 +96,9 @@ class _Time:
 
     def monotonic(self) -> float:
         return self._world.loop.time()
+
+    def now(self, zone: tzinfo) -> datetime:
+        return datetime.fromtimestamp(self.time(), zone)
 
 
 class _Logs(logging.Handler):
@@ -106,7 +113,7 @@ class _Logs(logging.Handler):
         if owner is None or owner.is_dead:
             return
         self._world.note(f"{owner} {record.getMessage()}")
-        if record.levelno >= logging.ERROR:
+        if record.levelno >= logging.ERROR and not self._world.may_be_logged(record.getMessage()):
             error = record.exc_info[1] if record.exc_info else None
             self._world.client_failed(
                 owner, error if isinstance(error, Exception) else Exception(record.getMessage())
@@ -116,6 +123,8 @@ class _Logs(logging.Handler):
 class _Ids:
     """`uuid`, as the SDK uses it."""
 
+    UUID = uuid.UUID
+
     def uuid4(self) -> uuid.UUID:
         return uuid.UUID(int=random.getrandbits(128))
 
@@ -123,6 +132,17 @@ class _Ids:
 class _Forgetful(WeakSet[Any]):
     def add(self, _item: Any) -> None:
         pass
+
+
+def _using(library: ModuleType) -> list[ModuleType]:
+    """The modules of the SDK that import it, but for those that ask what the real process is like."""
+    return [
+        module
+        for name, module in sys.modules.items()
+        if name.startswith("millpond.")
+        and vars(module).get(library.__name__) is library
+        and module not in (own_loop, process)
+    ]
 
 
 def _start_once(tasks: Tasks, work: Callable[[], Any], name: str) -> None:
@@ -144,11 +164,10 @@ def installed(world: World) -> Iterator[None]:
     level, propagate = logger.level, logger.propagate
     replaced: list[tuple[Any, str, Any]] = [
         # The modules that these import are not theirs to export.
-        *(
-            (module, "time", _Time(world))
-            for module in (pipeline, streams, failures, millpond.group_consumer)
-        ),
-        *((module, "uuid", _Ids()) for module in (millpond.group_consumer, millpond.worker)),
+        *((module, "time", _Time(world)) for module in _using(time)),
+        *((module, "uuid", _Ids()) for module in _using(uuid)),
+        (writing, "datetime", _Time(world)),
+        (writing, "new_name", lambda prefix: f"{prefix}-{random.getrandbits(24):06x}"),
         (pipeline, "new_producer_id", lambda: random.getrandbits(pipeline.PRODUCER_ID_BITS)),
         (Tasks, "keep", _start_once),  # a process that ends cancels its tasks for good
         # What a process that died had open is not to be delivered at our end.

@@ -11,6 +11,7 @@ from random import Random
 from typing import Any, Final
 from zlib import crc32
 
+from millpond_broker.core.metadata.apply import BrokerState, MetadataImage
 from millpond_broker.core.metadata.commands import REPLICATION_LEVEL, Voter
 from millpond_broker.core.replication.leader import Acks
 from tests.sim.cluster.calls import Seen
@@ -69,6 +70,8 @@ class World:
         """Likewise of a worker's stream."""
         self.on_round: list[Callable[[], None]] = []
         """Called after each round of callbacks; may raise Anomaly."""
+        self.may_be_logged: Callable[[str], bool] = lambda _message: False
+        """Whether the SDK has a reason to log this as an error."""
         self.network = Network(loop, Random(f"network {seed}"), self.note)
         if seed % CODECS_EVERY == 0:
             self.network.passed = through_codecs
@@ -116,6 +119,29 @@ class World:
         """Let so much time pass, or less if it is `done`; whether it was. Raises Anomaly."""
         return self.loop.run(self.loop.time() + seconds, done)
 
+    @property
+    def image(self) -> MetadataImage:
+        """The metadata as of now, wherever they are known."""
+        return self.voters.snapshots[self.voters.last_index]
+
+    def is_ready(self) -> bool:
+        """All brokers take clients."""
+        return all(host.is_ready for host in self._machines)
+
+    def is_whole(self) -> bool:
+        """Every broker is unfenced, and every replica in sync."""
+        if not self.is_ready():
+            return False
+        if any(broker.state is not BrokerState.RUNNING for broker in self.image.brokers.values()):
+            return False
+        return all(
+            state.leader is not None
+            and len(state.isr) == len(state.replicas)
+            and not (state.adding or state.removing)
+            for topic in self.image.topics.values()
+            for state in topic.partitions
+        )
+
     def look(self) -> None:
         """After each round."""
         if self.failure is not None:
@@ -126,6 +152,10 @@ class World:
         for look in self.on_round:
             look()
 
+    def is_crashing(self, owner: Owner | None) -> bool:
+        """Whether this process has died inside a call on its disk, and is ended after this round."""
+        return any(host.owner is owner and host.disk._crashed for host in self._machines)
+
     def broker_gone(self, host: BrokerHost) -> None:
         """A process of a broker ended, however."""
         for tell in self.on_gone:
@@ -135,7 +165,7 @@ class World:
         """One ended by itself, which is right for some reasons only."""
         self._failed(host.owner, f"broker {host.broker_id} ended by itself: {_flat(error)}")
 
-    def client_failed(self, owner: Owner, error: Exception) -> None:
+    def client_failed(self, owner: Owner | None, error: Exception) -> None:
         """A client ended by itself, for what it found or for a fault of its own."""
         while isinstance(error, ExceptionGroup):
             error = error.exceptions[0]
@@ -172,6 +202,11 @@ class _Logs(logging.Handler):
         if owner is None or not owner.is_dead:
             fields = getattr(record, "millpond_fields", {})
             self._world.note(f"{owner} {record.getMessage()} {fields}")
+            error = fields.get("trace")  # brokers log so what they did not expect, and go on
+            if error is not None and not self._world.is_crashing(owner):
+                self._world.client_failed(
+                    owner, Anomaly("exception", f"{owner} {record.getMessage()}: {_flat(error)}")
+                )
 
 
 @contextmanager

@@ -1,0 +1,239 @@
+"""Programs that administer the topics while others use them. Faults of brokers and networks strike them, but
+they do not die: what they have deleted, they bring back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+from contextvars import Context
+from typing import Final
+
+from millpond._core.backup.batches import parts_of
+from millpond._core.backup.snapshot import Piece, Snapshot
+from millpond.backup import back_up, restore
+from millpond.backup.writing import Silent, read_snapshot
+from millpond.client import Client
+from millpond.wire.batch import decode_batch, parse_batch
+from millpond.wire.errors import MillpondError, TopicExists
+from millpond.wire.header import Attributes, parse_header
+from millpond.wire.record import Record
+from tests.sim.cluster.world import Anomaly
+from tests.sim.mixed.judge import acknowledged, judge_read, judge_whole
+from tests.sim.mixed.model import Backup, Topic
+from tests.sim.mixed.stage import Program, Stage
+
+PARTITIONS_MAX: Final = 4
+LEASE_SECONDS: Final = 3.0
+"""Two minutes by default, which would make runs long."""
+
+Chore = Callable[["Keeper", Client, Topic], Awaitable[object]]
+
+
+class Keeper(Program):
+    """It does one chore every so many seconds, to some topic."""
+
+    def __init__(self, stage: Stage, name: str, chore: Chore, seconds: float) -> None:
+        super().__init__(stage, name)
+        self._chore = chore
+        self._seconds = self.habit(f"{name} every", seconds)
+
+    async def once(self, client: Client) -> None:
+        await self.rest(self._seconds)
+        topic = self.known(client, self.random.choice(list(self.stage.topics)))
+        if self.goes_on and topic is not None and topic.name not in self.stage.away:
+            await self._chore(self, client, topic)
+
+    async def insist(self, call: Callable[[], Awaitable[object]]) -> None:
+        """Try until it is done."""
+        while True:
+            try:
+                await call()
+            except* MillpondError as errors:
+                self.heard(errors.exceptions[0])
+                await self.back_off()
+            else:
+                return
+
+
+class Founder(Keeper):
+    """It makes the topics."""
+
+    def __init__(self, stage: Stage) -> None:
+        super().__init__(stage, "founder", remake, 0.0)
+
+    async def once(self, client: Client) -> None:
+        await self.insist(lambda: client.admin.set_queue_defaults("*", lease=LEASE_SECONDS))
+        for name, made in self.stage.topics.items():
+            await self.insist(lambda: client.admin.create_topic(name, **made, exist_ok=True))  # noqa: B023 - called now
+        self.stopping = True
+
+
+async def trim(keeper: Keeper, client: Client, topic: Topic) -> None:
+    """Remove the first records of a partition, or all."""
+    log = keeper.random.choice(topic.logs)
+    offset = keeper.habit("trims to", log.end, keeper.random.randint(min(log.start, log.end), log.end))
+    offset = log.end if offset == "end" else offset
+    keeper.stage.watch.may_trim(topic.name, log.number, offset)
+    await client.admin.trim_topic(topic.name, before=offset, partition=log.number)
+
+
+async def grow(_keeper: Keeper, client: Client, topic: Topic) -> None:
+    """Add a partition."""
+    if len(topic.logs) < PARTITIONS_MAX:
+        await client.admin.alter_topic(topic.name, partitions=len(topic.logs) + 1)
+
+
+async def reassign(keeper: Keeper, client: Client, topic: Topic) -> None:
+    """Move a partition, or put its replicas in another order."""
+    replicas = keeper.random.sample(list(keeper.world.hosts), topic.image.replicas)
+    await client.admin.reassign(topic.name, {keeper.random.randrange(len(topic.logs)): replicas})
+
+
+async def compact(keeper: Keeper, client: Client, topic: Topic) -> None:
+    """Have a compacted topic cleaned now, or another one compacted from now on: also one with a queue."""
+    if not topic.is_compacted:
+        is_due = topic.name in keeper.stage.compacted and "growth" in topic.features
+        if not (is_due or keeper.chance("alters", 0.15)):
+            return
+        policy = "compact" if topic.image.config.retention_bytes is None else "both"
+        await client.admin.alter_topic(topic.name, config={"cleanup_policy": policy})
+    await client.admin.compact_topic(topic.name, timeout=5)
+
+
+async def remake(keeper: Keeper, client: Client, topic: Topic) -> None:
+    """Delete a topic, and make another one with its name."""
+    keeper.stage.away.add(topic.name)
+    await _delete(keeper, client, topic)
+    await keeper.rest(keeper.random.choice((0.0, 0.5)))
+    made = keeper.stage.topics[topic.name]
+    while not keeper.model.living(topic.name):
+        await keeper.insist(lambda: client.admin.create_topic(topic.name, **made, exist_ok=True))
+        await keeper.back_off()
+    keeper.stage.away.remove(topic.name)
+
+
+async def _delete(keeper: Keeper, client: Client, topic: Topic) -> None:
+    while not topic.is_deleted:
+        try:
+            await client.admin.delete_topic(topic.name)
+        except MillpondError as error:
+            keeper.heard(error)
+            await keeper.back_off()
+
+
+# --- backups --------------------------------------------------------------------------------------------
+
+
+class Shelf:
+    """A store of backups in memory."""
+
+    where = "the shelf"
+
+    def __init__(self) -> None:
+        self.files: dict[str, bytes] = {}
+
+    async def names(self, folder: str) -> list[str]:
+        return sorted(name for name in self.files if name.startswith(f"{folder}/"))
+
+    async def read(self, name: str, at: int = 0, size: int | None = None) -> bytes:
+        if name not in self.files:
+            raise FileNotFoundError(name)
+        return self.files[name][at : None if size is None else at + size]
+
+    async def write(self, name: str, data: bytes) -> None:
+        self.files[name] = data
+
+    async def remove(self, name: str) -> None:
+        self.files.pop(name, None)
+
+
+class _Busy(Silent):
+    """Lets a process stand still before it copies records, like a backup that is busy with other topics."""
+
+    def __init__(self, program: Program, seconds: float) -> None:
+        self._program = program
+        self._seconds = seconds
+
+    def begin(self, _records: int) -> None:
+        if self._seconds:
+            Context().run(self._program.pause, self._seconds)  # the timer that ends it must not stand still
+
+
+class Archivist(Keeper):
+    """It adds snapshots of the cluster to one store. Where the run has restores, it then deletes a topic now
+    and then, and restores it while the others go on.
+    """
+
+    def __init__(self, stage: Stage) -> None:
+        super().__init__(stage, "backup", Archivist._back_up, 2.0)  # type: ignore[arg-type]  # it is the keeper
+        self._shelf = Shelf()
+
+    async def _back_up(self, client: Client, topic: Topic) -> None:
+        began_at = self.model.now()
+        promised = {each: acknowledged(each, began_at) for each in self.model.living()}
+        saved = await back_up(
+            client, self._shelf, progress=_Busy(self, self.habit("backup stands still", 0.0, 0.5))
+        )
+        snapshot = await read_snapshot(self._shelf, saved.id)
+        backups = {each.topic: each for each in self._read(snapshot, began_at)}
+        for each, backup in backups.items():
+            each.features.add("backup")
+            if not each.is_deleted:
+                judge_read("backup-lacks", saved.id, promised.get(each, ()), set(backup.entries.values()))
+        judge_whole(saved.id, backups)
+        self.world.count("backups")
+        is_free = topic.name not in self.stage.away and not topic.is_deleted
+        wants = "restore" in self.stage.features and self.goes_on and self.chance("restores", 0.6)
+        if wants and is_free and topic in backups:
+            await self._restore(client, backups[topic])
+
+    def _read(self, snapshot: Snapshot, began_at: float) -> Iterator[Backup]:
+        for copy in snapshot.topics.values():
+            topic = self.model.topics.get(bytes.fromhex(copy.id))
+            if topic is None:
+                continue  # dead letters
+            entries = {
+                (number, record.offset): self.model.entry(snapshot.id, topic.id, record)
+                for number, partition in enumerate(copy.partitions)
+                for piece in partition.pieces
+                for record in _records(self._batches(snapshot, piece), topic, number)
+            }
+            yield Backup(snapshot.id, topic, began_at, entries, tuple(each.end for each in copy.partitions))
+
+    def _batches(self, snapshot: Snapshot, piece: Piece) -> bytes:
+        stored = self._shelf.files[piece.file][piece.at : piece.at + piece.size]
+        return b"".join(part.data for part in parts_of(stored, piece.start, snapshot.left_out))
+
+    async def _restore(self, client: Client, backup: Backup) -> None:
+        stage, name = self.stage, backup.topic.name
+        stage.away.add(name)
+        stage.restoring.add(name)
+        self.model.restoring[name] = backup
+        await _delete(self, client, backup.topic)
+
+        async def bring_back() -> None:
+            try:
+                await restore(client, self._shelf, snapshot=backup.snapshot, topics=[name])
+            except TopicExists:
+                found = self.model.living(name)
+                if not found or found[0].image.config.restoring:
+                    raise  # unless the last attempt has done it all, and did not hear of it
+
+        await self.insist(bring_back)
+        for restored in self.model.living(name):
+            got = {entry.origin for log in restored.logs for entry in log.entries.values()}
+            if lacking := [entry for entry in backup.entries.values() if entry not in got]:
+                raise Anomaly("restore-differs", f"{restored} lacks {lacking[0]}")
+        stage.restoring.remove(name)
+        stage.away.remove(name)
+
+
+def _records(data: bytes, topic: Topic, partition: int) -> Iterator[Record[bytes | None, bytes | None]]:
+    at = 0
+    while at < len(data):
+        header = parse_header(data, at)
+        if not header.attributes & Attributes.CONTROL:
+            yield from decode_batch(parse_batch(data[at : at + header.size_bytes])).records(
+                topic.name, partition
+            )
+        at += header.size_bytes

@@ -1,0 +1,280 @@
+"""The one model of the mixed world: what every log has had, and what every program has done and been told.
+
+Logs are kept whole here, also where retention, compaction or a deletion has taken their records from the
+brokers. Programs say what they are about to write, and what they were given. Each write has a value that no
+other has, by which it is found in the logs. `judge` says whether all this fits together.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from math import inf
+from typing import Any, NamedTuple
+
+from millpond.wire.errors import MillpondError, Outcome
+from tests.sim.cluster.world import Anomaly
+
+
+class Told(enum.Enum):
+    """What a program knows of a write or of a transaction."""
+
+    DONE = "done"
+    NOT_DONE = "not done"
+    UNKNOWN = "unknown"
+
+    @classmethod
+    def by(cls, error: MillpondError) -> Told:
+        """What this error says."""
+        return cls.NOT_DONE if error.outcome is Outcome.NOT_WRITTEN else cls.UNKNOWN
+
+
+@dataclass(eq=False)
+class Act:
+    """What a program wants to count as a whole: a transaction, or one write outside of any."""
+
+    name: str
+    is_transaction: bool
+    told: Told = Told.UNKNOWN
+    told_at: float = inf
+    """When the program heard of it, or died."""
+    ending_at: float = inf
+    """When its block was left."""
+    writes: list[Write] = field(default_factory=list)
+    features: set[str] = field(default_factory=set)
+
+    def __repr__(self) -> str:
+        return f"<{self.name}: told {self.told.value}>"
+
+    @property
+    def marks(self) -> set[bool]:
+        """What markers say of it: whether it is committed."""
+        parts = (entry.part for write in self.writes for entry in write.entries)
+        return {part.is_committed for part in parts if part is not None and part.is_committed is not None}
+
+    @property
+    def counts(self) -> bool | None:
+        """Whether it has taken effect. None: nobody can say."""
+        if marks := self.marks:
+            return True in marks
+        return None if self.told is Told.UNKNOWN else self.told is Told.DONE
+
+
+@dataclass(eq=False)
+class Write:
+    """A record that a program has sent or scheduled, to the topic that had this name."""
+
+    name: bytes
+    topic: str
+    act: Act
+    at: float
+    is_scheduled: bool = False
+    topic_id: bytes | None = None
+    """Of a scheduled one: the topic that its client knew by that name all the while, if there is one."""
+    table_key: bytes | None = None
+    """Of a change of a table in a transaction. Only the last one of each key need be written."""
+    cancelled: Told = Told.NOT_DONE
+    entries: list[Entry] = field(default_factory=list)
+    """Where it is in logs, but for copies that were restored."""
+
+    def __repr__(self) -> str:
+        return f"<{self.name.decode()} to {self.topic} of {self.act}>"
+
+
+@dataclass(eq=False)
+class Part:
+    """What a transaction has in one log."""
+
+    first_offset: int
+    is_committed: bool | None = None
+
+
+@dataclass(eq=False)
+class Entry:
+    """A record below the high watermark of a log."""
+
+    log: Log
+    offset: int
+    key: bytes
+    value: bytes | None
+    write: Write
+    part: Part | None
+    at: float
+    origin: Entry | None = None
+    """That of which it is a restored copy."""
+
+    def __repr__(self) -> str:
+        return f"<{self.log}@{self.offset} {self.key.decode()}: {self.write}>"
+
+    @property
+    def is_visible(self) -> bool:
+        """Whether readers may have it."""
+        return self.part is None or self.part.is_committed is True
+
+    def lineage(self) -> Iterator[Entry]:
+        """It, and all that it is a copy of."""
+        entry: Entry | None = self
+        while entry is not None:
+            yield entry
+            entry = entry.origin
+
+
+@dataclass(eq=False)
+class Log:
+    """A partition. `start`: the furthest that any leader's log has begun."""
+
+    topic: Topic
+    number: int
+    start: int = 0
+    end: int = 0
+    entries: dict[int, Entry] = field(default_factory=dict)
+    by_key: dict[bytes, list[Entry]] = field(default_factory=dict)
+    open: dict[tuple[int, int], Part] = field(default_factory=dict)
+    """By producer id and epoch."""
+
+    def __repr__(self) -> str:
+        return f"{self.topic}-{self.number}"
+
+    def after(self, entry: Entry) -> list[Entry]:
+        """The later records with its key, unless they are known to be aborted."""
+        return [
+            later
+            for later in self.by_key[entry.key]
+            if later.offset > entry.offset and (later.part is None or later.part.is_committed is not False)
+        ]
+
+
+@dataclass(eq=False)
+class Topic:
+    """A topic, from its making to its deletion. Another one may have its name later."""
+
+    id: bytes
+    name: str
+    made_at: float
+    deleted_at: float = inf
+    image: Any = None
+    """As the metadata have it, or had it last."""
+    logs: list[Log] = field(default_factory=list)
+    restored_from: Backup | None = None
+    features: set[str] = field(default_factory=set)
+    """Those that have had an effect on it."""
+
+    def __repr__(self) -> str:
+        return f"{self.name}.{self.id.hex()[:4]}"
+
+    @property
+    def is_deleted(self) -> bool:
+        return self.deleted_at < inf
+
+    @property
+    def is_compacted(self) -> bool:
+        return bool(self.image.config.cleanup_policy != "delete")
+
+    @property
+    def forgets_deletions(self) -> bool:
+        """Whether a reader may miss that a key was deleted."""
+        return (
+            self.is_compacted and not self.image.config.delete_retention_ms and "growth" not in self.features
+        )
+
+
+class Backup(NamedTuple):
+    """What a snapshot has of a topic."""
+
+    snapshot: str
+    topic: Topic
+    began_at: float
+    entries: dict[tuple[int, int], Entry]
+    """By partition and offset."""
+    ends: tuple[int, ...]
+
+
+@dataclass(eq=False)
+class Team:
+    """A consumer group, or the workers of a queue: together they are to do every record of their topics."""
+
+    name: str
+    topics: tuple[str, ...]
+    is_queue: bool
+    is_transactional: bool
+    starts_at_end: bool = False
+    hears_of_gaps: bool = False
+    began_at: float = inf
+    """From when on the cluster is known to have stored where it began."""
+    done: dict[Entry, list[Act]] = field(default_factory=dict)
+    gaps: list[tuple[Log, range]] = field(default_factory=list)
+    """The offsets that it was told it has missed."""
+
+    @property
+    def feature(self) -> str:
+        return "queues" if self.is_queue else "groups"
+
+
+class Model:
+    """See the module."""
+
+    def __init__(self, now: Callable[[], float]) -> None:
+        self.now = now
+        self.topics: dict[bytes, Topic] = {}
+        self.acts: list[Act] = []
+        self.writes: dict[bytes, Write] = {}
+        self.teams: list[Team] = []
+        self.given: dict[Entry, str] = {}
+        """Whatever a reader was given, with one who was."""
+        self.owed_until = inf
+        """Teams end at some time. A write whose outcome was unknown may come later."""
+        self.restoring: dict[str, Backup] = {}
+        """What a topic of this name comes from, if a restore makes it."""
+
+    def living(self, name: str | None = None) -> list[Topic]:
+        """The topics that exist, or that of this name."""
+        return [each for each in self.topics.values() if not each.is_deleted and name in (None, each.name)]
+
+    def act(self, who: str, *, is_transaction: bool = False) -> Act:
+        """A program begins one."""
+        self.acts.append(Act(f"{who}/{len(self.acts)}", is_transaction))
+        return self.acts[-1]
+
+    def tell(self, act: Act, told: Told) -> None:
+        """That is all that its program will know."""
+        act.told, act.told_at = told, self.now()
+
+    def write(
+        self, act: Act, topic: str, *, deletes: bytes | None = None, is_scheduled: bool = False
+    ) -> Write:
+        """A program is about to write. The name of the result is its value, unless it `deletes` a key, which
+        happens to each key once at most.
+        """
+        name = f"{act.name}.{len(act.writes)}".encode() if deletes is None else name_of(deletes, None)
+        assert name not in self.writes, "each has a name of its own"
+        write = self.writes[name] = Write(name, topic, act, self.now(), is_scheduled)
+        act.writes.append(write)
+        return write
+
+    def entry(self, who: str, topic_id: bytes | None, record: Any) -> Entry:
+        """A reader was given this record, of the topic with this id if that is known. Raises Anomaly."""
+        entry = self.find(who, topic_id, record)
+        self.given[entry] = who
+        return entry
+
+    def find(self, who: str, topic_id: bytes | None, record: Any) -> Entry:
+        """As `entry`, for one who may also have what is not committed."""
+        for topic in reversed(self.topics.values()):
+            if topic.name == record.topic and topic_id in (None, topic.id):
+                logs = topic.logs[record.partition : record.partition + 1]
+                entry = logs[0].entries.get(record.offset) if logs else None
+                if entry is not None and entry.write.name == name_of(record.key, record.value):
+                    return entry
+        raise Anomaly("phantom-read", f"{who} was given {record}, which no log has there")
+
+    def did(self, team: Team, entry: Entry, act: Act) -> None:
+        """A member has done a record, if that act counts."""
+        team.done.setdefault(entry, []).append(act)
+        act.features.add(team.feature)
+        entry.log.topic.features |= {team.feature, *(["transactions"] if act.is_transaction else [])}
+
+
+def name_of(key: bytes, value: bytes | None) -> bytes:
+    """That of the write which a record is. Values are padded with spaces, so that segments fill."""
+    return b"no " + key if value is None else bytes(value).rstrip()

@@ -1,0 +1,452 @@
+"""Planted bugs: production code with one thing wrong, which the judge has to find by name.
+
+Each comes with a story that makes it likely to show. That story is clean without it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from typing import Any, Final
+from unittest.mock import patch
+
+import millpond.consumer
+import millpond.table
+from millpond._core.consumer.share import Share
+from millpond._core.scopes import Scope
+from millpond._core.table_values import TableValues
+from millpond._transport.admin import topics as topic_calls
+from millpond._transport.admin.offsets import list_offsets
+from millpond._transport.backup import calls as backup_calls
+from millpond._transport.backup.cut import Cut
+from millpond._transport.consumer.beginnings import Beginnings
+from millpond._transport.consumer.binding import Binding
+from millpond._transport.consumer.group_end import GroupEnd
+from millpond._transport.producer.pipeline import Pipeline
+from millpond._transport.producer.transactional import Transactional
+from millpond.table import Table
+from millpond.transaction import Transaction
+from millpond.wire.errors import InvalidRequest, ProducerFenced
+from millpond_broker.coordinators.lane import Lane
+from millpond_broker.coordinators.transactions import Transactions
+from millpond_broker.core.groups import rebalance
+from millpond_broker.core.metadata import topics
+from millpond_broker.core.storage.compaction import Compaction
+from millpond_broker.core.transactions import machine, state
+from millpond_broker.core.transactions.log import LogTransactions
+from millpond_broker.replication.partition import Partition
+from millpond_broker.serving import admin_topics, fetch
+from millpond_broker.storage import log_cleaning
+from tests.sim.mixed.run import MixedReport, run
+from tests.sim.mixed.stories import (
+    Story,
+    a_week_passes,
+    coordinators_die_as_they_decide,
+    members_come_and_go,
+    story,
+    the_backup_is_slow,
+)
+
+Change = tuple[Any, str, Any]
+"""A class or module, an attribute of it, and what is put there."""
+
+
+@dataclass(frozen=True)
+class Mutant:
+    """See the module. `anomalies`: the names by which it may be found. `found_by`: a seed that did."""
+
+    name: str
+    anomalies: tuple[str, ...]
+    changes: tuple[Change, ...]
+    story: Story
+    found_by: int = 0
+
+    def run(self, seed: int) -> MixedReport:
+        """One seed of its story."""
+        with ExitStack() as stack:
+            for change in self.changes:
+                stack.enter_context(patch.object(*change))
+            return run(self.story(seed))
+
+
+def around(owner: Any, attribute: str, wrong: Any) -> Change:
+    """`wrong` is called in place of a function, and gets that before its arguments."""
+    sound = getattr(owner, attribute)
+    return owner, attribute, lambda *arguments, **options: wrong(sound, *arguments, **options)
+
+
+def _nothing(*_arguments: Any, **_options: Any) -> None:
+    return
+
+
+async def _nothing_awaited(*_arguments: Any, **_options: Any) -> dict[Any, Any]:
+    return {}
+
+
+# --- a transaction keeps all that was named in it -------------------------------------------------------
+
+
+def _last_of_each(parts: Iterable[state.Part]) -> tuple[state.Part, ...]:
+    return tuple({(part.topic_id, part.group): part for part in parts}.values())
+
+
+async def _leaves_quietly(sound: Any, self: Any, kind: Any, *rest: Any) -> None:
+    if kind is not None or self._transactional.has_open(self._writes):
+        await sound(self, kind, *rest)
+    self._draft.is_open = False
+
+
+def _trims_what_is_open(sound: Any, self: Any, before_offset: int) -> Any:
+    with patch.object(Partition, "stable_end", property(lambda each: each.high_watermark)):
+        return sound(self, before_offset)
+
+
+def _takes_from_anybody(sound: Any, self: Any, *arguments: Any) -> Any:
+    with patch.object(Scope, "has_caller", True):
+        return sound(self, *arguments)
+
+
+def _fences_the_forgotten(sound: Any, **facts: Any) -> Any:
+    return ProducerFenced(producer_id=0, epoch=0) if facts["reason"] == machine._FORGOTTEN else sound(**facts)
+
+
+def _forgets_commits(sound: Any, self: Any, transaction: Any, answer: Any, *, is_committed: bool) -> bool:
+    return is_committed or sound(self, transaction, answer, is_committed=False)
+
+
+async def _under_a_new_name(sound: Any, self: Any, batch: Any) -> Any:
+    return await sound(self, await self._renamed(batch))
+
+
+_ABORTS: Final = story("transactions", aborts=0.5, reporters=1, reporter_rests=0.3)
+
+TRANSACTIONS: Final = (
+    Mutant(
+        "a transaction keeps one partition of each queue",
+        ("job-twice",),
+        ((state, "merged", _last_of_each),),
+        story("transactions", "queues", seconds=5, partitions=3, then=coordinators_die_as_they_decide),
+    ),
+    Mutant(
+        "a block ends without an exception after its producer was closed",
+        ("false-commit",),
+        (around(Transaction, "__aexit__", _leaves_quietly),),
+        story("transactions", closes=0.5),
+    ),
+    Mutant(
+        "retention passes an open transaction",
+        ("cut-transaction",),
+        ((LogTransactions, "kept_from", lambda _self, high_watermark, _now_ms: high_watermark),),
+        story("transactions", "retention", retains=0, lingers=1, lingers_for=2.0, writer_rests=0.1),
+    ),
+    Mutant(
+        "a trim passes an open transaction",
+        ("cut-transaction",),
+        (around(Partition, "trim", _trims_what_is_open),),
+        story("transactions", "trimming", trims_to="end", trimming_every=0.3, lingers=1, lingers_for=1.0),
+    ),
+    Mutant(
+        "what another task sends joins the open transaction",
+        ("lost-write",),
+        (around(Pipeline, "check_writable", _takes_from_anybody),),
+        story("transactions", has_company=1, aborts=0.7),
+    ),
+    Mutant(
+        "a transaction schedules at once",
+        ("schedule-undone",),
+        ((Transactional, "staging", _nothing),),
+        story("transactions", "schedules", schedulers=0, aborts=0.7),
+    ),
+    Mutant(
+        "a transaction commits into a topic that was deleted",
+        ("commit-into-nothing",),
+        ((Transactions, "has_topics", lambda _self, _topic_ids: True),),
+        story("transactions", "deletion", seconds=3, deletion_every=0.5, lingers=1, lingers_for=2.5),
+    ),
+    Mutant(
+        "a producer whose id was forgotten is fenced",
+        ("false-fence",),
+        (around(machine, "TransactionAborted", _fences_the_forgotten),),
+        story("transactions", seconds=7, writers=0, transactor_rests=4.0, then=a_week_passes),
+    ),
+    Mutant(
+        "aborted records are read (rule 21)",
+        ("aborted-read",),
+        ((LogTransactions, "is_aborted", lambda _self, _header: False),),
+        _ABORTS,
+    ),
+    Mutant(
+        "readers do not wait for open transactions (rule 21)",
+        ("aborted-read",),
+        ((Partition, "stable_end", property(lambda self: self.high_watermark)),),
+        story("transactions", "groups", alone_too=True, aborts=0.5),
+    ),
+    Mutant(
+        "partitions are not told of a commit (rule 20)",
+        ("false-commit", "lost-write", "torn-transaction"),
+        (around(Partition, "mark", _forgets_commits),),
+        story("transactions", seconds=1),
+    ),
+    Mutant(
+        "scheduled messages are posted again under another producer id (rule S1)",
+        ("schedule-repeated",),
+        (around(Lane, "_send", _under_a_new_name),),
+        story("schedules", seconds=6, faults=("kill", "delay"), writers=0, scheduler_rests=0.03),
+    ),
+)
+
+# --- nothing is committed that was not processed --------------------------------------------------------
+
+
+def _goes_on_after_aborts(self: Any, _producer: Any, _writes: Any) -> None:
+    self._staged_in, self._staged = None, {}
+
+
+def _forgets_what_it_gave_up(sound: Any, self: Any, *arguments: Any) -> None:
+    sound(self, *arguments)
+    self.has_forfeited = False
+
+
+def _commits_by_itself(sound: Any, self: Any, *arguments: Any, **options: Any) -> None:
+    sound(self, *arguments, **options)
+    self.is_auto = True
+
+
+async def _stores_no_beginning(sound: Any, self: Any, committed: Any) -> Any:
+    found = await sound(self, committed)
+    return {each: begin._replace(is_known=not begin.is_floating) for each, begin in found.items()}
+
+
+GROUPS: Final = (
+    Mutant(
+        "a bound consumer does not go back at an abort",
+        ("skipped",),
+        ((Binding, "has_aborted", _goes_on_after_aborts),),
+        story("transactions", "groups", aborts=0.5),
+    ),
+    Mutant(
+        "an abort before commit_offsets is forgotten",
+        ("skipped",),
+        (around(Binding, "asked", lambda _sound, self: self._aborted.clear()),),
+        story("transactions", "groups", offsets="last", aborts=0.5),
+    ),
+    Mutant(
+        "a partition moves in the middle of a transaction",
+        ("processed-twice",),
+        ((Binding, "holds", lambda *_: False), around(Share, "release", _forgets_what_it_gave_up)),
+        story("transactions", "groups", seconds=3, polls=8, then=members_come_and_go),
+    ),
+    Mutant(
+        "a bound consumer commits by itself",
+        ("skipped", "processed-twice"),
+        (around(Binding, "bind", _commits_by_itself),),
+        story("transactions", "groups", seconds=3, polls=8, closes=0.7),
+    ),
+    Mutant(
+        "what a cancelled task had in hand is committed",
+        ("skipped",),
+        ((Share, "put_back", Share.finish_all),),
+        story("groups", stays=0.5, stays_away=0.1, works_for=0.1),
+    ),
+    Mutant(
+        "a group that starts at the end skips the beginning of new partitions",
+        ("skipped",),
+        ((rebalance, "_grown", lambda *_: ()),),
+        story("groups", "growth", seconds=5, starts_at_the_end=True, members=1, stays=1.0, stays_away=2.5),
+    ),
+    Mutant(
+        "where a group began in a quiet partition is not stored",
+        ("silent-gap",),
+        (around(Beginnings, "_find", _stores_no_beginning),),
+        story(
+            *("groups", "trimming"),
+            seconds=5,
+            partitions=3,
+            hears_of_gaps=True,
+            members=1,
+            stays=0.8,
+            stays_away=9.0,
+            writer_rests=1.0,
+            trims_to="end",
+            trimming_every=0.2,
+        ),
+    ),
+)
+
+# --- the end has one meaning ----------------------------------------------------------------------------
+
+
+async def _only_by_offsets(self: Any, partitions: list[Any]) -> set[Any]:
+    committed = await self._ask_group(partitions) or {}
+    return {each for each, position in committed.items() if position.next_offset >= self.stops[each]}
+
+
+ENDS: Final = (
+    Mutant(
+        "a reader stops at the first open transaction",
+        ("short-read",),
+        ((millpond.consumer, "find_ends", list_offsets),),
+        story("transactions", lingers=1, lingers_for=1.0, reporters=1, reporter_rests=0.3),
+    ),
+    Mutant(
+        "a backup does not read on when compaction has passed its end",
+        ("backup-lacks",),
+        ((Cut, "check", _nothing),),
+        story(
+            *("backup", "compaction"),
+            seconds=4,
+            partitions=1,
+            writer_rests=0.05,
+            compaction_every=0.1,
+            backup_every=0.3,
+            backup_stands_still=0.5,
+        ),
+    ),
+    Mutant(
+        "a backup leaves out partitions that were added while it began",
+        ("torn-backup",),
+        ((backup_calls, "read_grown", _nothing_awaited),),
+        story(
+            *("transactions", "backup", "growth"),
+            partitions=1,
+            polls=3,
+            writers=0,
+            transactor_rests=0.1,
+            backup_every=0.05,
+            backup_stands_still=0.0,
+            growth_every=0.3,
+            then=the_backup_is_slow,
+        ),
+    ),
+    Mutant(
+        "markers count as records in a gap",
+        ("false-gap",),
+        ((fetch, "hidden_in", lambda _partition: lambda _start, _end: 0),),
+        story(
+            *("transactions", "groups", "trimming"),
+            seconds=4,
+            alone_too=True,
+            hears_of_gaps=True,
+            writers=0,
+            aborts=0.7,
+            stays=0.6,
+            stays_away=0.8,
+            trims_to="end",
+            trimming_every=0.2,
+        ),
+    ),
+    Mutant(
+        "markers count as records in the lag",
+        ("false-lag",),
+        ((LogTransactions, "count_hidden", lambda _self, _start, _end: 0),),
+        story("transactions", "groups", seconds=1, writers=0),
+    ),
+    Mutant(
+        "members wait for each other to commit markers",
+        ("no-end",),
+        ((GroupEnd, "_done", _only_by_offsets),),
+        story("transactions", "groups", seconds=1, writers=0, reads_as_a_group=1),
+    ),
+)
+
+# --- compaction has guards ------------------------------------------------------------------------------
+
+
+def _removes_deletions_at_once(sound: Any, self: Any, batch: Any) -> Any:
+    with patch.object(self, "_rules", replace(self._rules, settled_below=1 << 62)):
+        return sound(self, batch)
+
+
+COMPACTION: Final = (
+    Mutant(
+        "a topic with a work queue can be compacted",
+        ("job-lost",),
+        ((topics, "check_no_queue", _nothing), (admin_topics, "check_no_queue", _nothing)),
+        story(
+            "queues",
+            "compaction",
+            seconds=3,
+            alters=1,
+            compaction_every=0.3,
+            writer_rests=0.05,
+            works_for=1.5,
+        ),
+    ),
+    Mutant(
+        "a table takes the keys of a topic that has grown in any order",
+        ("stale-table",),
+        ((TableValues, "counts", lambda *_: True),),
+        story("compaction", "growth", seconds=3, compacted_at_once=False, growth_every=1.0, writer_rests=0.1),
+    ),
+    Mutant(
+        "only leaders are compacted by command",
+        ("not-erased",),
+        ((topic_calls, "_compact_followers", _nothing_awaited),),
+        story("compaction", seconds=1, writer_rests=0.1, compaction_every=9.0),
+    ),
+    Mutant(
+        "nothing bounds how long an old value stays",
+        ("not-erased",),
+        ((log_cleaning, "is_sweep_due", lambda *_: False),),
+        story("compaction", seconds=1, writer_rests=0.1, compaction_every=9.0, erases_within=2000),
+    ),
+    Mutant(
+        "deletions go before every replica has them (rule 43)",
+        ("compacted-returned",),
+        (around(Compaction, "_left", _removes_deletions_at_once),),
+        story(
+            "compaction",
+            seconds=6,
+            faults=("kill",),
+            partitions=1,
+            replicas=3,
+            keeps_deletions=0,
+            writer_rests=0.1,
+            compaction_every=0.1,
+        ),
+    ),
+)
+
+# --- the right program is the short one -----------------------------------------------------------------
+
+
+async def _one_at_a_time(sound: Any, self: Any, *arguments: Any) -> Any:
+    if self.is_open:
+        raise InvalidRequest(reason="a producer has one transaction at a time")
+    return await sound(self, *arguments)
+
+
+PROGRAMS: Final = (
+    Mutant(
+        "a table lacks what its own program has committed",
+        ("stale-table",),
+        ((Table, "_take_own", _nothing),),
+        story("transactions", "tables", tablers=0),
+    ),
+    Mutant(
+        "a table catches up only to the first open transaction",
+        ("stale-table",),
+        ((millpond.table, "find_ends", list_offsets),),
+        story(
+            "transactions",
+            "tables",
+            seconds=3,
+            polls=3,
+            transactors=2,
+            opens_the_table_again=0,
+            tabler_sets=0,
+            lingers=1,
+            lingers_for=1.0,
+            writer_rests=0.1,
+        ),
+    ),
+    Mutant(
+        "the transaction of a second task is refused",
+        ("refused",),
+        (around(Transactional, "begin", _one_at_a_time),),
+        story("transactions", style="tasks"),
+    ),
+)
+
+MUTANTS: Final = (*TRANSACTIONS, *GROUPS, *ENDS, *COMPACTION, *PROGRAMS)

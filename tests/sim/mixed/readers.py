@@ -1,0 +1,192 @@
+"""Programs that read without transactions: members of a group, workers, reports that stop at the end, and
+tables.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Any, Final
+
+from millpond.client import Client
+from millpond.consumer import Consumer
+from millpond.wire.errors import MillpondError, OffsetOutOfRange
+from millpond.wire.record import TopicPartition
+from millpond.worker import Message
+from tests.sim.cluster.world import Anomaly
+from tests.sim.mixed.judge import acknowledged, judge_gap, judge_read, judge_table
+from tests.sim.mixed.model import Entry, Team, Told, Topic
+from tests.sim.mixed.stage import POLL_SECONDS, SESSION_SECONDS, Phase, Program, Stage
+from tests.sim.mixed.writers import Writing
+
+RETRIES: Final = (0.1,) * 30
+"""So many that no message becomes a dead letter."""
+WORK_SECONDS: Final = 0.02
+
+
+class Teammate(Program):
+    """It does each record at least once, together with the others."""
+
+    last_phase = Phase.FINISHING
+
+    def __init__(self, stage: Stage, name: str, team: Team) -> None:
+        super().__init__(stage, name)
+        self.team = team
+        self._act = self.model.act(name)
+        self.model.tell(self._act, Told.DONE)
+
+    async def do(self, entry: Entry) -> None:
+        """Work on a record."""
+        if self.stage.phase is Phase.BUSY:
+            await asyncio.sleep(self.random.uniform(0, 2 * self.habit("works for", WORK_SECONDS)))
+        if not self.owner.is_dead:
+            self.model.did(self.team, entry, self._act)
+
+
+class Member(Teammate):
+    """It polls in a task. Now and then it cancels that, as a service does when it shuts down, and stays away
+    for a while.
+    """
+
+    async def once(self, client: Client) -> None:
+        team = self.team
+        if self.may_work(team):
+            async with client.consumer(
+                *team.topics,
+                group=team.name,
+                start="end" if team.starts_at_end else "beginning",
+                on_gap="raise" if team.hears_of_gaps else "warn",
+                commit_interval=0.3,
+                session_timeout=SESSION_SECONDS,
+            ) as consumer:
+                await self._read_for_a_while(consumer)
+        if self.stage.phase is Phase.BUSY or not self.may_work(team):
+            await self.rest(self.habit("stays away", 0.1, 2.0))
+
+    async def _read_for_a_while(self, consumer: Consumer[Any, Any]) -> None:
+        until = self.model.now() + self.habit("stays", 1.0, 4.0, 20.0) * self.random.uniform(0.5, 1.5)
+        reading = asyncio.create_task(self._read(consumer))
+        try:
+            while self.may_work(self.team) and not reading.done():
+                if self.stage.phase is Phase.BUSY and self.model.now() >= until:
+                    break
+                await asyncio.wait((reading,), timeout=POLL_SECONDS)
+        finally:
+            reading.cancel()
+            with suppress(asyncio.CancelledError):
+                await reading
+
+    async def _read(self, consumer: Consumer[Any, Any]) -> None:
+        while True:
+            try:
+                records = await consumer.poll(20, POLL_SECONDS)
+            except OffsetOutOfRange as gap:
+                await self._pass_over(consumer, gap)
+                continue
+            for entry in [self.given(record, consumer) for record in records]:
+                await self.do(entry)
+            await self._note_beginning(consumer)
+
+    async def _note_beginning(self, consumer: Consumer[Any, Any]) -> None:
+        """A member that has read all partitions has committed: the cluster knows where the group began."""
+        topics = [topic for topic in self.model.living() if topic.name in self.team.topics]
+        wanted = {(topic.name, log.number) for topic in topics for log in topic.logs}
+        if self.team.began_at > self.model.now() and wanted == set(consumer.assignment):
+            await consumer.commit()
+            self.team.began_at = min(self.team.began_at, self.model.now())
+
+    async def _pass_over(self, consumer: Consumer[Any, Any], gap: OffsetOutOfRange) -> None:
+        cursor = consumer._fetcher.cursors.get(TopicPartition(gap.topic, gap.partition))
+        if cursor is None or gap.offset >= gap.log_start:
+            raise gap
+        log = self.model.topics[cursor.topic_id].logs[gap.partition]
+        judge_gap(self.team, log, range(gap.offset, gap.log_start))
+        self.world.count("gaps")
+        await consumer.seek(gap.topic, gap.partition, offset=gap.log_start)
+
+
+class Hand(Teammate):
+    """A worker whose handler acknowledges by returning."""
+
+    async def once(self, client: Client) -> None:
+        team = self.team
+        if not self.may_work(team):
+            await self.rest(POLL_SECONDS)
+            return
+        async with client.worker(*team.topics, group=team.name, concurrency=5, retries=RETRIES) as worker:
+            running = asyncio.create_task(worker.run(self._handle))
+            while self.may_work(team) and not running.done():
+                await asyncio.wait((running,), timeout=POLL_SECONDS)
+            await worker.close()
+            await running
+
+    async def _handle(self, message: Message[Any, Any]) -> None:
+        try:
+            entry = self.given(message)
+        except Anomaly as found:  # the worker would take it for a failure of the message
+            self.world.client_failed(self.owner, found)
+        else:
+            await self.do(entry)
+
+
+async def report(program: Program, client: Client, topic: Topic) -> None:
+    """Read a topic up to its end, as `millpond consume` does. Raises Anomaly."""
+    promised, got = acknowledged(topic, program.model.now()), set[Entry]()
+    async with client.consumer(
+        topic.name, stop="end", buffer_bytes=program.habit("buffer", 2000, 1 << 20)
+    ) as made:
+        async for record in made:
+            entry = program.given(record, made)
+            if entry in got:
+                raise Anomaly("duplicate", f"{program.name} is given {entry} again")
+            got.add(entry)
+            if program.stage.phase is Phase.BUSY and program.chance("dawdles", 0.03):
+                await asyncio.sleep(0.5)
+    if not topic.is_deleted:
+        judge_read("short-read", program.name, promised, got)
+        program.world.count("reports")
+
+
+class Reporter(Program):
+    """It reads one topic after the other up to its end."""
+
+    async def once(self, client: Client) -> None:
+        await self.rest(self.habit("reporter rests", 2.0))
+        topic = self.known(client, self.random.choice(list(self.stage.topics)))
+        if topic is not None and self.goes_on:
+            await report(self, client, topic)
+
+
+class Tabler(Writing):
+    """It has a table, which it changes, and lets catch up with what others have written."""
+
+    async def once(self, client: Client) -> None:
+        await self.rest(0.5)
+        topic = self.known(client, self.random.choice(self.stage.compacted))
+        if topic is None or not topic.is_compacted:
+            return
+        promised = acknowledged(topic, self.model.now())
+        async with client.table(topic.name) as table:
+            while not topic.is_deleted:
+                judge_table(self.name, topic, promised, table)
+                if table:
+                    topic.features.add("tables")
+                await self.rest(0.7)
+                if not self.goes_on or self.chance("opens the table again", 0.2):
+                    return
+                if self.chance("tabler sets", 0.5):
+                    promised = await self._change(table)
+                else:
+                    promised = acknowledged(topic, self.model.now())
+                    await table.catch_up()
+
+    async def _change(self, table: Any) -> list[Entry]:
+        act = self.model.act(self.name)
+        write, key, value = self.draft(act, table.topic)
+        try:
+            await (table.delete(key) if value is None else table.set(key, value))
+        except MillpondError as error:
+            self.model.tell(act, Told.by(error))
+            raise
+        self.model.tell(act, Told.DONE)
+        return write.entries

@@ -1,0 +1,216 @@
+"""One run of the mixed world from one seed: features, faults, and the judgement."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from random import Random
+from typing import Any, Final
+from unittest.mock import patch
+
+from millpond._transport import at_exit
+from millpond_broker.coordinators import transactions
+from millpond_broker.core.storage import compaction
+from millpond_broker.replication import cleaner
+from millpond_broker.storage import log_cleaning
+from tests.sim.cluster.covered import covering
+from tests.sim.cluster.group import small_coordinators
+from tests.sim.cluster.nemesis import Mix, Nemesis
+from tests.sim.cluster.run import ALL_FAULTS, HEAL_SECONDS, MANY_EVERY, START_SECONDS, Report
+from tests.sim.cluster.sdk import installed
+from tests.sim.cluster.world import Anomaly, World, running
+from tests.sim.loop import Failed, Idle, Livelock, SimLoop
+from tests.sim.mixed import features, judge
+from tests.sim.mixed.inspection import Inspector
+from tests.sim.mixed.keepers import Founder
+from tests.sim.mixed.model import Told
+from tests.sim.mixed.stage import Phase, Stage
+
+RUN_SECONDS: Final = 8.0
+"""Of faults."""
+CALM_EVERY: Final = 10
+"""In one run of so many, no faults strike brokers."""
+PATIENCE_SECONDS: Final = 45.0
+"""For which teams may get nothing done once faults have ended. Clocks may be half a minute apart."""
+LOOK_SECONDS: Final = 0.25
+LINGER_SECONDS: Final = 1.0
+"""For what comes twice, or should not come."""
+
+
+@dataclass(frozen=True)
+class Plan:
+    """What to run. None: drawn from the seed."""
+
+    seed: int
+    seconds: float = RUN_SECONDS
+    features: tuple[str, ...] | None = None
+    mix: Mix | None = None
+    habits: Mapping[str, Any] = field(default_factory=dict)
+    """See `Stage`."""
+    story: Callable[[Stage], None] | None = None
+    """Called as the programs begin, to bring about more."""
+    patience_seconds: float = PATIENCE_SECONDS
+
+
+@dataclass(frozen=True)
+class MixedReport(Report):
+    """What came of it."""
+
+    met: Counter[features.Meeting] = field(default_factory=Counter)
+
+
+class Run:
+    """The world of one plan, and everybody in it."""
+
+    def __init__(self, plan: Plan, world: World) -> None:
+        self._plan = plan
+        self._world = world
+        chosen = features.drawn(plan.seed) if plan.features is None else features.whole(plan.features)
+        self.stage = Stage(world, chosen, dict(plan.habits))
+        self._nemesis = Nemesis(world, plan.mix or _mix_of(plan.seed))
+        self._nemesis.on_client_crash = self._crash_one
+        world.may_be_logged = self._is_table_of_deleted
+
+    def play(self) -> None:
+        """Raises Anomaly."""
+        stage, world = self.stage, self._world
+        world.note(f"features {sorted(stage.features)}, {self._nemesis.mix}")
+        for host in world.hosts.values():
+            host.start()
+        self._until(START_SECONDS, world.is_ready, "brokers do not start")
+        features.shape(stage)
+        founder = Founder(stage)
+        self._until(START_SECONDS, lambda: founder.has_ended, "the topics are not made")
+        features.begin(stage)
+        if self._nemesis.mix.kinds:
+            self._nemesis.begin()
+        if self._plan.story is not None:
+            self._plan.story(stage)
+        world.run(self._plan.seconds)
+        self._finish()
+
+    def _finish(self) -> None:
+        stage, world = self.stage, self._world
+        self._nemesis.heal()
+        for troupe in stage.troupes:
+            troupe.stop()
+        self._enter(Phase.FINISHING)
+        self._wait_for_the_rest()
+        stage.model.owed_until = stage.model.now()
+        world.run(LINGER_SECONDS)
+        self._enter(Phase.OVER)
+        self._wait_for_the_rest()
+        inspector = Inspector(stage)
+        self._until(HEAL_SECONDS, lambda: inspector.has_ended, "the inspection does not end")
+        self._judge()
+
+    def _enter(self, phase: Phase) -> None:
+        self._world.note(f"phase {phase.name}")
+        self.stage.phase = phase
+        self._until(HEAL_SECONDS, lambda: not self._lingering() and self._world.is_whole(), "it is not well")
+
+    def _lingering(self) -> list[str]:
+        stage = self.stage
+        return [each.name for each in stage.programs if each.last_phase < stage.phase and not each.has_ended]
+
+    def _wait_for_the_rest(self) -> None:
+        """For as long as it gets less."""
+        loop, fewest, since = self._world.loop, None, 0.0
+        while True:
+            self._judge()
+            left = list(judge.outstanding(self.stage.model))
+            if not left:
+                return
+            if fewest is None or len(left) < fewest:
+                fewest, since = len(left), loop.time()
+            elif loop.time() - since > self._plan.patience_seconds:
+                raise Anomaly(left[0].name, f"{left[0].detail} ({len(left)} in all)")
+            self._world.run(LOOK_SECONDS + (loop.time() - since) / 4)
+
+    def _judge(self) -> None:
+        is_calm = not self._nemesis.mix.kinds and self._plan.story is None
+        for anomaly in judge.wrong(self.stage.model, is_calm=is_calm):
+            raise anomaly
+
+    def _until(self, seconds: float, done: Callable[[], bool], what: str) -> None:
+        world = self._world
+        until = world.loop.time() + seconds
+        while not done():
+            if world.loop.time() >= until:
+                states = [state for topic in world.image.topics.values() for state in topic.partitions]
+                raise Anomaly("stuck", f"{what} in {seconds:.0f} s: waiting {self._lingering()}, {states}")
+            world.run(0.05)
+
+    def _crash_one(self) -> None:
+        if self.stage.troupes:
+            self.stage.random.choice(self.stage.troupes).change(("die",))
+
+    def _is_table_of_deleted(self, logged: str) -> bool:
+        gone = {topic.name for topic in self.stage.model.topics.values() if topic.is_deleted}
+        return any(logged.startswith(f"table {name} is no longer updated: UnknownTopic") for name in gone)
+
+
+def _mix_of(seed: int) -> Mix:
+    random = Random(f"mix {seed}")
+    count = 0 if seed % CALM_EVERY == 0 else random.choice((1, 2, 4, len(ALL_FAULTS)))
+    return Mix(tuple(random.sample(ALL_FAULTS, count)), random.choice((0.5, 1.0, 2.0)))
+
+
+def run(plan: Plan) -> MixedReport:
+    """See the module."""
+    began = time.process_time()
+    anomaly: Anomaly | None = None
+
+    def make(loop: SimLoop) -> World:
+        lag = Random(f"lag {plan.seed}").choice((0.002, 0.05, 0.5)) if plan.mix is None else 0.002
+        is_many = plan.seed % MANY_EVERY == MANY_EVERY - 1 and plan.mix is None
+        return World(loop, plan.seed, 4 if is_many else 3, lag_seconds=lag, voters=3)
+
+    # What simulated processes leave undelivered as they end is not for this one to report at its exit.
+    forgiving = patch.object(at_exit, "lose", lambda _failed: None)
+    with forgiving, small_coordinators(plan.seed), _small(), running(make) as world, installed(world):
+        simulated, started_at = Run(plan, world), world.loop.time()
+        model = simulated.stage.model
+        try:
+            with simulated.stage.watch.installed():
+                simulated.play()
+        except Anomaly as found:
+            anomaly = found
+        except (Failed, Idle, Livelock, AssertionError) as error:
+            anomaly = Anomaly("exception", repr(error))
+        return MixedReport(
+            seed=plan.seed,
+            seconds=world.loop.time() - started_at,
+            cpu_seconds=time.process_time() - began,
+            anomaly=None if anomaly is None else anomaly.name,
+            detail="" if anomaly is None else anomaly.detail,
+            acknowledged=sum(write.act.told is Told.DONE for write in model.writes.values()),
+            fingerprint=world.fingerprint,
+            counts=dict(world.counts),
+            trace=world.told() if anomaly else [],
+            met=features.meetings(model),
+        )
+
+
+def covering_plan(directory: Path, plan: Plan) -> MixedReport:
+    """Run it, and keep in that directory which lines ran."""
+    return covering(lambda: run(plan), directory / str(plan.seed))
+
+
+@contextmanager
+def _small() -> Iterator[None]:
+    """While it lasts, brokers clean small logs, and look often for what is due."""
+    constants = (
+        (cleaner, "LOOK_SECONDS", 1.0),
+        (compaction, "DIRTY_BYTES_MIN", 2048),
+        (log_cleaning, "DIRTY_BYTES_MIN", 2048),
+        (transactions, "FORGET_SECONDS", 2.0),
+    )
+    with ExitStack() as stack:
+        for module, name, value in constants:
+            stack.enter_context(patch.object(module, name, value))
+        yield

@@ -1,0 +1,168 @@
+"""What the programs of one run share, and what they all do alike."""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import itertools
+from collections import Counter
+from collections.abc import Callable
+from math import inf
+from random import Random
+from typing import Any, Final, TypeVar
+
+from millpond._core.worker.ready import lease_of
+from millpond.client import Client
+from millpond.consumer import Consumer
+from millpond.wire.errors import MillpondError
+from millpond.wire.record import Record, TopicPartition
+from millpond.worker import Message
+from tests.sim.cluster.crowd import Crowd
+from tests.sim.cluster.invariants import Invariants
+from tests.sim.cluster.sdk import SdkProcess
+from tests.sim.cluster.world import World
+from tests.sim.mixed.model import Entry, Model, Team, Told, Topic
+from tests.sim.mixed.watch import Watch
+
+T = TypeVar("T")
+
+FIRST_HOST: Final = 100
+SESSION_SECONDS: Final = 2.0
+POLL_SECONDS: Final = 0.5
+
+
+class Phase(enum.IntEnum):
+    """How far a run is."""
+
+    BUSY = 0
+    FINISHING = 1
+    """Faults are over, and nothing new is written. Teams do what is left."""
+    OVER = 2
+
+
+class Stage:
+    """See the module. `habits`: what a story wants in place of that which programs would draw."""
+
+    def __init__(self, world: World, features: frozenset[str], habits: dict[str, Any]) -> None:
+        self.world = world
+        self.features = features
+        self.habits = habits
+        self.random = Random(f"stage {world.seed}")
+        self.model = Model(world.loop.time)
+        self.invariants = Invariants(world)
+        self.watch = Watch(world, self.model, self.invariants)
+        self.phase = Phase.BUSY
+        self.topics: dict[str, dict[str, Any]] = {}
+        """By name, the arguments with which each is made."""
+        self.compacted: list[str] = []
+        """The topics that are made compacted, or are to be altered to that."""
+        self.away: set[str] = set()
+        """Topics that are being replaced. Nobody else does that meanwhile."""
+        self.restoring: set[str] = set()
+        """Those of them which teams leave, as the manual asks."""
+        self.takers: Counter[str] = Counter()
+        """How many producers have asked for each transactional id."""
+        self.programs: list[Program] = []
+        self.troupes: list[Troupe] = []
+        self.next_host = itertools.count(FIRST_HOST).__next__
+
+    def habit(self, random: Random, name: str, *choices: T) -> T:
+        """One of these, unless the story says which."""
+        drawn = random.choice(choices)
+        return self.habits.get(name, drawn)  # type: ignore[no-any-return]  # the story knows what it is
+
+    def team(self, name: str, *, is_queue: bool, is_transactional: bool, **traits: bool) -> Team:
+        """Another one, on some of the topics that it can have."""
+        names = [each for each in self.topics if not (is_queue and each in self.compacted)]
+        topics = tuple(self.random.sample(names, self.random.randint(1, len(names))))
+        self.model.teams.append(Team(name, topics, is_queue, is_transactional, **traits))
+        return self.model.teams[-1]
+
+
+class Program(SdkProcess):
+    """A process that does `once` again and again, whatever errors it gets, until its phase is over."""
+
+    last_phase = Phase.BUSY
+
+    def __init__(self, stage: Stage, name: str) -> None:
+        super().__init__(stage.world, stage.next_host(), name)
+        self.stage = stage
+        self.model = stage.model
+        self.has_ended = False
+        stage.programs.append(self)
+        self.run(self._live)
+
+    async def once(self, client: Client) -> None:
+        """What it is there for."""
+        raise NotImplementedError
+
+    @property
+    def goes_on(self) -> bool:
+        return not self.stopping and self.stage.phase <= self.last_phase
+
+    async def _live(self, client: Client) -> None:
+        while self.goes_on:
+            try:
+                await self.once(client)
+            except* MillpondError as errors:
+                self.heard(errors.exceptions[0])
+                await self.back_off()
+        try:
+            await client.close()
+        except MillpondError as error:
+            self.heard(error)
+        self.has_ended = True
+
+    def heard(self, error: Exception) -> None:
+        """It has got an error that faults or other programs may cause."""
+        self.world.note(f"{self.name} was told {error!r}")
+        self.world.count(f"told {type(error).__name__}")
+
+    def habit(self, name: str, *choices: T) -> T:
+        """As `Stage.habit`."""
+        return self.stage.habit(self.random, name, *choices)
+
+    def chance(self, name: str, usual: float) -> bool:
+        """Whether it does that this time. A story may say how likely it is."""
+        return self.random.random() < self.stage.habits.get(name, usual)
+
+    async def rest(self, seconds: float) -> None:
+        """Wait for about so long, or until its phase is over."""
+        until = self.model.now() + self.random.uniform(0.5, 1.5) * seconds
+        while self.goes_on and (left := until - self.model.now()) > 1e-6:
+            await asyncio.sleep(min(left, POLL_SECONDS))
+
+    def may_work(self, team: Team | None) -> bool:
+        """Whether it goes on as a member of that team."""
+        return self.goes_on and (team is None or self.stage.restoring.isdisjoint(team.topics))
+
+    def known(self, client: Client, name: str) -> Topic | None:
+        """The topic that its client knows by this name."""
+        view = client.connection.view.topics.get(name)
+        return None if view is None else self.model.topics.get(view.topic_id)
+
+    def given(self, record: Record[Any, Any], by: Consumer[Any, Any] | None = None) -> Entry:
+        """It was given this record of a consumer, or this message. Raises Anomaly."""
+        if isinstance(record, Message):
+            return self.model.entry(self.name, lease_of(record).partition.topic_id, record)
+        assert by is not None, "a record comes from a consumer"
+        cursor = by._fetcher.cursors.get(TopicPartition(record.topic, record.partition))
+        return self.model.entry(self.name, None if cursor is None else cursor.topic_id, record)
+
+
+class Troupe(Crowd[Program]):
+    """Programs of one kind, which come, go, die, stand still and are cut off. `make` gets a name."""
+
+    def __init__(self, stage: Stage, kind: str, make: Callable[[str], Program]) -> None:
+        super().__init__(stage.world, Random(f"{kind} {stage.world.seed}"), stage.next_host, kind)
+        self._make_one = make
+        stage.troupes.append(self)
+
+    def _make(self, number: int) -> Program:
+        return self._make_one(f"{self._kind}{number}")
+
+    def _has_died(self, member: Program) -> None:
+        member.has_ended = True
+        for act in member.model.acts:
+            if act.told_at == inf and act.name.startswith(f"{member.name}/"):
+                member.model.tell(act, Told.UNKNOWN)

@@ -1,0 +1,102 @@
+"""Short runs with few features, in which one kind of mistake is likely to show."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from millpond_broker.core.cluster.internal_topics import TRANSACTIONS
+from millpond_broker.replication.partition import Partition
+from tests.sim.cluster.nemesis import Mix
+from tests.sim.cluster.process import BrokerHost
+from tests.sim.mixed.keepers import Archivist
+from tests.sim.mixed.run import Plan
+from tests.sim.mixed.stage import Phase, Stage
+
+WEEK_MS: Final = 8 * 86_400_000
+"""And a day."""
+DEATH_SECONDS: Final = 1.5
+"""From one death of a coordinator to the next, at least."""
+PLAIN: Final = {
+    "changes": (),
+    "reporters": 0,
+    "alone too": False,
+    "apart": False,
+    "partitions": 2,
+    "offsets": "bound",
+    "style": "loop",
+    "transactors": 1,
+    "compacted at once": True,
+    "erases within": -1,
+    "starts at the end": False,
+    "hears of gaps": False,
+    **dict.fromkeys(
+        ("takes an id", "closes", "has company", "lingers", "aborts", "alters", "reads as a group"), 0
+    ),
+}
+"""The habits of programs that do nothing unusual."""
+
+Story = Callable[[int], Plan]
+"""Makes the plan of a seed."""
+
+
+def story(
+    *features: str,
+    seconds: float = 2.0,
+    faults: tuple[str, ...] = (),
+    then: Callable[[Stage], None] | None = None,
+    **habits: Any,
+) -> Story:
+    """Programs with these habits, in whose names `_` stands for a space. `then`: see `Plan.story`."""
+    return partial(
+        Plan,
+        seconds=seconds,
+        features=features,
+        mix=Mix(faults, 0.5),
+        habits=PLAIN | {name.replace("_", " "): habit for name, habit in habits.items()},
+        story=then,
+        patience_seconds=20.0 if faults or then else 5.0,
+    )
+
+
+def coordinators_die_as_they_decide(stage: Stage) -> None:
+    """One dies when its log has grown, which is mostly by a decision of which nobody has been told yet."""
+    may_die_at = stage.model.now() + DEATH_SECONDS
+
+    def moved(host: BrokerHost, partition: Partition) -> None:
+        nonlocal may_die_at
+        is_due = stage.phase is Phase.BUSY and stage.model.now() >= may_die_at
+        if is_due and partition.topic_id == TRANSACTIONS.topic_id:
+            may_die_at = stage.model.now() + DEATH_SECONDS
+            stage.world.loop.call_later(stage.random.uniform(0.0, 0.01), host.kill)
+
+    stage.watch.on_internal = moved
+
+
+def a_week_passes(stage: Stage) -> None:
+    """For the brokers, while the programs rest."""
+
+    def jump() -> None:
+        for host in stage.world.hosts.values():
+            host.clock.skew_ms += WEEK_MS
+
+    stage.world.loop.call_later(1.0, jump)
+
+
+def the_backup_is_slow(stage: Stage) -> None:
+    """Its process runs for a moment now and then, so that much happens between two of its requests."""
+    (archivist,) = (program for program in stage.programs if isinstance(program, Archivist))
+
+    def stand_still() -> None:
+        if stage.phase is Phase.BUSY:
+            archivist.pause(0.1)
+            stage.world.loop.call_later(0.101, stand_still)
+
+    stage.world.loop.call_later(0.1, stand_still)
+
+
+def members_come_and_go(stage: Stage) -> None:
+    """Every second, so that partitions move."""
+    for second, change in enumerate(("join", "leave", "join", "leave"), start=1):
+        stage.world.loop.call_later(second, stage.troupes[-1].change, (change,))

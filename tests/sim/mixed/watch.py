@@ -1,0 +1,197 @@
+"""Fills the model with what happens in the cluster: topics as the metadata have them, and records as high
+watermarks pass them.
+
+Batches are noted as replicas append them, since faults spoil what is on disks, and compaction rewrites it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
+from unittest.mock import patch
+
+from millpond.wire.batch import Batch, decode_batch
+from millpond.wire.companions import DEAD_LETTERS
+from millpond.wire.frame import FRAME_BYTES
+from millpond.wire.header import Attributes, BatchHeader
+from millpond_broker.core.cluster.internal_topics import is_internal
+from millpond_broker.core.metadata.apply import TopicImage
+from millpond_broker.replication.partition import Partition
+from millpond_broker.storage.log import Log as StoredLog
+from tests.sim.cluster.invariants import Invariants
+from tests.sim.cluster.process import BrokerHost
+from tests.sim.cluster.world import Anomaly, World
+from tests.sim.loop import OWNER
+from tests.sim.mixed.model import Entry, Log, Model, Part, Topic, name_of
+
+ANYWHERE = 1 << 62
+
+
+class Watch:
+    """See the module. It raises Anomaly after a round."""
+
+    def __init__(self, world: World, model: Model, invariants: Invariants) -> None:
+        self.counts_compaction = True
+        """Not that of the last inspection."""
+        self.on_internal: Callable[[BrokerHost, Partition], None] = lambda *_told: None
+        """Told of the leader of an internal topic whose log or high watermark has moved."""
+        self._world = world
+        self._model = model
+        self._invariants = invariants
+        self._version = 0
+        self._asked_to_trim: dict[tuple[str, int], int] = {}
+        self._appended: dict[tuple[int, str], list[Batch]] = {}
+        """By broker and directory: what is not in the model yet."""
+        invariants.on_leader = self._leader_moved
+        world.on_round.append(self._look_at_metadata)
+        world.on_round.append(invariants.look)
+
+    @contextmanager
+    def installed(self) -> Iterator[None]:
+        """While it lasts, logs tell what they append, trim and clean."""
+        put, trim, note_cleaned = StoredLog._put, StoredLog.trim, StoredLog.note_cleaned
+
+        def putting(log: StoredLog, headers: Sequence[BatchHeader], buffers: Any, *rest: Any) -> None:
+            put(log, headers, buffers, *rest)
+            if not log.directory.name.startswith("__"):
+                self._put(log, headers, b"".join(buffers))
+
+        def trimming(log: StoredLog, log_start: int) -> None:
+            if log_start > log.log_start:
+                self._invariants.look_again(self._broker_id, log)
+            trim(log, log_start)
+
+        def cleaned(log: StoredLog, report: Any) -> None:
+            note_cleaned(log, report)
+            for topic in self._model.topics.values():
+                if report.records_removed and self.counts_compaction and topic.id.hex() in log.directory.name:
+                    topic.features.add("compaction")
+
+        with patch.multiple(StoredLog, _put=putting, trim=trimming, note_cleaned=cleaned):
+            yield
+
+    @property
+    def _broker_id(self) -> int:
+        """Of the broker whose code runs."""
+        owner = OWNER.get()
+        assert owner is not None, "some process does it"
+        return self._world.network.hosts_of[owner]
+
+    def may_trim(self, name: str, partition: int, offset: int) -> None:
+        """Somebody is about to ask for that. The request may reach a later topic of this name."""
+        self._asked_to_trim[name, partition] = max(offset, self._asked_to_trim.get((name, partition), 0))
+        for topic in self._model.topics.values():
+            self._allow_trims(topic)
+
+    def _allow_trims(self, topic: Topic) -> None:
+        is_free = topic.image.config.retention_bytes is not None or topic.restored_from is not None
+        for log in topic.logs:
+            asked = self._asked_to_trim.get((topic.name, log.number), 0)
+            self._invariants.trimmed[topic.id, log.number] = ANYWHERE if is_free else asked
+
+    # --- topics -----------------------------------------------------------------------------------------
+
+    def _look_at_metadata(self) -> None:
+        if self._version == self._world.voters.last_index:
+            return
+        self._version, image = self._world.voters.last_index, self._world.image
+        for topic in self._model.living():
+            if topic.id not in image.topics:
+                topic.deleted_at = self._model.now()
+                topic.features.add("deletion")
+        for topic_id, found in image.topics.items():
+            if not (is_internal(topic_id) or found.name.endswith(DEAD_LETTERS)):
+                self._follow(found)
+
+    def _follow(self, image: TopicImage) -> None:
+        topic = self._model.topics.get(image.topic_id)
+        if topic is None:
+            topic = self._model.topics[image.topic_id] = Topic(image.topic_id, image.name, self._model.now())
+            topic.image = image
+            if image.config.restoring:
+                topic.restored_from = self._model.restoring[image.name]
+                topic.features |= {"backup", "restore"}
+        before, topic.image = topic.image, image
+        if len(image.partitions) > len(before.partitions) or image.config.has_grown == "true":
+            topic.features.add("growth")
+        if any(
+            old.replicas != new.replicas
+            for old, new in zip(before.partitions, image.partitions, strict=False)
+        ):
+            topic.features.add("reassignment")
+        topic.logs += [Log(topic, number) for number in range(len(topic.logs), len(image.partitions))]
+        self._allow_trims(topic)
+
+    # --- records ----------------------------------------------------------------------------------------
+
+    def _put(self, log: StoredLog, headers: Sequence[BatchHeader], data: bytes) -> None:
+        batches = self._appended.setdefault((self._broker_id, log.directory.name), [])
+        while batches and batches[-1].header.next_offset > headers[0].base_offset:
+            batches.pop()  # the log was cut
+        at = 0
+        for header in headers:
+            at += FRAME_BYTES
+            batches.append(Batch(header, data[at : at + header.size_bytes]))
+            at += header.size_bytes
+
+    def _leader_moved(self, host: BrokerHost, partition: Partition) -> None:
+        topic, stored = self._model.topics.get(partition.key[0]), partition.log
+        if topic is None or stored is None:
+            self.on_internal(host, partition)
+            return
+        log = topic.logs[partition.key[1]]
+        batches = self._appended.get((host.broker_id, stored.directory.name), [])
+        while batches and batches[0].header.next_offset <= partition.high_watermark:
+            batch = batches.pop(0)
+            if batch.header.base_offset >= log.end:
+                self._take(log, batch)
+        if stored.log_start > log.start:
+            self._begins_later(log, stored.log_start, batches)
+
+    def _begins_later(self, log: Log, start: int, ahead: Sequence[Batch]) -> None:
+        log.start = start
+        topic = log.topic
+        if not topic.image.config.restoring:
+            is_asked = start <= self._asked_to_trim.get((topic.name, log.number), 0)
+            topic.features.add("trimming" if is_asked else "retention")
+        ending = {_name(batch.header) for batch in ahead if batch.header.attributes & Attributes.CONTROL}
+        for name, part in log.open.items():
+            if part.first_offset < start and name not in ending:
+                told = f"{log} begins at {start}, and a transaction is open from {part.first_offset} on"
+                raise Anomaly("cut-transaction", told)
+
+    def _take(self, log: Log, batch: Batch) -> None:
+        header, part = batch.header, None
+        log.end = header.next_offset
+        if header.attributes & Attributes.CONTROL:
+            if header.attributes & Attributes.TRANSACTIONAL and (part := log.open.pop(_name(header), None)):
+                part.is_committed = header.base_sequence == 1
+                log.topic.features.add("transactions")
+            return
+        if header.attributes & Attributes.TRANSACTIONAL:
+            part = log.open.setdefault(_name(header), Part(header.base_offset))
+        for record in decode_batch(batch).records(log.topic.name, log.number):
+            write = self._model.writes.get(name_of(record.key or b"", record.value))
+            if write is None or record.key is None or write.topic != log.topic.name:
+                raise Anomaly("phantom-write", f"{log} has {record}, which nobody has sent there")
+            entry = Entry(log, record.offset, record.key, record.value, write, part, self._model.now())
+            log.entries[entry.offset] = entry
+            log.by_key.setdefault(entry.key, []).append(entry)
+            self._trace_back(entry)
+
+    def _trace_back(self, entry: Entry) -> None:
+        log, backup = entry.log, entry.log.topic.restored_from
+        if backup is None or log.number >= len(backup.ends) or entry.offset >= backup.ends[log.number]:
+            entry.write.entries.append(entry)
+            if entry.write.is_scheduled:
+                log.topic.features.add("schedules")
+            return
+        entry.origin = backup.entries.get((log.number, entry.offset))
+        if entry.origin is None or entry.origin.write is not entry.write:
+            raise Anomaly("restore-differs", f"{entry} is restored, and the backup has {entry.origin}")
+        entry.at = entry.origin.at
+
+
+def _name(header: BatchHeader) -> tuple[int, int]:
+    return header.producer_id, header.producer_epoch

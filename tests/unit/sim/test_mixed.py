@@ -1,0 +1,53 @@
+"""The mixed world: features that meet keep their promises, and the judge finds each planted bug by name.
+
+Rules 20 to 25, 34, 43, S1 and S4. More seeds: `make sim`.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.sim.mixed.features import NAMES, Meeting, meetings_told
+from tests.sim.mixed.mutants import MUTANTS, Mutant
+from tests.sim.mixed.run import Plan, run
+from tests.sim.mixed.stories import story
+
+TRIES = 12
+SECONDS_MAX = 300
+
+pytestmark = pytest.mark.timeout(SECONDS_MAX)
+
+
+@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
+def test_a_planted_bug_is_found_by_name(mutant: Mutant) -> None:
+    seeds = range(mutant.found_by, mutant.found_by + TRIES)  # any change of the code makes a seed another run
+    assert any(mutant.run(seed).anomaly in mutant.anomalies for seed in seeds)
+
+
+def test_all_features_together_keep_their_promises() -> None:
+    report = run(Plan(3, features=NAMES))
+    assert report.anomaly is None, f"{report.anomaly}: {report.detail}"
+    assert report.acknowledged > 20, "they did something"
+
+
+def test_features_meet_by_what_happens_and_not_by_being_drawn() -> None:
+    report = run(story("transactions", "groups", "queues", "growth", seconds=1, growth_every=99.0)(0))
+    assert report.met[Meeting("transaction", "groups", "queues")] > 0
+    assert not [meeting for meeting in report.met if "growth" in meeting]
+    rows = [line.split() for line in meetings_told(report.met)]
+    assert rows[-1][0] == "queues"
+    assert int(rows[-1][2]) == report.met[Meeting("transaction", "groups", "queues")]
+
+
+def test_a_seed_is_a_run() -> None:
+    """The same events in two processes, whose memory lies elsewhere."""
+    replay = [sys.executable, "-m", "tests.sim.mixed", "--seconds", "3", "--replay", "21"]
+    first, second = (
+        subprocess.run(replay, capture_output=True, text=True, check=True, timeout=SECONDS_MAX).stdout
+        for _ in range(2)
+    )
+    assert "fingerprint" in first
+    assert first == second
