@@ -1,8 +1,9 @@
 """Where a group begins in partitions that are younger than it (rule G10)."""
 
+from millpond_broker.core.groups.events import Counted
 from millpond_broker.core.groups.requests import Commit, FetchPositions, Leave, Rebalance
-from millpond_broker.core.groups.state import Position
-from tests.unit.core.groups.hosting import Host, topics
+from millpond_broker.core.groups.state import DELETED_NAMES_MAX, Position
+from tests.unit.core.groups.hosting import Host, remade, topics
 
 ALL = [("t-id", number) for number in range(4)]
 
@@ -31,3 +32,23 @@ def test_the_number_of_partitions_is_forgotten_with_the_topic():
     host = begun_in_the_first_of_two()
     host.ask(Rebalance("g", topics(2), counts_partitions=True))
     assert host.groups["g"].counted == host.groups["g"].positions == {}
+
+
+def test_a_topic_that_was_made_anew_without_members_begins_at_0():
+    host = begun_in_the_first_of_two()
+    host.ask(Rebalance("g", topics(2), counts_partitions=True))
+    assert host.from_snapshot().state.groups["g"].named == {"t": "t-id"}
+    anew = remade(topics(2), "t", 2)
+    host.ask(Rebalance("g", anew, counts_partitions=True))
+    assert host.groups["g"].positions == {}, "nobody has asked for it"
+    host.join("b")
+    host.ask(Rebalance("g", anew, counts_partitions=True))
+    assert host.groups["g"].positions == {"t-again": {0: Position(0), 1: Position(0)}}
+
+
+def test_only_so_many_names_of_deleted_topics_are_remembered():
+    host = begun_in_the_first_of_two()
+    for number in range(DELETED_NAMES_MAX + 5):
+        host.machine.state.apply(Counted("g", f"id-{number}", 0, f"gone-{number}"))
+    assert len(host.groups["g"].named) == DELETED_NAMES_MAX + 1
+    assert host.groups["g"].named["t"] == "t-id"

@@ -135,6 +135,9 @@ class Counted(NamedTuple):
     group: str
     topic_id: str
     partitions: int
+    """0: the topic is gone."""
+    topic: str = ""
+    """Its name. Another topic with that name is younger than the group, too."""
 
 
 class OffsetsDeleted(NamedTuple):

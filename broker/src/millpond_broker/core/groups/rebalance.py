@@ -43,17 +43,22 @@ def rebalance(request: Rebalance, group: Group, epoch: int) -> Decision:
 
 
 def _grown(name: str, group: Group, topics: Topics, topic_ids: Iterable[str]) -> Iterator[Event]:
-    """Let the group begin at offset 0 in partitions that were added to a topic that it reads (rule G10)."""
+    """Let the group begin at offset 0 in partitions that are younger than it (rule G10).
+
+    They were added to a topic that it reads, or belong to one that was made anew.
+    """
     for topic_id in topic_ids:
-        _, partitions = topics.by_id.get(topic_id, ("", 0))
+        topic, partitions = topics.by_id.get(topic_id, ("", 0))
         if partitions <= group.counted.get(topic_id, 0):
             continue
-        if positions := group.positions.get(topic_id):
-            added = range(group.counted.get(topic_id, partitions), partitions)
+        positions = group.positions.get(topic_id, {})
+        is_anew = group.named.get(topic, topic_id) != topic_id
+        if positions or is_anew:
+            added = range(0 if is_anew else group.counted.get(topic_id, partitions), partitions)
             yield from committed(
                 name, topic_id, {each: Position(0) for each in added if each not in positions}
             )
-        yield e.Counted(name, topic_id, partitions)
+        yield e.Counted(name, topic_id, partitions, topic)
 
 
 def _subscriptions(group: Group, topics: Topics) -> dict[str, frozenset[str]]:

@@ -17,6 +17,8 @@ WORKERS: Final = "workers"
 
 COLUMN_ROWS_MAX: Final = 500
 """Positions in one event."""
+DELETED_NAMES_MAX: Final = 1000
+"""Names of deleted topics that a group remembers. One with a pattern may see ever new ones."""
 
 
 class Member(NamedTuple):
@@ -105,6 +107,8 @@ class Group:
     """By topic id and partition."""
     counted: dict[str, int] = field(default_factory=dict)
     """By topic id, how many partitions it had at the last look (rule G10)."""
+    named: dict[str, str] = field(default_factory=dict)
+    """By name, the id of the topic that was counted last, also if it has been deleted since (rule G10)."""
     staged: dict[Transaction, StagedPositions] = field(default_factory=dict)
     """Of transactions that have not ended, as far as the group knows (rule 23)."""
 
@@ -251,7 +255,13 @@ class GroupsState:
                 group.positions.setdefault(topic_id, {}).update(positions)
 
     def _counted(self, event: e.Counted) -> None:
-        self.groups[event.group].counted[event.topic_id] = event.partitions
+        group = self.groups[event.group]
+        if event.partitions:
+            group.counted[event.topic_id] = event.partitions
+        if event.topic:
+            group.named[event.topic] = event.topic_id
+        if len(group.named) > len(group.counted) + DELETED_NAMES_MAX:
+            del group.named[min(name for name, its in group.named.items() if its not in group.counted)]
 
     def _offsets_deleted(self, event: e.OffsetsDeleted) -> None:
         group = self.groups[event.group]
@@ -297,6 +307,7 @@ class GroupsState:
                     held=group.held.copy(),
                     positions={topic: positions.copy() for topic, positions in group.positions.items()},
                     counted=group.counted.copy(),
+                    named=group.named.copy(),
                     staged={
                         transaction: StagedPositions(
                             staged.member,
@@ -336,6 +347,8 @@ def _events(groups: list[tuple[str, Group]], epoch: int) -> Iterator[Event]:
             yield from committed(name, topic_id, positions)
         for topic_id, partitions in group.counted.items():
             yield e.Counted(name, topic_id, partitions)
+        for topic, topic_id in group.named.items():
+            yield e.Counted(name, topic_id, group.counted.get(topic_id, 0), topic)
         for transaction, staged in group.staged.items():
             for topic_id, positions in staged.positions.items():
                 yield from stage(name, transaction, staged.member, topic_id, positions)
