@@ -104,7 +104,7 @@ async def remake(keeper: Keeper, client: Client, topic: Topic) -> None:
     """Delete a topic, and make another one with its name."""
     keeper.stage.away.add(topic.name)
     await _delete(keeper, client, topic)
-    await keeper.rest(keeper.random.choice((0.0, 0.5)))
+    await keeper.rest(keeper.habit("remakes after", 0.0, 0.5))
     made = keeper.stage.topics[topic.name]
     while not keeper.model.living(topic.name):
         await keeper.insist(lambda: client.admin.create_topic(topic.name, **made, exist_ok=True))

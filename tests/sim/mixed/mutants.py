@@ -218,6 +218,16 @@ async def _stores_no_beginning(sound: Any, self: Any, committed: Any) -> Any:
     return {each: begin._replace(is_known=not begin.is_floating) for each, begin in found.items()}
 
 
+def _commits_by_name(sound: Any, self: Any, record: Any) -> Any:
+    for cursor in self.reading.values():
+        cursor.times = None
+    return sound(self, record)
+
+
+def _forgets_names(sound: Any, name: str, group: Any, *rest: Any) -> Any:
+    return sound(name, replace(group, named={}), *rest)
+
+
 GROUPS: Final = (
     Mutant(
         "a bound consumer does not go back at an abort",
@@ -254,6 +264,30 @@ GROUPS: Final = (
         ("skipped",),
         ((rebalance, "_grown", lambda *_: ()),),
         story("groups", "growth", seconds=5, starts_at_the_end=True, members=1, stays=1.0, stays_away=2.5),
+    ),
+    Mutant(
+        "a group that starts at the end skips the beginning of a topic that was made anew",
+        ("skipped",),
+        (around(rebalance, "_grown", _forgets_names),),
+        story("groups", "deletion", seconds=3, starts_at_the_end=True, members=1, deletion_every=1.5),
+    ),
+    Mutant(
+        "a record of a deleted topic is committed in the next one of its name",
+        ("skipped",),
+        (around(Share, "through", _commits_by_name), (Share, "unheard", lambda *_: {})),
+        story(
+            *("groups", "deletion"),
+            seconds=4,
+            members=1,
+            partitions=1,
+            commits_each=True,
+            works_for=0.4,
+            writer_rests=0.1,
+            stays=3.0,
+            stays_away=0.1,
+            deletion_every=1.5,
+            remakes_after=0.0,
+        ),
     ),
     Mutant(
         "where a group began in a quiet partition is not stored",

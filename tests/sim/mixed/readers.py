@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from millpond.client import Client
 from millpond.consumer import Consumer
-from millpond.wire.errors import MillpondError, OffsetOutOfRange
+from millpond.wire.errors import CommitFenced, MillpondError, OffsetOutOfRange
 from millpond.wire.record import TopicPartition
 from millpond.worker import Message
 from tests.sim.cluster.world import Anomaly
@@ -48,6 +48,10 @@ class Member(Teammate):
     for a while.
     """
 
+    def __init__(self, stage: Stage, name: str, team: Team) -> None:
+        super().__init__(stage, name, team)
+        self._commits_each = self.habit("commits each", False, False, True)
+
     async def once(self, client: Client) -> None:
         team = self.team
         if self.may_work(team):
@@ -56,6 +60,7 @@ class Member(Teammate):
                 group=team.name,
                 start="end" if team.starts_at_end else "beginning",
                 on_gap="raise" if team.hears_of_gaps else "warn",
+                commit="manual" if self._commits_each else "auto",
                 commit_interval=0.3,
                 session_timeout=SESSION_SECONDS,
             ) as consumer:
@@ -83,8 +88,11 @@ class Member(Teammate):
             except OffsetOutOfRange as gap:
                 await self._pass_over(consumer, gap)
                 continue
-            for entry in [self.given(record, consumer) for record in records]:
+            for record, entry in [(record, self.given(record, consumer)) for record in records]:
                 await self.do(entry)
+                if self._commits_each:
+                    with suppress(CommitFenced):
+                        await consumer.commit(record)
             await self._note_beginning(consumer)
 
     async def _note_beginning(self, consumer: Consumer[Any, Any]) -> None:

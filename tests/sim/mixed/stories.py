@@ -31,6 +31,7 @@ PLAIN: Final = {
     "erases within": -1,
     "starts at the end": False,
     "hears of gaps": False,
+    "commits each": False,
     **dict.fromkeys(
         ("takes an id", "closes", "has company", "lingers", "aborts", "alters", "reads as a group"), 0
     ),
