@@ -8,7 +8,7 @@ from contextlib import suppress
 import pytest
 
 from millpond._transport.consumer import binding
-from millpond.errors import CommitFenced, InvalidConfig, TransactionAborted
+from millpond.errors import CommitFenced, DeserializationError, InvalidConfig, TransactionAborted
 from tests.integration.transactions.conftest import committed, fill, numbers, take, until
 
 
@@ -249,3 +249,20 @@ async def test_a_reading_task_that_returns_has_finished_its_records(client, name
         while not await asyncio.create_task(read(consumer)):
             pass
     assert await committed(client, names.name) == 1
+
+
+async def test_the_records_before_one_that_cannot_be_read_are_committed_with_their_transaction(
+    client, names
+) -> None:
+    async with client.producer() as plain:
+        for value in (b"0", b"1", b"two", b"3"):
+            await plain.enqueue(names.source, value)
+    async with client.producer(transactional_id=names.name) as producer:
+        for _ in range(2):
+            async with client.consumer(names.source, group=names.name, value_deserializer=int) as consumer:
+                with pytest.raises(DeserializationError):
+                    await producer.process(
+                        consumer, lambda record, changes: changes.send(names.target, b"%d" % record.value)
+                    )
+    assert await numbers(client, names.target) == [0, 1]
+    assert await committed(client, names.name) == 2

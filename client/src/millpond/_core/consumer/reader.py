@@ -47,6 +47,8 @@ class RecordReader(Generic[K, V]):
         """The remaining parts of that batch."""
         self._failed: Cursor | None = None
         """The cursor of the last raised error. None if that does not belong to a partition."""
+        self._failed_at = 0
+        """The position of that cursor before the error."""
         self._deferred_of: Cursor | None = None
         self._deferred: MillpondError | None = None
 
@@ -61,9 +63,9 @@ class RecordReader(Generic[K, V]):
         """The cursor of the partition whose records were handed out last."""
         return self._cursor
 
-    def is_held_up(self, cursor: Cursor) -> bool:
-        """Whether an error of the partition is deferred until the next call."""
-        return cursor is self._deferred_of
+    def handed_out_to(self, cursor: Cursor) -> int:
+        """As `position`, but before a record whose error is deferred until the next call."""
+        return self._failed_at if cursor is self._deferred_of else self.position(cursor)
 
     def load(self, now: float) -> bool:
         """Set `records` to those of the next batch. Returns False if there is none. Raises the errors of
@@ -94,8 +96,8 @@ class RecordReader(Generic[K, V]):
         part = self._parts.popleft()
         assert self._cursor is not None, "every part belongs to a partition"
         if isinstance(part, Refused):
+            self._failed, self._failed_at = self._cursor, self._cursor.next_offset
             self._cursor.next_offset = part.next_offset
-            self._failed = self._cursor
             raise part.error
         self._batch = part
         return part
@@ -142,6 +144,7 @@ class RecordReader(Generic[K, V]):
             return False
         if isinstance(item, FetchedError):
             self._failed = item.cursor
+            self._failed_at = 0 if item.cursor is None else item.cursor.next_offset
             raise item.error
         if isinstance(item, FetchedGap):
             item.cursor.next_offset = item.resumed_at

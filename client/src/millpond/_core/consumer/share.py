@@ -214,8 +214,7 @@ class Share:
     def finish_all(self) -> None:
         """Count the records in hand as finished, too."""
         for cursor in self._touched:
-            if not self._hand.is_held_up(cursor):
-                self._finish(cursor, self._hand.position(cursor))
+            self._finish(cursor, self._hand.handed_out_to(cursor))
 
     def finish_others(self) -> None:
         """Count all records as finished except those in hand."""
@@ -261,9 +260,8 @@ class Share:
         cursor = self.reading.get(partition)
         if cursor is None:
             return False
-        position = max(
-            self._hand.position(cursor), self._finished[partition]
-        )  # a revoked cursor stays behind
+        # A revoked cursor stays behind.
+        position = max(self._hand.handed_out_to(cursor), self._finished[partition])
         return min(position, self._loaded.get(partition, 0)) > self._kept[partition]
 
     @property
