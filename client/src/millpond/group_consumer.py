@@ -251,7 +251,7 @@ class GroupConsumer(Consumer[K, V]):
             if not (self._closed or self._giving_up.is_closing):
                 await self._giving_up.close(timeout, is_fenced=self._is_fenced())
         finally:
-            self._reader.forget()
+            self._binding.closed()
             await super().close(None if timeout is None else max(0.0, began + timeout - self._now()))
 
     async def _end(self, timeout: float | None) -> None:

@@ -13,7 +13,7 @@ from millpond._core.producer.transaction import TransactionWrites
 from millpond._core.receipts import Receipt
 from millpond._core.retry import Deadline
 from millpond._core.worker.messages import Message, Verdict
-from millpond._transport.consumer.binding import Binding
+from millpond._transport.consumer.binding import Binding, check_not_stranded, forget_stranded
 from millpond.changes import Changes
 from millpond.consumer import Consumer
 from millpond.group_consumer import GroupConsumer
@@ -174,6 +174,8 @@ class Transaction(Changes):
         writes.followed.update(table.topic for table in self._tables())
         try:
             await self._write_changes(deadline)
+            if self._has_consumers:
+                check_not_stranded(self._transactional, writes)
             for binding in self._bindings() if self._has_consumers else ():
                 if binding.is_declared and binding.belongs_to(self._transactional):
                     await self._stage(binding, deadline)
@@ -205,6 +207,11 @@ class Transaction(Changes):
         if self._writes is not None:
             await self._transactional.abort(self._writes)
             self._writes.kept.clear()
+
+    def _close(self) -> None:
+        super()._close()
+        if self._has_consumers:
+            forget_stranded(self._transactional)
 
     def _bindings(self) -> list[Binding]:
         """Those of all consumers that it may concern."""

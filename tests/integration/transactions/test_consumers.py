@@ -266,3 +266,51 @@ async def test_the_records_before_one_that_cannot_be_read_are_committed_with_the
                     )
     assert await numbers(client, names.target) == [0, 1]
     assert await committed(client, names.name) == 2
+
+
+async def test_a_transaction_is_aborted_if_another_task_closes_its_consumer(client, names) -> None:
+    inputs, has_begun, is_closed = await fill(client, names.source, 3), asyncio.Event(), asyncio.Event()
+
+    async def handle(record, transaction) -> None:
+        transaction.send(names.target, record.value)
+        has_begun.set()
+        await is_closed.wait()
+
+    async with client.producer(transactional_id=names.name) as producer:
+        async with asyncio.TaskGroup() as tasks, client.consumer(names.source, group=names.name) as consumer:
+            tasks.create_task(producer.process(consumer, handle))
+            await has_begun.wait()
+            await consumer.close()
+            is_closed.set()
+        async with client.consumer(names.source, group=names.name, stop="end") as consumer:
+            await producer.process(consumer, handle)
+    assert await numbers(client, names.target) == inputs
+
+
+async def test_the_transaction_over_the_records_of_a_closed_consumer_is_refused(client, names) -> None:
+    await fill(client, names.source, 1)
+    async with client.producer(transactional_id=names.name) as producer:
+        async with client.consumer(names.source, group=names.name, producer=producer) as consumer:
+            (record,) = await take(consumer, 1)
+        with pytest.raises(TransactionAborted, match="was closed"):
+            async with producer.transaction():
+                await producer.send(names.target, record.value)
+        async with producer.transaction():
+            await producer.send(names.target, b"7")
+    assert await numbers(client, names.target) == [7]
+
+
+async def test_a_consumer_that_is_closed_inside_a_transaction_leaves_its_offsets_there(client, names) -> None:
+    inputs = await fill(client, names.source, 3)
+    async with client.producer(transactional_id=names.name) as producer:
+        for fails in (True, False, False):
+            with suppress(ConnectionError):
+                async with producer.transaction() as transaction:
+                    options = {"group": names.name, "producer": producer, "stop": "end"}
+                    async with client.consumer(names.source, **options) as consumer:
+                        async for record in consumer:
+                            transaction.send(names.target, record.value)
+                    if fails:
+                        raise ConnectionError
+    assert await numbers(client, names.target) == inputs
+    assert await committed(client, names.name) == 3

@@ -9,14 +9,16 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from millpond._core.consumer.member import Member, Partition, Position
 from millpond._core.consumer.share import Share
+from millpond._core.producer.draft import current_draft
 from millpond._core.producer.transaction import TransactionWrites
 from millpond._core.retry import Deadline
 from millpond._transport.consumer.membership import Membership
-from millpond._transport.consumer.reading_task import ReadingTask
+from millpond._transport.consumer.reading_task import ReadingTask, stranded_hands
 from millpond.wire.errors import CommitFenced, MillpondError, TransactionAborted
 
 if TYPE_CHECKING:
@@ -29,6 +31,21 @@ until the group drops the member after a minute.
 HOLD_CHECK_S: Final = 0.05
 
 _log: Final = logging.getLogger("millpond")
+
+
+def check_not_stranded(producer: Transactional, writes: TransactionWrites) -> None:
+    """Raise CommitFenced if the caller has records of a bound consumer that is closed. The group reads them
+    again, so what was made of them must not count.
+    """
+    for _, group in stranded_hands(producer):
+        writes.reason = f"its consumer of group {group!r} was closed, and the records are read again"
+        raise CommitFenced(group=group)
+
+
+def forget_stranded(producer: Transactional) -> None:
+    """The caller is done with such records: its transaction has ended, or it has another consumer."""
+    for hand, _ in stranded_hands(producer):
+        hand.is_open = False
 
 
 class Binding:
@@ -66,6 +83,7 @@ class Binding:
         """
         self._passed_over: set[str] = set()
         """Those with an abort after which it has read on."""
+        self._is_closed = False
 
     def bind(self, producer: Transactional, *, is_declared: bool = False) -> None:
         """From now on, transactions alone commit the offsets."""
@@ -73,7 +91,10 @@ class Binding:
         self._is_overtaken |= self.is_auto
         self.producer, self.is_auto = producer, False
         self.is_declared |= is_declared
-        producer.consumers[self] = None
+        if is_declared and current_draft(producer) is None:
+            forget_stranded(producer)
+        if not self._is_closed:
+            producer.consumers[self] = None
 
     def unbind(self) -> None:
         """The producer forgets the consumer."""
@@ -181,10 +202,27 @@ class Binding:
                 return
             await asyncio.sleep(HOLD_CHECK_S)
 
-    def closing(self) -> None:
-        """The consumer is being closed."""
+    async def closing(self, timeout: float | None) -> None:
+        """The consumer is about to leave its group. Inside a transaction, that gets the offsets now."""
+        producer = self.producer
+        if producer is None or not self.is_declared or not self.belongs_to(producer):
+            return
+        with suppress(MillpondError):  # the records are stranded then
+            if (writes := producer.current()) is not None:
+                self._share.interrupt()
+                await self.stage(producer, writes, producer.deadline(timeout))
+                self._share.keep(self._staged)
+
+    def closed(self) -> None:
+        """The consumer hands out nothing more. A transaction over its pending records is refused."""
+        if self._is_closed:
+            return
+        self._is_closed = True
         self.unbind()
-        if self.is_declared and self._share.has_pending:
+        self._share.interrupt()
+        is_stranded = self.is_declared and self._share.has_pending
+        self._reader.leave((self.producer, self._member.group) if is_stranded else None)
+        if is_stranded:
             _log.warning(
                 "no transaction has committed the last records of group %r; they will be read again",
                 self._member.group,

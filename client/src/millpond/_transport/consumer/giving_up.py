@@ -69,7 +69,7 @@ class GivingUp:
         if is_fenced:
             self._callbacks.lost(keys)
         await self._callbacks.close([] if is_fenced else keys, timeout)
-        self._binding.closing()
+        await self._binding.closing(timeout)
 
     def _keys_of(self, partitions: list[Partition]) -> list[TopicPartition]:
         return [self._share.reading[each].key for each in partitions if each in self._share.reading]

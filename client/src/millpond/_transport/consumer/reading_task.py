@@ -7,9 +7,25 @@ import logging
 from collections.abc import Callable
 from typing import Any, Final
 
-from millpond._core.scopes import Scope
+from millpond._core.scopes import Scope, entered
 
 _log: Final = logging.getLogger("millpond")
+
+
+class Hand(Scope):
+    """Who has the records that a consumer has handed out last."""
+
+    stranded: tuple[object, str] | None = None
+    """Producer and group of a bound consumer that was closed before those records were committed."""
+
+
+def stranded_hands(producer: object) -> list[tuple[Hand, str]]:
+    """Where the caller has records that no transaction of this producer can commit, and their groups."""
+    return [
+        (each, each.stranded[1])
+        for each in entered()
+        if isinstance(each, Hand) and each.is_open and each.stranded and each.stranded[0] is producer
+    ]
 
 
 class ReadingTask:
@@ -21,8 +37,9 @@ class ReadingTask:
         self._interrupt = interrupt
         self._task: asyncio.Task[Any] | None = None
         self._is_known = True
-        self._scope = Scope()
+        self._scope = Hand()
         self._is_thread = False
+        self._has_left = False
 
     def stay_with_thread(self) -> None:
         """The caller's thread does all reading, through tasks that mean nothing."""
@@ -31,7 +48,7 @@ class ReadingTask:
 
     def asks(self) -> None:
         """The caller asks for records. It works on them, and so do the tasks that it starts meanwhile."""
-        if self._is_thread:
+        if self._is_thread or self._has_left:
             return
         self.look()
         task = _caller()
@@ -42,7 +59,7 @@ class ReadingTask:
             if task is not None:
                 task.add_done_callback(self._ended)
         self._scope.is_open = False
-        self._scope = Scope()
+        self._scope = Hand()
         self._scope.enter()
 
     def look(self) -> None:
@@ -67,6 +84,12 @@ class ReadingTask:
         if self._task is not None:
             self._task.remove_done_callback(self._ended)
             self._task = None
+
+    def leave(self, stranded: tuple[object, str] | None) -> None:
+        """The consumer is closed; see `Hand.stranded`."""
+        self.forget()
+        self._has_left = True
+        self._scope.stranded, self._scope.is_open = stranded, stranded is not None
 
     @property
     def is_caller(self) -> bool:
