@@ -579,5 +579,7 @@ class GroupConsumer(Consumer[K, V]):
             for error in await past_the_end(self._connection, unheard, deadline):
                 _log.warning("%s; the group continues at %d", error, error.log_end)
                 where["offset"] = error.log_end
+        is_pending = self._share.has_pending_in(self._cursor_of(topic, partition))
         await super().seek(topic, partition, **where)
-        self._share.moved(self._cursor_of(topic, partition))
+        is_bound = self._binding.producer is not None
+        self._share.moved(self._cursor_of(topic, partition), keeps_pending=is_bound and is_pending)

@@ -314,3 +314,21 @@ async def test_a_consumer_that_is_closed_inside_a_transaction_leaves_its_offsets
                         raise ConnectionError
     assert await numbers(client, names.target) == inputs
     assert await committed(client, names.name) == 3
+
+
+async def test_an_abort_after_a_seek_goes_back_to_the_records_before_it(client, names) -> None:
+    inputs = await fill(client, names.source, 5)
+    async with (
+        client.producer(transactional_id=names.name) as producer,
+        client.consumer(names.source, group=names.name, producer=producer) as consumer,
+    ):
+        for fails in (True, False):
+            with suppress(ConnectionError):
+                async with producer.transaction() as transaction:
+                    for record in (await take(consumer, 5))[:3]:
+                        transaction.send(names.target, record.value)
+                    await consumer.seek(names.source, 0, offset=3)  # gives the others back
+                    if fails:
+                        raise ConnectionError
+    assert await numbers(client, names.target) == inputs[:3]
+    assert await committed(client, names.name) == 3

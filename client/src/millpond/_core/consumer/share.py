@@ -352,13 +352,22 @@ class Share:
             if offset > max(cursor.high_watermark, self._hand.position(cursor))
         }
 
-    def moved(self, cursor: Cursor) -> None:
-        """The program has moved to another position, which is committed for the group as well."""
+    def has_pending_in(self, cursor: Cursor) -> bool:
+        """As `is_pending`."""
+        return self.is_pending(_partition_of(cursor))
+
+    def moved(self, cursor: Cursor, *, keeps_pending: bool = False) -> None:
+        """The program has moved to another position, which is committed for the group as well.
+        `keeps_pending`: an abort still goes back to the pending records before that position.
+        """
         partition = _partition_of(cursor)
         if self.reading.get(partition) is cursor:
             self._finished[partition] = self._uncommitted[partition] = cursor.next_offset
-            self._kept[partition] = cursor.next_offset
             self._begun[partition] = min(self._begun[partition], cursor.next_offset)
+            if keeps_pending and cursor.next_offset > self._kept[partition]:
+                self._loaded[partition] = cursor.next_offset
+                return
+            self._kept[partition] = cursor.next_offset
             self._floating.discard(partition)
             self._loaded.pop(partition, None)
 
