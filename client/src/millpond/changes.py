@@ -34,8 +34,9 @@ class Changes:
     """The records, scheduled messages and changes of tables of one transaction. A handler of
     `producer.process` gets one, and every `Transaction` is one.
 
-    These methods wait for nothing, in the asyncio client as well, and can be called in any thread. What they
-    are given is copied, and written at the commit, which raises TransactionAborted if something is refused.
+    These methods wait for nothing, in the asyncio client as well. What they are given is copied, and written
+    at the commit, which raises TransactionAborted if something is refused. `send` and `schedule` can be
+    called in any task or thread, `set` and `delete` only inside the transaction.
     """
 
     def __init__(self, producer: Producer[Any, Any], below: Draft | None = None) -> None:
@@ -108,6 +109,13 @@ class Changes:
         if key is None:
             raise TypeError("a key of a table cannot be None")
         self._note()
+        if not self._draft.has_caller:  # what it has read there lacks the changes so far: an update is lost
+            raise InvalidRequest(
+                reason=f"this task or thread is not inside the transaction of {self._transactional.id!r},"
+                " and its tables do not show it; start it there, a thread with `asyncio.to_thread`"
+            )
+        if inner._error is not None:  # noqa: SLF001 - its other half; its values are out of date
+            raise inner._error  # noqa: SLF001 - as above
         self._draft.of(inner).changed[key] = value
 
     def _note(self) -> None:

@@ -222,9 +222,12 @@ class Transaction(Changes):
     def _tables(self) -> list[Table[Any, Any]]:
         """The open tables of the producer's client, and those that the transaction has used."""
         children = self._producer._connection.children.values()  # noqa: SLF001 - its other half
-        used = (draft.table for draft in self._draft.tables.values() if draft.changed)
-        found: dict[int, Any] = {id(each): each for each in (*children, *used)}
-        return [each for each in found.values() if getattr(each, "_is_following", False)]
+        following = (each for each in children if getattr(each, "_is_following", False))
+        # Also if it was closed since: jobs that have read from it have to notice the change.
+        changed = (draft.table for draft in self._draft.tables.values() if draft.changed)
+        used = (each for each in changed if each._values.is_read)  # noqa: SLF001 - as above
+        found: dict[int, Any] = {id(each): each for each in (*following, *used)}
+        return [*found.values()]
 
     def _begun(self) -> TransactionWrites:
         if self._writes is None:

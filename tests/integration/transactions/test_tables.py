@@ -8,7 +8,7 @@ import json
 import pytest
 
 from millpond._transport.producer.ending import EndStream
-from millpond.errors import InvalidRequest, MillpondError, OperationTimeout
+from millpond.errors import ClientClosed, InvalidRequest, MillpondError, OperationTimeout
 from millpond.testing import LocalCluster
 from tests.integration.transactions.conftest import NUMBERS, until
 
@@ -148,3 +148,21 @@ async def test_calls_of_a_table_end_within_the_time_out_of_its_client() -> None:
                     await call
         async with asyncio.timeout(60):
             await table.close()
+
+
+async def test_a_table_that_does_not_show_the_transaction_takes_none_of_its_changes(client, names) -> None:
+    """A counter would lose updates: in a thread that is not inside, and in a table that is closed."""
+    async with client.producer(transactional_id=names.name) as producer:
+        async with producer.transaction() as transaction, client.table(names.table, **NUMBERS) as table:
+
+            def count() -> None:
+                transaction.set(table, b"n", table.get(b"n", 0) + 1)
+
+            count()
+            await asyncio.to_thread(count)
+            with pytest.raises(InvalidRequest, match="not inside"):
+                await asyncio.get_running_loop().run_in_executor(None, count)
+        assert table[b"n"] == 2
+        async with producer.transaction() as transaction:
+            with pytest.raises(ClientClosed):
+                count()
