@@ -11,6 +11,7 @@ import inspect
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
+from copy import copy
 from typing import Any, Final, Generic, TypeVar
 
 from millpond._core.cluster_view import ClusterView, TopicView
@@ -260,8 +261,16 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
             raise self._error
         deadline = self._connection.deadline(timeout)
         ack = await self._producer.send(self.topic, value, key=key, timeout=deadline.timeout)
-        if not self._waits_for_caller:
+        if self._waits_for_caller:
+            return
+        try:
             await self._until(ack.partition, ack.offset + 1, deadline)
+        except MillpondError as ended:
+            if ended.outcome is Outcome.UNKNOWN:
+                raise
+            error = copy(ended)  # others get what has ended the table, too, and have written nothing
+            error.outcome = Outcome.UNKNOWN
+            raise error from ended
 
     async def catch_up(self, *, timeout: float | None = None) -> None:
         """Wait until the table has everything that anybody had written to its topic before this call. Open

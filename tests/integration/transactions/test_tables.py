@@ -166,3 +166,22 @@ async def test_a_table_that_does_not_show_the_transaction_takes_none_of_its_chan
         async with producer.transaction() as transaction:
             with pytest.raises(ClientClosed):
                 count()
+
+
+async def test_a_table_that_ends_while_set_waits_does_not_say_that_nothing_was_written(client, names) -> None:
+    async with (
+        client.table(names.table) as table,
+        client.producer(transactional_id=names.name) as slow,
+        client.consumer(names.table, isolation="uncommitted") as log,
+        slow.transaction(),
+    ):
+        await slow.send(names.table, b"holds it up", key=b"n")
+        setting = asyncio.create_task(table.set(b"n", b"written"))
+        while (await anext(log)).value != b"written":
+            pass
+        await table.close()
+        with pytest.raises(ClientClosed) as written:
+            await setting
+        with pytest.raises(ClientClosed) as refused:
+            await table.set(b"n", b"not written")
+    assert (written.value.outcome, refused.value.outcome) == ("unknown", "not_written")
