@@ -134,7 +134,7 @@ MUTANTS: Final = (
     Mutant(
         "a member commits the record in hand",
         share.Share,
-        "_finish_others",
+        "finish_others",
         share.Share.finish_all,
         ("unprocessed",),
         found_by=0,

@@ -151,7 +151,10 @@ class Run:
 
     def _is_table_of_deleted(self, logged: str) -> bool:
         gone = {topic.name for topic in self.stage.model.topics.values() if topic.is_deleted}
-        return any(logged.startswith(f"table {name} is no longer updated: UnknownTopic") for name in gone)
+        reasons = ("UnknownTopic", "InvalidRequest")  # the next one of its name may not be compacted
+        return any(
+            logged.startswith(f"table {name} is no longer updated: {why}") for name in gone for why in reasons
+        )
 
 
 def _mix_of(seed: int) -> Mix:
