@@ -343,3 +343,11 @@ async def test_slow_handlers_get_priorities_by_their_weights():
         ask(now + 0.01)
         message.ack()
     assert taken[b"critical"] > 3 * taken[b"normal"] > 0
+
+
+async def test_a_lease_of_offsets_without_records_does_not_hide_the_next_message():
+    """Compaction leaves such offsets, and earlier versions let it work on the topic of a queue."""
+    worker = Worker(concurrency=2)
+    worker.lease(ticket=1)
+    worker.desk.leased(worker.stream, Leased(1, 2, 1, 5, 0, b"", 0.0, 0), NOW)
+    assert worker.lease(ticket=3, start=5).offset == 5

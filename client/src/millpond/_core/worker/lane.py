@@ -374,6 +374,8 @@ class Lane:
             first, last = bisect_left(batch.offsets, start), bisect_left(batch.offsets, end)
             if first == last and batch.offsets[0] >= end:
                 break
+            if first == last:
+                continue  # the lease has only offsets that compaction has left empty
             part = Part(batch, first, last, lease, now, leased.ttl_ms)
             found += last - first
             if partition.order is None and lease.is_suspect:
