@@ -172,6 +172,7 @@ MUTANTS: Final = (
         "_post",
         _settles_before_it_posts,
         ("letter-lost",),
+        found_by=5,
         story=leaders_die,
     ),
     _mutant(

@@ -288,6 +288,7 @@ GROUPS: Final = (
             deletion_every=1.5,
             remakes_after=0.0,
         ),
+        found_by=3,
     ),
     Mutant(
         "where a group began in a quiet partition is not stored",
@@ -322,6 +323,7 @@ ENDS: Final = (
         ("short-read",),
         ((millpond.consumer, "find_ends", list_offsets),),
         story("transactions", lingers=1, lingers_for=1.0, reporters=1, reporter_rests=0.3),
+        found_by=2,
     ),
     Mutant(
         "a backup does not read on when compaction has passed its end",
@@ -457,6 +459,7 @@ PROGRAMS: Final = (
         ("stale-table",),
         ((Table, "_take_own", _nothing),),
         story("transactions", "tables", tablers=0),
+        found_by=2,
     ),
     Mutant(
         "a table catches up only to the first open transaction",
