@@ -144,6 +144,19 @@ def test_an_administrator_aborts_and_the_producer_goes_on(host: Host) -> None:
     host.end(host.take(is_again=True))
 
 
+def test_a_second_abort_does_not_fence_the_producer(host: Host) -> None:
+    first = host.take()
+    for _ in range(2):
+        host.ask(r.Abort("copy", host.new_id()))
+        host.ask(r.Told((first,)))
+    with pytest.raises(TransactionAborted, match="administrator"):
+        host.end(first)
+    second = host.take(is_again=True)
+    host.ask(r.Abort("copy", host.new_id()))
+    with pytest.raises(TransactionAborted, match="administrator"):
+        host.end(second)
+
+
 def test_ids_are_forgotten_unless_somebody_uses_them(host: Host) -> None:
     first = host.take()
     host.now_ms += 1000

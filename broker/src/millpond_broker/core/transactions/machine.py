@@ -186,6 +186,8 @@ class TransactionMachine:
             raise InvalidRequest(reason=f"there is no transactional id {request.name!r}")
         if request.transaction not in (None, holder.transaction):
             return Decision(reply=holder.transaction)  # it has ended, maybe by this very request
+        if _is_unheard(holder):  # its producer has to learn of that abort, and not that it is fenced
+            return Decision(reply=holder.transaction)
         decision = _aborted(request.name, holder, "an administrator has aborted it")
         events = s.ended(decision, _after(holder.transaction, request.new_producer_id), now_ms)
         return Decision(list(events), holder.transaction, [decision])
@@ -260,6 +262,16 @@ def _outcome(decision: s.Decision, inquiry: r.Inquiry) -> r.Outcome:
     if not inquiry.topic_id:
         is_told = inquiry.group in decision.groups
     return r.Outcome.OPEN if decision.is_committed and is_told else r.Outcome.ABORTED
+
+
+def _is_unheard(holder: Holder) -> bool:
+    """Whether the cluster has aborted the last transaction, and nobody has taken the id since. No producer
+    knows the name of the next one then, so none is open.
+    """
+    last = holder.last
+    if last is None or not last.reason:
+        return False
+    return holder.transaction == _after(last.transaction, holder.transaction.producer_id)
 
 
 def _is_late(holder: Holder, inquiry: r.Inquiry) -> bool:
