@@ -8,6 +8,7 @@ from contextlib import suppress
 import pytest
 
 from millpond._transport.consumer import binding
+from millpond._transport.loop_thread import LoopThread
 from millpond.errors import CommitFenced, DeserializationError, InvalidConfig, TransactionAborted
 from tests.integration.transactions.conftest import committed, fill, numbers, take, until
 
@@ -332,3 +333,31 @@ async def test_an_abort_after_a_seek_goes_back_to_the_records_before_it(client, 
                         raise ConnectionError
     assert await numbers(client, names.target) == inputs[:3]
     assert await committed(client, names.name) == 3
+
+
+@pytest.mark.parametrize("is_bound", [True, False])
+async def test_records_that_an_interrupt_keeps_from_the_program_are_not_committed(
+    millpond_cluster, client, names, monkeypatch, is_bound
+) -> None:
+    await fill(client, names.source, 1)
+    wait = LoopThread.wait
+
+    def too_late(*given) -> None:
+        monkeypatch.setattr(LoopThread, "wait", wait)
+        wait(*given)
+        raise KeyboardInterrupt
+
+    def program() -> None:
+        with (
+            millpond_cluster.sync_client() as sync,
+            sync.producer(transactional_id=names.name) as producer,
+            sync.consumer(names.source, group=names.name, producer=producer if is_bound else None) as source,
+        ):
+            monkeypatch.setattr(LoopThread, "wait", too_late)
+            with pytest.raises(KeyboardInterrupt):
+                source.poll(timeout=60)
+            with producer.transaction() as transaction:
+                transaction.send(names.target, b"0")
+
+    await asyncio.to_thread(program)
+    assert await committed(client, names.name) == 0

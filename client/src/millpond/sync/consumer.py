@@ -55,6 +55,29 @@ class Consumer(Closing, Generic[K, V]):
                 self._thread.call(call.undo)
                 raise
 
+    def _take(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """As `_read`, for a call that returns records. If an interrupt comes too late to cancel it, the
+        program never gets them: a group must not count them as finished.
+        """
+        inner, has_records = self._inner, False
+
+        async def noting() -> T:
+            nonlocal has_records
+            found = await work()
+            has_records = bool(found)
+            return found
+
+        async def put_back() -> None:
+            if has_records and isinstance(inner, GroupConsumer) and not inner._closed:  # noqa: SLF001 - one consumer with two surfaces
+                inner._put_back()  # noqa: SLF001 - likewise
+
+        try:
+            return self._read(noting)
+        except BaseException as error:  # whatever a signal handler raises; re-raised
+            if has_records or not isinstance(error, Exception):
+                self._thread.finish(put_back)
+            raise
+
     def __iter__(self) -> Self:
         return self
 
@@ -75,7 +98,7 @@ class Consumer(Closing, Generic[K, V]):
         """Iterate over columns, the fastest way to read: `for batch in consumer.batches()`."""
         while True:
             self._check()
-            batch = self._read(self._inner._next_batch)  # noqa: SLF001 - one consumer with two surfaces
+            batch = self._take(self._inner._next_batch)  # noqa: SLF001 - one consumer with two surfaces
             if batch is None:
                 return
             yield batch
@@ -85,7 +108,7 @@ class Consumer(Closing, Generic[K, V]):
         seconds.
         """
         self._check()
-        return self._read(lambda: self._inner.poll(max_records, timeout))
+        return self._take(lambda: self._inner.poll(max_records, timeout))
 
     @property
     def finished(self) -> bool:
