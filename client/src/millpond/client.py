@@ -19,7 +19,7 @@ from millpond._transport.signatures import shows_options_of
 from millpond._transport.tls import ClientTls, FilePath, TlsFiles, tls_files
 from millpond.admin import Admin
 from millpond.consumer import Consumer, ConsumerOptions
-from millpond.group_consumer import GROUP_OPTIONS, NEED_GROUP, GroupConsumer
+from millpond.group_consumer import GROUP_OPTIONS, NEED_GROUP, BoundConsumer, GroupConsumer
 from millpond.producer import Producer, ProducerOptions
 from millpond.receipts import Receipts
 from millpond.stats import ClientStats, Reporter, stats_of
@@ -156,7 +156,8 @@ class Client(Delivering):
                 options.get("commit") == "auto" or "commit_interval" in options
             ):
                 raise InvalidConfig(key="commit", reason="with producer=, only transactions commit")
-            consumer = GroupConsumer(self.connection, *topics, **options)
+            kind = GroupConsumer if options.get("producer") is None else BoundConsumer
+            consumer = kind(self.connection, *topics, **options)
         else:
             for name in NEED_GROUP:
                 if options.pop(name, None) is not None:

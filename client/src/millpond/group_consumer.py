@@ -583,3 +583,14 @@ class GroupConsumer(Consumer[K, V]):
         await super().seek(topic, partition, **where)
         is_bound = self._binding.producer is not None
         self._share.moved(self._cursor_of(topic, partition), keeps_pending=is_bound and is_pending)
+
+
+class BoundConsumer(GroupConsumer[K, V]):
+    """One with `producer=`. It has to know who reads, also through `wait_for(anext(consumer))`, and pays for
+    that with a call for each record.
+    """
+
+    def __anext__(self) -> Coroutine[Any, Any, Record[K, V]]:
+        if self._hand.at >= self._until and not self._is_asked:
+            self._reader.claims()
+        return super().__anext__()

@@ -361,3 +361,26 @@ async def test_records_that_an_interrupt_keeps_from_the_program_are_not_committe
 
     await asyncio.to_thread(program)
     assert await committed(client, names.name) == 0
+
+
+async def test_a_record_that_came_through_wait_for_belongs_to_the_task_that_waited(client, names) -> None:
+    await fill(client, names.source, 1)
+    has_read = asyncio.Event()
+
+    async def other() -> None:
+        await has_read.wait()
+        async with producer.transaction() as transaction:
+            transaction.send(names.target, b"0")
+
+    async with (
+        client.producer(transactional_id=names.name) as producer,
+        client.consumer(names.source, group=names.name, producer=producer) as consumer,
+    ):
+        task = asyncio.create_task(other())
+        await asyncio.wait_for(anext(consumer), 60)
+        has_read.set()
+        await task
+        assert await committed(client, names.name) == 0
+        async with producer.transaction():
+            pass
+        assert await committed(client, names.name) == 1

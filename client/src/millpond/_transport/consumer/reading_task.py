@@ -40,11 +40,17 @@ class ReadingTask:
         self._scope = Hand()
         self._is_thread = False
         self._has_left = False
+        self._is_claimed = False
 
     def stay_with_thread(self) -> None:
         """The caller's thread does all reading, through tasks that mean nothing."""
         self._is_thread = True
         self._scope.enter()
+
+    def claims(self) -> None:
+        """As `asks`, by a caller that always says so itself, and may then ask through a go-between."""
+        self._is_claimed = True
+        self.asks()
 
     def asks(self) -> None:
         """The caller asks for records. It works on them, and so do the tasks that it starts meanwhile."""
@@ -52,6 +58,8 @@ class ReadingTask:
             return
         self.look()
         task = _caller()
+        if task is None and self._is_claimed and self._task is not None and self._scope.has_caller:
+            return  # a go-between of the task that reads
         self._is_known = task is not None
         if task is not self._task:
             self.forget()
