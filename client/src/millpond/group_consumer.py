@@ -345,6 +345,8 @@ class GroupConsumer(Consumer[K, V]):
         lost = self._share.lose(partitions, is_fenced=is_fenced)
         self._callbacks.lost(lost)
         if is_fenced:
+            if self._binding.producer is not None:
+                self._group_end.void()
             _log.warning(
                 "group %r has dropped this consumer, which was out of touch or did not give up a partition "
                 "in time; it joins again, and other members may read its partitions by now",

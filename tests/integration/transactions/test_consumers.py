@@ -384,3 +384,23 @@ async def test_a_record_that_came_through_wait_for_belongs_to_the_task_that_wait
         async with producer.transaction():
             pass
         assert await committed(client, names.name) == 1
+
+
+async def test_a_consumer_that_is_dropped_with_its_last_records_has_not_finished(client, names) -> None:
+    inputs, lost = await fill(client, names.source, 1), []
+    async with (
+        client.producer(transactional_id=names.name) as producer,
+        client.consumer(names.source, group=names.name, producer=producer, stop="end") as consumer,
+    ):
+        while not consumer.finished:
+            records = await take(consumer, 1) if not lost else await consumer.poll()
+            with suppress(TransactionAborted):
+                async with producer.transaction() as transaction:
+                    for record in records:
+                        transaction.send(names.target, record.value)
+                    if not lost:
+                        await until(lambda: consumer.finished)
+                        lost += consumer.assignment
+                        consumer._member._start_over()  # as when its session has ended
+                        consumer._take_events()
+    assert await numbers(client, names.target) == inputs

@@ -36,6 +36,7 @@ class GroupEnd:
         self.is_reached = False
         self.stops: dict[Partition, int] = {}
         """Where each partition ends that has something to read."""
+        self._is_void = asyncio.Event()
         self._connection = connection
         self._member = member
         self._share = share
@@ -58,6 +59,18 @@ class GroupEnd:
                 self.stops[partition], self._questions[partition] = log.high_watermark, questions[key]
 
     async def look(self) -> None:
+        """Keep `is_reached` up to date."""
+        while True:
+            await self._until_reached()
+            self._is_void.clear()
+            await self._is_void.wait()
+
+    def void(self) -> None:
+        """Records that were handed out will never be committed, so the end has to be reached anew."""
+        self.is_reached = False
+        self._is_void.set()
+
+    async def _until_reached(self) -> None:
         """Until this member has read all of its partitions, and others have committed the rest."""
         reading = self._share.reading
         while True:
