@@ -404,3 +404,33 @@ async def test_a_consumer_that_is_dropped_with_its_last_records_has_not_finished
                         consumer._member._start_over()  # as when its session has ended
                         consumer._take_events()
     assert await numbers(client, names.target) == inputs
+
+
+@pytest.mark.parametrize("adds_offsets", [True, False])
+async def test_what_on_revoke_writes_of_pending_records_does_not_count_twice(
+    client, names, monkeypatch, adds_offsets
+) -> None:
+    monkeypatch.setattr(binding, "HOLD_S", 0.0)
+    source = f"{names.source}-wide"
+    await client.admin.create_topic(source, partitions=2)
+    inputs, records, has_flushed = await fill(client, source, 4, partitions=2), [], asyncio.Event()
+
+    async def flush(_partitions) -> None:
+        with suppress(TransactionAborted):
+            async with producer.transaction() as transaction:
+                while records:
+                    transaction.send(names.target, records.pop().value)
+                if adds_offsets:
+                    await transaction.commit_offsets(consumer)
+        has_flushed.set()
+
+    async with client.producer(transactional_id=names.name) as producer:
+        async with client.consumer(source, group=names.name, producer=producer, on_revoke=flush) as consumer:
+            records += await take(consumer, 4)
+            async with client.consumer(source, group=names.name, commit="manual"):
+                async with asyncio.timeout(60):
+                    while not has_flushed.is_set():
+                        await consumer.poll(timeout=0.05)
+                await consumer.close()
+        assert await numbers(client, names.target) == (inputs if adds_offsets else [])
+        assert await committed(client, names.name) == (4 if adds_offsets else 0)

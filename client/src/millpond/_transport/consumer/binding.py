@@ -18,7 +18,7 @@ from millpond._core.producer.draft import current_draft
 from millpond._core.producer.transaction import TransactionWrites
 from millpond._core.retry import Deadline
 from millpond._transport.consumer.membership import Membership
-from millpond._transport.consumer.reading_task import ReadingTask, stranded_hands
+from millpond._transport.consumer.reading_task import Hand, ReadingTask, stranded_hands
 from millpond.wire.errors import CommitFenced, MillpondError, TransactionAborted
 
 if TYPE_CHECKING:
@@ -34,11 +34,11 @@ _log: Final = logging.getLogger("millpond")
 
 
 def check_not_stranded(producer: Transactional, writes: TransactionWrites) -> None:
-    """Raise CommitFenced if the caller has records of a bound consumer that is closed. The group reads them
+    """Raise CommitFenced if the caller has records that a bound consumer gives up. The group reads them
     again, so what was made of them must not count.
     """
     for _, group in stranded_hands(producer):
-        writes.reason = f"its consumer of group {group!r} was closed, and the records are read again"
+        writes.reason = f"its consumer was closed or gives up partitions, and group {group!r} reads again"
         raise CommitFenced(group=group)
 
 
@@ -84,6 +84,7 @@ class Binding:
         self._passed_over: set[str] = set()
         """Those with an abort after which it has read on."""
         self._is_closed = False
+        self._revoking: Hand | None = None
 
     def bind(self, producer: Transactional, *, is_declared: bool = False) -> None:
         """From now on, transactions alone commit the offsets."""
@@ -145,6 +146,8 @@ class Binding:
         await self._settle_commits(deadline)
         if offsets:
             await producer.commit_offsets(writes, group, self._member, offsets, deadline)
+        if self._revoking is not None and self._revoking.has_caller:
+            self._revoking.is_open = False
 
     async def _settle_commits(self, deadline: Deadline) -> None:
         """No other commit may come after that of the transaction, or lie beyond where its abort goes back."""
@@ -202,6 +205,15 @@ class Binding:
                 return
             await asyncio.sleep(HOLD_CHECK_S)
 
+    def revoking(self, partitions: Sequence[Partition], *, is_closing: bool = False) -> None:
+        """The caller runs `on_revoke`, beside the reading task. Its transaction has no offsets unless it asks
+        for them, so without them it must not write what was made of pending records.
+        """
+        if self.is_declared and self.holds(partitions) and not (is_closing and self._reader.is_caller):
+            self._revoking = Hand()
+            self._revoking.stranded = self.producer, self._member.group
+            self._revoking.enter()
+
     async def closing(self, timeout: float | None) -> None:
         """The consumer is about to leave its group. Inside a transaction, that gets the offsets now."""
         producer = self.producer
@@ -218,6 +230,8 @@ class Binding:
         if self._is_closed:
             return
         self._is_closed = True
+        if self._revoking is not None:
+            self._revoking.is_open = False  # the task that closes goes on to other work
         self.unbind()
         self._share.interrupt()
         is_stranded = self.is_declared and self._share.has_pending

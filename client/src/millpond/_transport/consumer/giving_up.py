@@ -58,6 +58,7 @@ class GivingUp:
             return
         keys = self._keys_of(left())
         self._told.update(keys)
+        self._binding.revoking(left())
         await self._callbacks.revoke(keys)
         self._told.difference_update(keys)
         self._release(left())
@@ -68,6 +69,7 @@ class GivingUp:
         keys = [key for key in self._keys_of([*self._share.reading]) if key not in self._told]
         if is_fenced:
             self._callbacks.lost(keys)
+        self._binding.revoking([*self._share.reading], is_closing=True)
         await self._callbacks.close([] if is_fenced else keys, timeout)
         await self._binding.closing(timeout)
 

@@ -16,7 +16,7 @@ class Hand(Scope):
     """Who has the records that a consumer has handed out last."""
 
     stranded: tuple[object, str] | None = None
-    """Producer and group of a bound consumer that was closed before those records were committed."""
+    """Producer and group of a bound consumer that gives those records up before they were committed."""
 
 
 def stranded_hands(producer: object) -> list[tuple[Hand, str]]:
