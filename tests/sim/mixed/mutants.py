@@ -41,6 +41,7 @@ from millpond_broker.storage import log_cleaning
 from tests.sim.mixed.run import MixedReport, run
 from tests.sim.mixed.stories import (
     Story,
+    a_disk_is_slow,
     a_week_passes,
     coordinators_die_as_they_decide,
     members_come_and_go,
@@ -353,6 +354,24 @@ ENDS: Final = (
             backup_stands_still=0.0,
             growth_every=0.3,
             then=the_backup_is_slow,
+        ),
+    ),
+    Mutant(
+        "a restore ends before followers know where an empty log begins",
+        ("isr-reaches-hw", "leader-completeness"),
+        ((Partition, "trimmed_everywhere", _nothing_awaited),),
+        story(
+            *("restore", "trimming"),
+            then=a_disk_is_slow,
+            seconds=3,
+            partitions=1,
+            replicas=3,
+            writer_rests=0.6,
+            trims_to="end",
+            trimming_every=0.1,
+            backup_every=0.5,
+            backup_stands_still=0.0,
+            restores=1,
         ),
     ),
     Mutant(

@@ -97,6 +97,15 @@ def the_backup_is_slow(stage: Stage) -> None:
     stage.world.loop.call_later(0.1, stand_still)
 
 
+def a_disk_is_slow(stage: Stage) -> None:
+    """While a topic is being restored."""
+
+    def look() -> None:
+        stage.world.hosts[1].speed.stall = 2.0 if stage.restoring and stage.phase is Phase.BUSY else 0.0
+
+    stage.world.on_round.append(look)
+
+
 def members_come_and_go(stage: Stage) -> None:
     """Every second, so that partitions move."""
     for second, change in enumerate(("join", "leave", "join", "leave"), start=1):

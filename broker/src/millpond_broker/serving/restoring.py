@@ -133,4 +133,6 @@ async def _committed(partition: Partition) -> Bounds:
     answer = WaitingCaller(asyncio.get_running_loop().create_future())
     if not leader.wait(partition.bounds().log_end, Acks.ALL, answer):
         await answer.done
+    # Without records, only its start says where the log goes on. The next leader must not begin again at 0.
+    await partition.trimmed_everywhere(partition.bounds().log_start)
     return partition.bounds()
