@@ -294,9 +294,9 @@ async def test_records_that_are_written_meanwhile_are_in_it_or_not(
     group = await empty.admin.describe_group("fast")
     ends = await empty.admin.list_offsets("busy", at="end")
     committed = {each.partition: each.committed for each in group.offsets if each.committed is not None}
-    assert committed, "in one partition, or in both"
+    assert any(committed.values()), "in one partition, or in both; elsewhere it has where it began"
     for partition, offset in committed.items():
-        assert 0 < offset <= ends[millpond.TopicPartition("busy", partition)]
+        assert offset <= ends[millpond.TopicPartition("busy", partition)]
     await source.admin.delete_topic("busy")
 
 
