@@ -36,6 +36,8 @@ class Received(Record[bytes | None, bytes | None]):
     """What `settle` and `extend` take: an opaque text."""
     attempt: int
     """1 at first. Attempts count that failed."""
+    is_last_attempt: bool
+    """Whether it does not come again if this attempt fails."""
 
     @property
     def id(self) -> str:
@@ -212,6 +214,7 @@ def _places_of(name: str, topic: TopicView, group: str, *, redriven_only: bool) 
 def _received(taken: Taken) -> Received:
     message: Received = tuple.__new__(Received, taken.record)
     message.receipt, message.attempt = str(taken.receipt), taken.failures + 1
+    message.is_last_attempt = taken.is_last
     return message
 
 

@@ -263,16 +263,17 @@ def _response(message: WorkMessage) -> pb.WorkResponse:
 
 
 def _leased(leased: Leased) -> pb.LeasedMessages:
-    ticket, records, failures, deaths, wait_s = leased.lease
+    lease = leased.lease
     return pb.LeasedMessages(
         handle=leased.handle,
-        ticket=ticket,
-        start=records.start,
-        end=records.end,
-        failures=failures,
-        deaths=deaths,
+        ticket=lease.ticket,
+        start=lease.records.start,
+        end=lease.records.end,
+        failures=lease.failures,
+        deaths=lease.deaths,
         batches=leased.batches,
-        wait_ms=math.ceil(1000 * wait_s),
+        wait_ms=math.ceil(1000 * lease.wait_s),
+        last=lease.is_last,
         ttl_ms=leased.ttl_ms,
     )
 

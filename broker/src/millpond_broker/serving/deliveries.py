@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import random
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any, Final
 from weakref import WeakKeyDictionary
@@ -245,6 +246,8 @@ class PartitionDelivery:
             epoch_began=self._began,
             now=self._clock.monotonic(),
             now_ms=self._clock.now_ms(),
+            # The id of the topic is random, and a simulated run can be replayed.
+            jitter=random.Random(f"{self.key}/{loaded.load}").random,  # noqa: S311 - it guards nothing
             has_letters=not self.partition.name.topic.endswith(DEAD_LETTERS),
             is_quiet=self.is_quiet,
         )

@@ -59,6 +59,7 @@ class Taken(NamedTuple):
     record: Record[bytes | None, bytes | None]
     receipt: Receipt
     failures: int
+    is_last: bool
 
 
 class Outcome(NamedTuple):
@@ -96,7 +97,7 @@ async def receive(
         for offset in range(leased.start, leased.end):
             receipt = Receipt(place.group, place.topic_id, place.partition.partition, offset, leased.ticket)
             if offset in records:
-                taken.append(Taken(records[offset], receipt, leased.failures))
+                taken.append(Taken(records[offset], receipt, leased.failures, leased.last))
             elif error:
                 unread.append(Outcome(receipt, pb.VERDICT_REJECT, reason=error))
             else:  # an offset without a record, as compaction leaves them, is done

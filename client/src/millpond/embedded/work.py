@@ -447,6 +447,7 @@ class _Holder:
 
     def __init__(self, group: Group, taker: Taker, lease: Lease) -> None:
         self.failures: int = lease.failures
+        self.is_last: bool = lease.is_last
         self._group = group
         self._taker = taker
         self._ticket = lease.ticket

@@ -25,8 +25,9 @@ class _Done:
 class _Holder:
     """What such a message belongs to."""
 
-    def __init__(self, failures: int) -> None:
+    def __init__(self, failures: int, *, is_last: bool) -> None:
         self.failures = failures
+        self.is_last = is_last
 
     def settle(self, message: Message[Any, Any]) -> None:
         """Nobody is to be told."""
@@ -48,6 +49,8 @@ def message(
     headers: Any = None,
     topic: str = "test",
     attempt: int = 1,
+    *,
+    is_last_attempt: bool = False,
 ) -> Message[K | None, V]:
     """Return a message as a worker gives it to a handler. Call the handler with it, and look at what it did:
     `message.outcome` is "ack", "nack", "reject", "release" or None, `message.reason` and `message.delay` what
@@ -59,5 +62,5 @@ def message(
     made: Message[K | None, V] = Message(
         topic, 0, 0, TIMESTAMP, key, value, NO_HEADERS if headers is None else Headers(headers)
     )
-    made.lease = _Holder(attempt - 1)
+    made.lease = _Holder(attempt - 1, is_last=is_last_attempt)
     return made

@@ -148,7 +148,7 @@ class WorkResponse(_message.Message):
     def __init__(self, leased: _Optional[_Iterable[_Union[LeasedMessages, _Mapping]]] = ..., settled: _Optional[_Iterable[_Union[Settled, _Mapping]]] = ..., ended: _Optional[_Iterable[_Union[WorkEnded, _Mapping]]] = ..., pong: _Optional[int] = ..., redriven: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class LeasedMessages(_message.Message):
-    __slots__ = ("handle", "ticket", "start", "end", "failures", "deaths", "batches", "wait_ms", "ttl_ms")
+    __slots__ = ("handle", "ticket", "start", "end", "failures", "deaths", "batches", "wait_ms", "ttl_ms", "last")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     TICKET_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
@@ -158,6 +158,7 @@ class LeasedMessages(_message.Message):
     BATCHES_FIELD_NUMBER: _ClassVar[int]
     WAIT_MS_FIELD_NUMBER: _ClassVar[int]
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    LAST_FIELD_NUMBER: _ClassVar[int]
     handle: int
     ticket: int
     start: int
@@ -167,7 +168,8 @@ class LeasedMessages(_message.Message):
     batches: bytes
     wait_ms: int
     ttl_ms: int
-    def __init__(self, handle: _Optional[int] = ..., ticket: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., failures: _Optional[int] = ..., deaths: _Optional[int] = ..., batches: _Optional[bytes] = ..., wait_ms: _Optional[int] = ..., ttl_ms: _Optional[int] = ...) -> None: ...
+    last: bool
+    def __init__(self, handle: _Optional[int] = ..., ticket: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., failures: _Optional[int] = ..., deaths: _Optional[int] = ..., batches: _Optional[bytes] = ..., wait_ms: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., last: bool = ...) -> None: ...
 
 class Settled(_message.Message):
     __slots__ = ("number", "lost", "unknown", "dead")

@@ -374,7 +374,8 @@ class Delivery:
             records_max = min(records_max, self._room_in_order(worker, known, now))
         leases = []
         for records, entry, wait_s in self.pick(records_max, now, end):
-            lease = Lease(self.book.new_ticket(), records, entry.failures, entry.deaths, wait_s)
+            is_last = self.outcomes.is_last(Tried(entry.failures, entry.deaths, known.terms.retries_s))
+            lease = Lease(self.book.new_ticket(), records, entry.failures, entry.deaths, wait_s, is_last)
             known.held[lease.ticket] = Held(lease, OffsetSet([records]), now + wait_s)
             leases.append(lease)
         self.look_ahead(now)

@@ -37,6 +37,8 @@ class Lease(NamedTuple):
     deaths: int = 0
     wait_s: float = 0.0
     """The worker does not begin before; only in order (rule Q7)."""
+    is_last: bool = False
+    """A failure of this attempt is final."""
 
 
 class Settlement(NamedTuple):

@@ -95,25 +95,38 @@ class Outcomes:
         is_death: bool = False,
     ) -> bool:
         """An attempt has failed. Whether it was the last one."""
-        retries_s = tried.retries_s
-        if retries_s is None:
-            of_queue = self.settings.retries_ms
-            retries_s = RETRIES_S if of_queue is None else [delay / 1000 for delay in of_queue]
+        retries_s = self._retries_s(tried)
         failures, deaths = tried.failures + 1, tried.deaths + is_death
         is_last = is_last or failures > len(retries_s)
         if is_last and is_death and retries_s and tried.deaths < SUSPECT_DEATHS:
             # Another message may have killed the worker. This one has a last attempt, at which it is alone,
             # unless it is never to be repeated.
             is_last, deaths, delay_s = False, SUSPECT_DEATHS, 0.0
-        if is_last and (self._has_letters or self._book.progress.is_closed):
+        if is_last and self._may_bury:
             self._bury(records, failures, deaths, reason)
             return True
-        if delay_s is None:
-            delay_s = retries_s[min(failures, len(retries_s)) - 1] if retries_s else RETRIES_S[-1]
-            delay_s *= 0.9 + 0.2 * self._jitter()
-        due_ms = now_ms + round(1000 * delay_s)
-        self._book.again(records, Again(self._book.new_ticket(), due_ms, failures, deaths, reason))
+        listed_s = retries_s[min(failures, len(retries_s)) - 1] if retries_s else RETRIES_S[-1]
+        ticket = self._book.new_ticket()
+        for offset in range(*records):  # those that fail together do not come back together
+            wait_s = listed_s * (0.9 + 0.2 * self._jitter()) if delay_s is None else delay_s
+            entry = Again(ticket, now_ms + round(1000 * wait_s), failures, deaths, reason)
+            self._book.again(Range(offset, offset + 1), entry)
         return False
+
+    def is_last(self, tried: Tried) -> bool:
+        """Whether a failure of the next attempt is final."""
+        return self._may_bury and tried.failures >= len(self._retries_s(tried))
+
+    @property
+    def _may_bury(self) -> bool:
+        """A group that works on dead letters has no place for its own, and goes on trying."""
+        return self._has_letters or self._book.progress.is_closed
+
+    def _retries_s(self, tried: Tried) -> Sequence[float]:
+        if tried.retries_s is not None:
+            return tried.retries_s
+        of_queue = self.settings.retries_ms
+        return RETRIES_S if of_queue is None else [delay / 1000 for delay in of_queue]
 
     def _bury(self, records: Range, failures: int, deaths: int, reason: str) -> None:
         book = self._book

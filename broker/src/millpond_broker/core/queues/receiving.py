@@ -19,7 +19,8 @@ def receive(
     """Hand out up to this many records, new ones up to `end`. `Received` says when that is stored."""
     book, leases = delivery.book, []
     for records, known, _ in delivery.pick(records_max, now, end):
-        lease = Lease(book.new_ticket(), records, known.failures, known.deaths)
+        is_last = delivery.outcomes.is_last(Tried(known.failures, known.deaths))
+        lease = Lease(book.new_ticket(), records, known.failures, known.deaths, is_last=is_last)
         due_ms = now_ms + round(1000 * lease_s)
         book.again(records, Again(lease.ticket, due_ms, known.failures, known.deaths, is_out=True))
         delivery.receipts.add(records, lease.ticket, now + lease_s)

@@ -119,6 +119,8 @@ class Leased(NamedTuple):
     """How many workers died that had them."""
     ttl_ms: int = 0
     """The time after which they have expired, by their timestamps; 0: never."""
+    is_last: bool = False
+    """A failure of this attempt is final."""
 
 
 class Settled(NamedTuple):
@@ -365,7 +367,7 @@ class Lane:
             partition.batches = self._opened(partition, leased.batches)
         start, end = leased.start, leased.end
         lease = Lease(partition, self._inbox, leased.ticket, (start, end), leased.failures)
-        lease.is_suspect = leased.deaths >= SUSPECT_DEATHS
+        lease.is_suspect, lease.is_last = leased.deaths >= SUSPECT_DEATHS, leased.is_last
         partition.leases[leased.ticket] = lease
         self.hungry_since, self.has_backlog = now.s, stream.credit <= 0
         found = 0

@@ -67,6 +67,7 @@ class Lease:
         "_waiting",
         "end",
         "failures",
+        "is_last",
         "is_named",
         "is_suspect",
         "left",
@@ -84,6 +85,8 @@ class Lease:
         self.start = start
         self.end = end
         self.failures = failures
+        self.is_last = False
+        """A failure of this attempt is final."""
         self.is_suspect = False
         """Several workers have died with these messages."""
         self.left = end - start

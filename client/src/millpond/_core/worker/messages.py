@@ -33,6 +33,7 @@ class Holder(Protocol):
     """What a message belongs to: it takes the outcome, and knows when that is durable."""
 
     failures: int
+    is_last: bool
 
     def settle(self, message: Message[Any, Any]) -> None:
         """The message has an outcome. May be called in any thread."""
@@ -78,6 +79,11 @@ class Message(Record[K, V], Generic[K, V]):
     def attempt(self) -> int:
         """1 at first. Attempts count that failed, or whose worker died."""
         return self.lease.failures + 1
+
+    @property
+    def is_last_attempt(self) -> bool:
+        """Whether the message does not come again if this attempt fails."""
+        return self.lease.is_last
 
     def ack(self) -> Settlement:
         """It is done, and is never delivered again. Takes effect at once; await the result to know that it is

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -98,6 +99,8 @@ class Working:
         if options.retries is not None:
             self._worker.retries.SetInParent()
             self._worker.retries.delays_ms.extend(round(1000 * delay) for delay in options.retries)
+        self._retries = math.inf if options.retries is None else len(options.retries)
+        """How many there are, for brokers that are too old to say which attempt is the last."""
         self._progress = progress
         self._tasks = Tasks("worker")
         self._wakes: dict[Stream, asyncio.Event] = {}
@@ -292,6 +295,7 @@ class Working:
                 wait_s=wait_s,
                 deaths=each.deaths,
                 ttl_ms=each.ttl_ms,
+                is_last=each.last if each.HasField("last") else each.failures >= self._retries,
             )
             desk.leased(stream, leased, now)
         if response.leased and desk.ready == ready:
