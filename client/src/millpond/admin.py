@@ -236,11 +236,13 @@ class Admin(
 
         Adding partitions changes the partition of many keys, and the records of a key are ordered only within
         a partition. Raises UnknownTopic, InvalidConfig, and InvalidRequest for fewer partitions than the
-        topic has.
+        topic has, or for more while a queue with an order has messages to settle. Companions follow.
         """
         if isinstance(unset, str):
             raise TypeError(f"unset must be a list of names, not a str: unset=[{unset!r}]")
         deadline = self._connection.deadline(timeout)
+        if partitions is not None:
+            await self._check_order_allows(name, partitions, deadline)
         topic = await calls.alter_topic(
             self._connection,
             name,

@@ -274,7 +274,7 @@ class Producer(Delivering, Generic[K, V]):
         """The topic for the messages of this priority."""
         bound = self.topic(companion(name, priority))
         if bound.name != name:
-            bound.companion_of = name
+            bound.belong_to(name)
         return bound
 
     async def send(

@@ -21,7 +21,7 @@ from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond._transport.admin.work import Listed
 from millpond.consumer import Consumer, Isolation
 from millpond.queue_admin import Order, QueueAdmin, QueueListing
-from millpond.wire.errors import GroupNotEmpty, InvalidConfig, UnknownGroup
+from millpond.wire.errors import GroupNotEmpty, InvalidConfig, InvalidRequest, UnknownGroup, UnsupportedFormat
 from millpond.wire.names import check_group_name
 from millpond.wire.record import Record, TopicPartition
 
@@ -287,6 +287,31 @@ class QueueContents(QueueAdmin):
             return sum(map(len, offsets.values()))
         ranges = {key: calls.ranges_of(sorted(of_it)) for key, of_it in offsets.items()}
         return await calls.change(self._connection, wanted.group, ranges, wanted.deadline, reopen=reopen)
+
+    async def _check_order_allows(self, topic: str, partitions: int, deadline: Deadline) -> None:
+        """Raise InvalidRequest if messages in new partitions could overtake their keys (rule Q7)."""
+        connection = self._connection
+        await catch_up(connection, deadline)
+        if partitions <= len((await connection.topic(topic, deadline)).partitions):
+            return
+        keys = dict.fromkeys(self._partitions(lanes(topic, connection.view.topics)))
+        for queue in await self._queues_or_none(topic, deadline):
+            found = (await calls.describe(connection, queue.group, keys, deadline)).values()
+            has_order = queue.settings.order in _ORDERS.values() or any(
+                each.order for each in _workers(found)
+            )
+            if has_order and (count := sum(map(_open_in, found))):
+                raise InvalidRequest(
+                    reason=f"the queue {queue.group!r} keeps an order and has not settled {count} messages of"
+                    f" {topic!r}, which later ones in new partitions would overtake; add partitions when"
+                    " it is empty, or give up the order first"
+                )
+
+    async def _queues_or_none(self, topic: str, deadline: Deadline) -> list[QueueListing]:
+        try:
+            return await self.list_queues(topic, timeout=self._connection.left_s(deadline))
+        except UnsupportedFormat:  # the brokers are older than queues
+            return []
 
     # --- finding messages -----------------------------------------------------------------------------
 

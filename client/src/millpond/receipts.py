@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Final, Literal, NamedTuple, TypeVar
 
 from millpond._core.cluster_view import TopicView
-from millpond._core.queue_lanes import dead_letters, lanes
+from millpond._core.queue_lanes import dead_letters_of, lanes
 from millpond._core.receipts import Receipt
 from millpond._core.retry import Deadline
 from millpond._transport import receiving
@@ -21,7 +21,7 @@ from millpond._transport.receiving import ATTEMPT_S, VERDICTS, Place, Taken
 from millpond.wire.companions import WEIGHTS
 from millpond.wire.errors import InvalidRequest, LeaseLost, MillpondError, NotLeader, UnknownTopic
 from millpond.wire.names import check_group_name
-from millpond.wire.record import Record, TopicPartition
+from millpond.wire.record import Record, TopicPartition, mark_steering
 
 MESSAGES_MAX: Final = 10_000
 """In one call."""
@@ -125,7 +125,7 @@ class Receipts:
                     break
         except BaseException:  # the caller does not get them: others do at once
             if found:
-                back = [Outcome(str(taken.receipt), "release") for taken in found]
+                back = [Outcome(str(each.receipt), "release") for each in found]
                 self._connection.start(self._give_back(back), "give back")
             raise
         if error is not None and not found:
@@ -148,9 +148,9 @@ class Receipts:
 
         places = []
         for name in sorted(lanes(topic, topics), key=drawn, reverse=True):
+            for letters in dead_letters_of([name], topics):  # they are older, and a backlog would hide them
+                places += _places_of(letters, topics[letters], group, redriven_only=True)
             places += _places_of(name, topics[name], group, redriven_only=False)
-        for name in dead_letters(topic, topics):
-            places += _places_of(name, topics[name], group, redriven_only=True)
         return places
 
     async def settle(
@@ -211,10 +211,10 @@ def _places_of(name: str, topic: TopicView, group: str, *, redriven_only: bool) 
     return [Place(group, topic.topic_id, TopicPartition(name, number), redriven_only) for number in numbers]
 
 
-def _received(taken: Taken) -> Received:
-    message: Received = tuple.__new__(Received, taken.record)
-    message.receipt, message.attempt = str(taken.receipt), taken.failures + 1
-    message.is_last_attempt = taken.is_last
+def _received(each: Taken) -> Received:
+    message: Received = tuple.__new__(Received, (*each.record[:6], mark_steering(each.record.headers)))
+    message.receipt, message.attempt = str(each.receipt), each.failures + 1
+    message.is_last_attempt = each.is_last
     return message
 
 

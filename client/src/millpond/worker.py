@@ -20,6 +20,7 @@ from millpond._transport.connection import Connection
 from millpond._transport.opening import Openable
 from millpond._transport.tracing import in_trace
 from millpond._transport.worker.handlers import Work
+from millpond._transport.worker.queue_end import begin_at_end
 from millpond._transport.worker.replies import Replies
 from millpond._transport.worker.streams import Options
 from millpond._transport.worker.taking import Taking
@@ -48,7 +49,8 @@ class Worker(Openable, Generic[K, V]):
     concurrency: how many messages are worked on at the same time.
     order: "key" handles messages with the same key one after the other, in the order in which they were sent;
         those without a key count as one key. "strict" does so with all messages of a partition. A message
-        that fails holds up those behind it. All workers of a group need the same order.
+        that fails holds up those behind it. All workers of a group need the same order, unless it
+        is a setting of the queue.
     keyless_order: False with order="key" handles messages without a key in any order, as if each had its own.
     dead_letters: take the dead letters of the topics instead, those of all groups. `group` has to be a new
         name, and not one that works on the topics. What it settles remains a dead letter for the others.
@@ -105,7 +107,7 @@ class Worker(Openable, Generic[K, V]):
             deliver_bad=True,
         )
         self._connection = connection
-        self._topics = topics
+        self._topics, self._group = topics, group
         self._concurrency = concurrency
         self._time_limit = time_limit
         self._begins_at_end = start == "end"
@@ -141,7 +143,10 @@ class Worker(Openable, Generic[K, V]):
         deadline = self._connection.deadline(None)
         for topic in self._topics:
             await self._connection.topic(topic, deadline)
-        await self._taking.open(begins_at_end=self._begins_at_end, stops_at_end=self._stops_at_end)
+        tells_end = self._begins_at_end and not await begin_at_end(
+            self._connection, self._group, self._topics
+        )
+        await self._taking.open(begins_at_end=tells_end, stops_at_end=self._stops_at_end)
 
     async def close(self, timeout: float | None = None) -> None:
         """Take no more messages, give back what has not begun, and wait for handlers that are at work, for as

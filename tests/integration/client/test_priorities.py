@@ -9,7 +9,7 @@ import pytest
 
 import millpond.sync
 from millpond.client import Client
-from millpond.errors import UnknownTopic
+from millpond.errors import InvalidRequest, UnknownTopic
 from millpond.testing import LocalCluster
 
 
@@ -40,13 +40,15 @@ async def test_each_priority_has_a_topic_that_comes_and_goes_with_its_own(
         assert {ack.topic for ack in acks} == {f"{topic}.low"}
         await producer.send_nowait(topic, b"now", priority="low")
         await producer.send_many(topic, [b"a", b"b"], priority="background")
-        await (await producer.enqueue(topic, b"h", priority="high"))
+        with pytest.raises(InvalidRequest, match="topic of its own"):
+            await producer.enqueue(topic, b"h", priority="high")
+        await (await producer.enqueue(topic, b"h", priority="critical"))
         await producer.send(topic, b"n", priority="normal")
         await producer.topic(topic, priority="critical").send(b"c")
         assert await values(client, topic) == [b"n"]
         assert len(await values(client, f"{topic}.low")) == 21
         assert await values(client, f"{topic}.background") == [b"a", b"b"]
-        assert await values(client, f"{topic}.high") == [b"h"]
+        assert await values(client, f"{topic}.critical") == [b"c", b"h"]
         low = await admin.describe_topic(f"{topic}.low")
         assert (len(low.partitions), low.config["retention_ms"]) == (3, "1000000")
         await admin.delete_topic(topic)

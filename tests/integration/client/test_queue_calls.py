@@ -66,8 +66,8 @@ async def test_dead_letters_come_again_to_the_workers_of_their_topic_once_they_a
             await asyncio.sleep(0.05)
         again = []
         while len(again) < 2:
-            again += [each for each in await worker.poll() if each.topic == letters]
-        assert sorted(message.offset for message in again) == [1, 2], "and not the others"
+            again += [each for each in await worker.poll() if "millpond-dead-reason" in each.headers]
+        assert sorted(each.id for each in again) == [f"{topic}-0-1", f"{topic}-0-2"], "and not the others"
         for message in again:
             await message.ack()
         assert (await of_letters("Describe")).settled == 2

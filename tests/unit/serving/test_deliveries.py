@@ -40,7 +40,7 @@ class Partition:
     def __init__(self) -> None:
         self.topic_id, self.name, self.leader = TOPIC, TopicPartition("jobs", 0), Leader()
         self.reads = 0
-        self.log = SimpleNamespace(epochs=LeaderEpochs([(1, 0)]), log_end=10)
+        self.log = SimpleNamespace(epochs=LeaderEpochs([(1, 0)]), log_start=0, log_end=10)
 
     def leading(self):
         return self.log, self.leader

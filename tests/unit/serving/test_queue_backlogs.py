@@ -4,8 +4,28 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
+from millpond_broker.core.queues.progress import Progress
+from millpond_broker.core.queues.settings import QueueSettings
+from millpond_broker.serving import queue_backlogs
 from millpond_broker.serving.moved import Moved
 from millpond_broker.serving.queue_backlogs import Backlogs
+
+
+def test_what_retention_takes_from_a_queue_without_workers_is_counted(monkeypatch) -> None:
+    """Rule Q12."""
+    moved, state = {}, SimpleNamespace(book=SimpleNamespace(progress=Progress(head=2)))
+    clock = SimpleNamespace(now_ms=lambda: 100 * 24 * 3_600_000)
+    backlogs = Backlogs(None, None, SimpleNamespace(moved=moved), clock)
+    partition = SimpleNamespace(topic_id=b"t", name=SimpleNamespace(partition=0))
+    groups = {"gone": QueueSettings(seen_day=1), "here": QueueSettings(seen_day=99)}
+    monkeypatch.setattr(backlogs, "groups_of", lambda _topic_id: groups.items())
+    monkeypatch.setattr(backlogs, "state", lambda _group, _partition: state)
+    monkeypatch.setattr(queue_backlogs, "hidden_in", lambda _partition: lambda _start, _end: 0)
+    assert backlogs.is_needed(partition, 10, is_cut=False)
+    assert not moved
+    del groups["here"]
+    assert not backlogs.is_needed(partition, 10, is_cut=False)
+    assert moved["gone", b"t", 0].cut == 8
 
 
 def test_nothing_is_kept_of_topics_that_were_deleted() -> None:

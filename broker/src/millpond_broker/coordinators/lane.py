@@ -14,7 +14,7 @@ from contextlib import asynccontextmanager, suppress
 from typing import Final, NamedTuple
 
 from millpond.wire.batch import Producer, encode_batch
-from millpond.wire.companions import PRIORITIES, companion
+from millpond.wire.companions import PRIORITIES, companion, companion_id
 from millpond.wire.errors import (
     InvalidRecord,
     InvalidRequest,
@@ -283,8 +283,8 @@ class Lane:
         named = image.topics.get(self._target.topic_id)
         if named is None:
             return None
-        companion_id = image.topic_ids.get(companion(named.name, PRIORITIES[self._target.priority]))
-        return named if companion_id is None else image.topics[companion_id]
+        found = image.topic_ids.get(companion(named.name, PRIORITIES[self._target.priority]))
+        return image.topics[found] if found and companion_id(found, named.topic_id) == found else named
 
     def _again(self, due: Sequence[Due]) -> list[Message]:
         """The next runs of these messages (rule S3). Those that were missed are not made up for."""

@@ -112,6 +112,7 @@ class QueueService:
             reasons=found.reasons,
             settled=found.finished,
             full=found.is_full,
+            begun=found.has_begun,
         )
 
     async def _list(self, request: pb.ListWorkRequest) -> pb.ListWorkResponse:
@@ -157,6 +158,8 @@ class QueueService:
 
     async def _settle(self, request: pb.SettleRequest) -> pb.SettleResponse:
         settlements = list(map(_settlement, request.settlements))
+        if request.begin:
+            await self._broker.queues().begin(_queue(request), request.begin)
         settled = await self._broker.queues().settle(_queue(request), settlements)
         return pb.SettleResponse(settled=map(_settled, settled))
 
@@ -210,6 +213,7 @@ def _take(session: WorkSession, request: pb.WorkRequest, client_id: str, address
         if not 0 <= worker.rate < math.inf:
             raise InvalidRequest(reason=f"a rate of {worker.rate} messages a second is not valid")
         terms = Terms(max(1, worker.concurrency), retries_s, client_id, address, order, worker.rate)
+        terms = terms._replace(follows_order=worker.follows_order, is_keyless_free=worker.keyless_free)
         session.begin(WorkerOptions(worker.group, worker.worker_id, terms))
     for start in request.start:
         held = [(each.ticket, Range(each.start, each.end)) for each in start.held]
@@ -259,6 +263,7 @@ def _response(message: WorkMessage) -> pb.WorkResponse:
         ended=[pb.WorkEnded(handle=handle, error=error_detail(error)) for handle, error in message.ended],
         pong=message.pong,
         redriven=message.redriven,
+        missed=dict(message.missed),
     )
 
 
@@ -274,6 +279,7 @@ def _leased(leased: Leased) -> pb.LeasedMessages:
         batches=leased.batches,
         wait_ms=math.ceil(1000 * lease.wait_s),
         last=lease.is_last,
+        order=_ORDER_NUMBERS[lease.order],
         ttl_ms=leased.ttl_ms,
     )
 

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Final, TypeVar
 
+from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import (
     BrokerNotReady,
     InvalidConfig,
@@ -18,7 +19,7 @@ from millpond.wire.errors import (
     UnknownTopic,
 )
 from millpond_broker.core.cluster.admin_requests import new_partitions, new_topic
-from millpond_broker.core.cluster.companions import companions_of, new_companion
+from millpond_broker.core.cluster.companions import companions_of, new_companion, passed_on
 from millpond_broker.core.cluster.internal_topics import check_not_internal, is_internal, topic_id_of
 from millpond_broker.core.metadata.apply import MetadataImage, TopicImage
 from millpond_broker.core.metadata.commands import Command, CreateTopic, DeleteTopic, SetTopicConfig
@@ -145,7 +146,7 @@ class Topics:
         replicas: int | None = None,
     ) -> tuple[TopicImage, int]:
         """Change the settings of a topic, then add partitions. Each of the two steps succeeds or fails as a
-        whole.
+        whole, and its companions follow. If that is interrupted, the same call does the rest.
 
         Raises UnknownTopic, InvalidConfig (also for `flush`, which cannot be changed), InvalidRequest.
         """
@@ -169,9 +170,16 @@ class Topics:
             )
             with _naming_topic(name):
                 await self._metadata.propose(changed)
+            for companion in list(companions_of(self._metadata.image, topic)):
+                with suppress(UnknownTopic):  # deleted meanwhile
+                    await self._metadata.propose(passed_on(companion, changed))
         if partitions is not None:
             with _naming_topic(name):
                 await self._grow(topic.topic_id, partitions, admit)
+            for companion in list(companions_of(self._metadata.image, topic)):
+                if len(companion.partitions) < partitions and not companion.name.endswith(DEAD_LETTERS):
+                    with suppress(UnknownTopic):  # deleted meanwhile
+                        await self._grow(companion.topic_id, partitions, admit)
         return await self._wait_for_leaders(topic.topic_id, name)
 
     async def _grow(self, topic_id: bytes, partitions: int, admit: Admit | None) -> None:

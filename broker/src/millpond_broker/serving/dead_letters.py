@@ -14,7 +14,7 @@ from typing import Final
 
 from millpond.wire.batch import decode_batch
 from millpond.wire.companions import DEAD_LETTERS, companion_id
-from millpond.wire.errors import MillpondError, OutOfOrderSequence, TopicExists
+from millpond.wire.errors import InvalidRequest, MillpondError, OutOfOrderSequence, TopicExists
 from millpond.wire.record import NO_HEADERS, Record
 from millpond_broker.coordinators.outbox import POST_SECONDS_MAX, Outbox
 from millpond_broker.core.cluster.admin_requests import new_topic
@@ -106,7 +106,11 @@ class DeadLetters:
             except TopicExists:  # another broker was faster
                 async with asyncio.timeout(POST_SECONDS_MAX):
                     await self._metadata.wait(lambda image: name in image.topic_ids)
-        return self._metadata.image.topic_ids[name]
+        image = self._metadata.image
+        topic = image.topics[image.topic_ids[name]]
+        if topic.config.cleanup_policy != "delete":
+            raise InvalidRequest(reason=f"{name} is compacted, and would lose dead letters: delete it")
+        return topic.topic_id
 
 
 class _Messages:

@@ -13,7 +13,6 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
-from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import BrokerNotReady, MillpondError, NotLeader, Outcome
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL, LETTERS_LEVEL, RECEIPTS_LEVEL
 from millpond_broker.core.queues.book import Death
@@ -68,13 +67,15 @@ class PartitionDelivery:
         count: Callable[[], int] = lambda: 1,
         unleased_from: int | None = None,
         is_quiet: bool = False,
+        has_letters: bool = True,
         moved: Moved | None = None,
         died: Died = lambda _partition, _group, _deaths: None,
     ) -> None:
         """`has_lease`: whether this broker may act as a leader. `settings`: those of the queue now.
         `level`: the cluster's feature level. `bucket`: that of the queue, and this broker's share of a rate,
         at a time. `count`: the partitions of the topic. `unleased_from`: where an earlier delivery of this
-        leadership ended; None: there was none. `died`: told of messages that have failed for good.
+        leadership ended; None: there was none. `has_letters`: False for a topic of dead letters.
+        `died`: told of messages that have failed for good.
         """
         self.partition: Final = partition
         self.leader: Final = partition.leading()[1]
@@ -104,6 +105,7 @@ class PartitionDelivery:
         self._turns: Final = Turns(partition.name.partition, self._takers, count)
         self.moved: Final = moved or Moved()
         self._died = died
+        self._has_letters = has_letters
         self.unleased_from = self.leader.epoch_start if unleased_from is None else unleased_from
         """No leader has leased anything from this offset on, once this has ended."""
         self.is_quiet = is_quiet
@@ -142,9 +144,7 @@ class PartitionDelivery:
         for worker in list(self.delivery.interrupted):
             del self.delivery.interrupted[worker]
             if (taker := self._takers.get(worker)) is not None:
-                taker.end(
-                    BrokerNotReady(reason="an administrator has changed messages that this worker holds")
-                )
+                taker.end(BrokerNotReady(reason="an administrator has changed the queue or its messages"))
                 self.leave(taker)
 
     @property
@@ -248,7 +248,7 @@ class PartitionDelivery:
             now_ms=self._clock.now_ms(),
             # The id of the topic is random, and a simulated run can be replayed.
             jitter=random.Random(f"{self.key}/{loaded.load}").random,  # noqa: S311 - it guards nothing
-            has_letters=not self.partition.name.topic.endswith(DEAD_LETTERS),
+            has_letters=self._has_letters,
             is_quiet=self.is_quiet,
         )
         delivery.key_of = Keys(self.partition).find
@@ -424,11 +424,13 @@ class Deliveries:
         level: Callable[[], int] = lambda: FEATURE_LEVEL,
         rates: Rates | None = None,
         count: Callable[[bytes], int] = lambda _topic_id: 1,
+        has_letters: Callable[[bytes], bool] = lambda _topic_id: True,
         died: Died = lambda _partition, _group, _deaths: None,
     ) -> None:
         """`settings`: those of a topic's group now. `level`: the cluster's feature level. `rates`: None: no
-        limits. `count`: the partitions of a topic. `died`: as in `PartitionDelivery`.
+        limits. `count`: the partitions of a topic. `has_letters`, `died`: as in `PartitionDelivery`.
         """
+        self._has_letters = has_letters
         self._count = count
         self._rates = rates
         self._partitions = partitions
@@ -503,6 +505,7 @@ class Deliveries:
             died=self._died,
             unleased_from=unleased_from,
             is_quiet=is_quiet,
+            has_letters=self._has_letters(topic_id),
             moved=self.moved.get((group, topic_id, number)),
         )
 

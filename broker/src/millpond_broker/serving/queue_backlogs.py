@@ -13,14 +13,13 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import MillpondError, QueueFull
 from millpond.wire.header import parse_header
 from millpond_broker.core.metadata.commands import QUEUE_SETTINGS_LEVEL, SetQueue
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.queues.delivery import Delivery
 from millpond_broker.core.queues.progress import Progress
-from millpond_broker.core.queues.settings import QueueSettings, day_of, queue_topic
+from millpond_broker.core.queues.settings import QueueSettings, day_of, is_dead_letters, queue_topic
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.observe.logs import event
 from millpond_broker.replication.lag import hidden_in
@@ -153,14 +152,17 @@ class Backlogs:
         the messages are deleted in any case, because the topic has too many bytes.
         """
         today, found = day_of(self._clock.now_ms()), False
+        behind: list[tuple[str, Progress]] = []
         for group, settings in self.groups_of(partition.topic_id):
-            if today - settings.seen_day > UNATTENDED_DAYS:
-                continue
+            is_given_up = today - settings.seen_day > UNATTENDED_DAYS
             state = self.state(group, partition)
             if state is None or state.book.progress.head < end:
-                found = True
-                if is_cut and state is not None:
-                    self._count_cut(group, partition, state.book.progress, end)
+                found = found or state is None or not is_given_up
+                if state is not None:
+                    behind.append((group, state.book.progress))
+        if is_cut or not found:
+            for group, progress in behind:
+                self._count_cut(group, partition, progress, end)
         return found
 
     def _count_cut(self, group: str, partition: Partition, progress: Progress, end: int) -> None:
@@ -177,8 +179,7 @@ class Backlogs:
     def groups_of(self, topic_id: bytes) -> Iterator[tuple[str, QueueSettings]]:
         """The groups that work on a topic; none for a topic of dead letters."""
         image = self._metadata.image
-        topic = image.topics.get(topic_id)
-        if topic is None or topic.name.endswith(DEAD_LETTERS):
+        if is_dead_letters(image, topic_id):
             return
         main = queue_topic(image, topic_id, "")
         yield from () if main is None else main.queues.items()
@@ -209,8 +210,8 @@ class Backlogs:
         if not limited:
             return found
         lanes: dict[bytes, list[bytes]] = {}
-        for topic_id, topic in image.topics.items():
-            main = None if topic.name.endswith(DEAD_LETTERS) else queue_topic(image, topic_id, "")
+        for topic_id in image.topics:
+            main = None if is_dead_letters(image, topic_id) else queue_topic(image, topic_id, "")
             if main is not None and main.topic_id in limited:
                 lanes.setdefault(main.topic_id, []).append(topic_id)
         for main_id, topic_ids in lanes.items():

@@ -25,6 +25,7 @@ from millpond_broker.core.queues.administration import (
     Description,
     Listed,
     State,
+    begin,
     change,
     describe,
     list_records,
@@ -32,7 +33,7 @@ from millpond_broker.core.queues.administration import (
 from millpond_broker.core.queues.delivery import Delivery
 from millpond_broker.core.queues.leases import Changed, Settled, Settlement, Verdict
 from millpond_broker.core.queues.offsets import Range
-from millpond_broker.core.queues.settings import settings_of
+from millpond_broker.core.queues.settings import is_dead_letters, settings_of
 from millpond_broker.core.queues.webhook import Network
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.metadata.proposer import Metadata
@@ -137,6 +138,7 @@ class WorkQueues:
             level=lambda: metadata.image.feature_level,
             rates=Rates(lambda: metadata.image, broker_id),
             count=self._count_partitions,
+            has_letters=lambda topic_id: not is_dead_letters(metadata.image, topic_id),
             died=self._webhooks.died,
         )
         self._joined = JoinedMessages(self._deliveries, clock, self.transactions.ask_coordinators)
@@ -199,7 +201,7 @@ class WorkQueues:
         found = self._deliveries.of(*queue)
         async with Visit(found) as visit:
             await visit.loaded()  # the name is the group's then
-            if reopen and found.partition.name.topic.endswith(DEAD_LETTERS):
+            if reopen and is_dead_letters(self._metadata.image, queue.topic_id):
                 await self._tell_workers(queue.group, queue.topic_id)
             change(await visit.loaded(), visit.caller, settle, reopen, self._clock.monotonic())
             found.interrupt()
@@ -289,6 +291,16 @@ class WorkQueues:
             named = [each._replace(caller=(visit, each.caller)) for each in settlements]
             receiving.settle(await visit.loaded(), named, self._clock.now_ms())
             return [each for each in await visit.answers(len(named)) if isinstance(each, Settled)]
+
+    async def begin(self, queue: Queue, offset: int) -> None:
+        """A group that has never been in the partition begins at this offset. That is durable."""
+        self._check_level()
+        async with Visit(self._deliveries.of(*queue)) as visit:
+            delivery = await visit.loaded()
+            bounds = self._partitions.find(queue.topic_id, queue.number).stable_bounds()
+            delivery.advance(bounds.log_start, bounds.high_watermark)
+            begin(delivery, visit.caller, offset)
+            await visit.answers()
 
     async def extend(
         self, queue: Queue, held: Sequence[tuple[int, Range]], lease_s: float

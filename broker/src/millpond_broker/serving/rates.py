@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from millpond.wire.companions import DEAD_LETTERS, PRIORITIES
+from millpond_broker.core.cluster.companions import companions_of
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 from millpond_broker.core.queues.rate import Bucket
 from millpond_broker.core.queues.settings import queue_topic
@@ -37,11 +37,6 @@ class Rates:
         return bucket, rate * self._shares[topic.topic_id]
 
     def _share(self, image: MetadataImage, topic: TopicImage) -> float:
-        names = [f"{topic.name}.{priority}" for priority in PRIORITIES] + [topic.name + DEAD_LETTERS]
-        companions = [image.topic_ids[name] for name in names if name in image.topic_ids]
-        leaders = [
-            partition.leader
-            for each in (topic.topic_id, *companions)
-            for partition in image.topics[each].partitions
-        ]
+        own = [each for each in companions_of(image, topic) if each.name.rpartition(".")[0] == topic.name]
+        leaders = [partition.leader for each in (topic, *own) for partition in each.partitions]
         return max(1, leaders.count(self._broker_id)) / len(leaders)

@@ -7,6 +7,7 @@ are; those that came last for a partition are not sent again.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
@@ -15,10 +16,13 @@ from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError
 from millpond_broker.core.queues.delivery import Delivery
 from millpond_broker.core.queues.leases import Answer, Lease, Settled, Settlement, Terms
 from millpond_broker.core.queues.offsets import Range
+from millpond_broker.observe.logs import event
 from millpond_broker.serving.batches import DUE_BYTES, DUE_MAX, SentBatches
 from millpond_broker.serving.deliveries import Deliveries, PartitionDelivery
 from millpond_broker.serving.quotas import Hold
 from millpond_broker.system import Clock
+
+_log: Final = logging.getLogger(__name__)
 
 CREDIT_MAX: Final = 10_000
 """Messages. More than that is ignored."""
@@ -70,9 +74,13 @@ class WorkMessage(NamedTuple):
     pong: int = 0
     redriven: Sequence[int] = ()
     """Handles of partitions whose topic has dead letters that were opened again."""
+    missed: Sequence[tuple[int, int]] = ()
+    """Handles, with how many messages were removed before the first worker of the group came. It waits for a
+    message that is sent anyway.
+    """
 
     def __bool__(self) -> bool:
-        return bool(self.leased or self.settled or self.ended or self.pong or self.redriven)
+        return any(self)
 
 
 class PartitionWork:
@@ -106,9 +114,18 @@ class PartitionWork:
         log = self.delivery.partition.log
         if begin is not None and log is not None:
             begin = min(begin, log.log_end)
+        elif log is not None and delivery.is_new and delivery.has_letters:
+            self._tell_missed(log.log_start - delivery.book.progress.head)
         delivery.connect(self.worker, held, now, options.terms, begin=begin, redriven_only=redriven_only)
         self.is_connected, self._start = True, Start()
         self.session.connected(self)
+
+    def _tell_missed(self, messages: int) -> None:
+        """Retention cannot wait for a queue that it does not know (rule Q12)."""
+        if messages > 0:
+            group, name = self.session.options.group, str(self.delivery.partition.name)
+            event(_log, logging.WARNING, "messages_missed", group=group, log=name, messages=messages)
+            self.session.missed(self, messages)
 
     def settled(self, answer: Answer) -> None:
         assert isinstance(answer, Settled), "it settles, and nothing else"
@@ -144,6 +161,7 @@ class WorkSession:
         self._pong = 0
         self._is_redriven = is_redriven
         self._redriven: list[int] = []
+        self._missed: list[tuple[int, int]] = []
         self._error: MillpondError | None = None
         self._input_ended = self._is_done = False
         self._wake = asyncio.Event()
@@ -277,6 +295,10 @@ class WorkSession:
             self._settle(work, settlement)
         self._has_room.set()
 
+    def missed(self, work: PartitionWork, messages: int) -> None:
+        """This many messages were gone when the group came to a partition."""
+        self._missed.append((work.handle, messages))
+
     def ready(self, work: PartitionWork) -> int:
         """There may be messages in a partition. The credit that other partitions leave for it."""
         if self.credit <= 0:
@@ -319,7 +341,8 @@ class WorkSession:
             redriven, self._redriven = self._redriven, []
             if message := WorkMessage(leased, settled, ended, pong, redriven):
                 self._has_room.set()
-                return message
+                missed, self._missed = self._missed, []
+                return message._replace(missed=missed) if missed else message
             if self._input_ended:
                 return message
             self._wake.clear()
@@ -375,9 +398,10 @@ class WorkSession:
 
     def _leased(self, work: PartitionWork, delivery: Delivery, leases: Sequence[Lease]) -> list[Leased]:
         found = []
+        ttl_ms = delivery.settings.ttl_ms if delivery.has_letters else None  # dead letters do not expire
         for lease in leases:
             messages = lease.records.end - lease.records.start
             self.credit -= messages
             work.delivery.took(messages)
-            found.append(Leased(work.handle, lease, work.sent.of(lease), delivery.settings.ttl_ms or 0))
+            found.append(Leased(work.handle, lease, work.sent.of(lease), ttl_ms or 0))
         return found

@@ -2,12 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Final, NamedTuple
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final, NamedTuple, TypeVar
 
 from millpond._core.cluster_view import TopicView
-from millpond.wire.companions import DEAD_LETTERS, PRIORITIES, companion, companion_id
-from millpond.wire.record import Record, TopicPartition
+from millpond.wire.companions import (
+    DEAD_LETTERS,
+    EXPIRES,
+    PRIORITIES,
+    REPLY_TO,
+    REQUEST_ID,
+    companion,
+    companion_id,
+)
+from millpond.wire.errors import InvalidRequest
+from millpond.wire.record import Headers, Record, TopicPartition, mark_steering
+
+K = TypeVar("K")
+V = TypeVar("V")
 
 DEAD: Final = "millpond-dead-"
 """What the headers of dead letters begin with."""
@@ -31,8 +43,29 @@ def lanes(topic: str, known: Mapping[str, TopicView]) -> list[str]:
 
 def dead_letters(topic: str, known: Mapping[str, TopicView]) -> list[str]:
     """The topics of their dead letters."""
-    names = [(lane + DEAD_LETTERS, lane) for lane in lanes(topic, known)]
-    return [name for name, lane in names if _belongs(name, lane, known)]
+    return dead_letters_of(lanes(topic, known), known)
+
+
+def topics_of(topics: Sequence[str], priority: str, known: Mapping[str, TopicView]) -> list[str]:
+    """The existing topics with this priority, in the order of `topics`."""
+    if priority == "normal":
+        return [name for name in dict.fromkeys(topics) if name in known]
+    names = ((topic, companion(topic, priority)) for topic in topics)
+    return [name for topic, name in names if name not in topics and _belongs(name, topic, known)]
+
+
+def dead_letters_of(topics: Iterable[str], known: Mapping[str, TopicView]) -> list[str]:
+    """The existing topics that their dead letters go to, whoever has made them (rule Q8)."""
+    return [name for topic in topics if (name := topic + DEAD_LETTERS) in known]
+
+
+def check_companion(name: str, owner: str, known: Mapping[str, TopicView]) -> None:
+    """Raise InvalidRequest if another topic has the name of the one for a priority (rule Q8)."""
+    if name in known and owner in known and not _belongs(name, owner, known):
+        raise InvalidRequest(
+            reason=f"{name!r} was created as a topic of its own, so that no worker of {owner!r} would get the"
+            " message; delete it, and the first message of this priority creates the right one"
+        )
 
 
 def owner_of(name: str, known: Mapping[str, TopicView]) -> str:
@@ -46,8 +79,20 @@ def owner_of(name: str, known: Mapping[str, TopicView]) -> str:
 
 
 def _belongs(name: str, owner: str, known: Mapping[str, TopicView]) -> bool:
-    topic_id = known[name].topic_id if name in known else b""
-    return companion_id(topic_id, known[owner].topic_id) == topic_id
+    if name not in known or owner not in known:
+        return False
+    return companion_id(known[name].topic_id, known[owner].topic_id) == known[name].topic_id
+
+
+def revived(letter: Record[K, V]) -> Record[K, V]:
+    """A dead letter as the message that it was (rule Q10). Nobody waits for a reply to it any more."""
+    headers = letter.headers
+    partition, offset = headers.get(f"{DEAD}partition", b""), headers.get(f"{DEAD}offset", b"")
+    if not (partition.isdigit() and offset.isdigit()):
+        return letter
+    kept = tuple(item for item in headers.multi_items() if item[0] not in (EXPIRES, REPLY_TO, REQUEST_ID))
+    topic = letter.topic.removesuffix(DEAD_LETTERS)
+    return Record(topic, int(partition), int(offset), *letter[3:6], mark_steering(Headers.from_items(kept)))
 
 
 def dead_letter(record: Record[bytes | None, bytes | None], prefix: str = "") -> DeadLetter | None:

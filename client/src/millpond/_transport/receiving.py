@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
+from millpond._core.queue_lanes import revived
 from millpond._core.receipts import Receipt
 from millpond._core.retry import Deadline
 from millpond._transport.connection import Connection
@@ -97,7 +98,8 @@ async def receive(
         for offset in range(leased.start, leased.end):
             receipt = Receipt(place.group, place.topic_id, place.partition.partition, offset, leased.ticket)
             if offset in records:
-                taken.append(Taken(records[offset], receipt, leased.failures, leased.last))
+                record = revived(records[offset]) if place.redriven_only else records[offset]
+                taken.append(Taken(record, receipt, leased.failures, leased.last))
             elif error:
                 unread.append(Outcome(receipt, pb.VERDICT_REJECT, reason=error))
             else:  # an offset without a record, as compaction leaves them, is done

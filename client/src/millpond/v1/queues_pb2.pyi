@@ -66,20 +66,24 @@ class WorkRequest(_message.Message):
     def __init__(self, worker: _Optional[_Union[Worker, _Mapping]] = ..., start: _Optional[_Iterable[_Union[WorkStart, _Mapping]]] = ..., credit: _Optional[int] = ..., settlements: _Optional[_Iterable[_Union[Settlement, _Mapping]]] = ..., ping: _Optional[int] = ..., done: bool = ..., revoke: bool = ..., awaited: bool = ...) -> None: ...
 
 class Worker(_message.Message):
-    __slots__ = ("group", "worker_id", "concurrency", "retries", "order", "rate")
+    __slots__ = ("group", "worker_id", "concurrency", "retries", "order", "rate", "follows_order", "keyless_free")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     WORKER_ID_FIELD_NUMBER: _ClassVar[int]
     CONCURRENCY_FIELD_NUMBER: _ClassVar[int]
     RETRIES_FIELD_NUMBER: _ClassVar[int]
     ORDER_FIELD_NUMBER: _ClassVar[int]
     RATE_FIELD_NUMBER: _ClassVar[int]
+    FOLLOWS_ORDER_FIELD_NUMBER: _ClassVar[int]
+    KEYLESS_FREE_FIELD_NUMBER: _ClassVar[int]
     group: str
     worker_id: str
     concurrency: int
     retries: RetryDelays
     order: Order
     rate: float
-    def __init__(self, group: _Optional[str] = ..., worker_id: _Optional[str] = ..., concurrency: _Optional[int] = ..., retries: _Optional[_Union[RetryDelays, _Mapping]] = ..., order: _Optional[_Union[Order, str]] = ..., rate: _Optional[float] = ...) -> None: ...
+    follows_order: bool
+    keyless_free: bool
+    def __init__(self, group: _Optional[str] = ..., worker_id: _Optional[str] = ..., concurrency: _Optional[int] = ..., retries: _Optional[_Union[RetryDelays, _Mapping]] = ..., order: _Optional[_Union[Order, str]] = ..., rate: _Optional[float] = ..., follows_order: bool = ..., keyless_free: bool = ...) -> None: ...
 
 class RetryDelays(_message.Message):
     __slots__ = ("delays_ms",)
@@ -134,21 +138,30 @@ class Settlement(_message.Message):
     def __init__(self, number: _Optional[int] = ..., handle: _Optional[int] = ..., ticket: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., verdict: _Optional[_Union[Verdict, str]] = ..., delay_ms: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class WorkResponse(_message.Message):
-    __slots__ = ("leased", "settled", "ended", "pong", "redriven")
+    __slots__ = ("leased", "settled", "ended", "pong", "redriven", "missed")
+    class MissedEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
     LEASED_FIELD_NUMBER: _ClassVar[int]
     SETTLED_FIELD_NUMBER: _ClassVar[int]
     ENDED_FIELD_NUMBER: _ClassVar[int]
     PONG_FIELD_NUMBER: _ClassVar[int]
     REDRIVEN_FIELD_NUMBER: _ClassVar[int]
+    MISSED_FIELD_NUMBER: _ClassVar[int]
     leased: _containers.RepeatedCompositeFieldContainer[LeasedMessages]
     settled: _containers.RepeatedCompositeFieldContainer[Settled]
     ended: _containers.RepeatedCompositeFieldContainer[WorkEnded]
     pong: int
     redriven: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, leased: _Optional[_Iterable[_Union[LeasedMessages, _Mapping]]] = ..., settled: _Optional[_Iterable[_Union[Settled, _Mapping]]] = ..., ended: _Optional[_Iterable[_Union[WorkEnded, _Mapping]]] = ..., pong: _Optional[int] = ..., redriven: _Optional[_Iterable[int]] = ...) -> None: ...
+    missed: _containers.ScalarMap[int, int]
+    def __init__(self, leased: _Optional[_Iterable[_Union[LeasedMessages, _Mapping]]] = ..., settled: _Optional[_Iterable[_Union[Settled, _Mapping]]] = ..., ended: _Optional[_Iterable[_Union[WorkEnded, _Mapping]]] = ..., pong: _Optional[int] = ..., redriven: _Optional[_Iterable[int]] = ..., missed: _Optional[_Mapping[int, int]] = ...) -> None: ...
 
 class LeasedMessages(_message.Message):
-    __slots__ = ("handle", "ticket", "start", "end", "failures", "deaths", "batches", "wait_ms", "ttl_ms", "last")
+    __slots__ = ("handle", "ticket", "start", "end", "failures", "deaths", "batches", "wait_ms", "ttl_ms", "last", "order")
     HANDLE_FIELD_NUMBER: _ClassVar[int]
     TICKET_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
@@ -159,6 +172,7 @@ class LeasedMessages(_message.Message):
     WAIT_MS_FIELD_NUMBER: _ClassVar[int]
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
     LAST_FIELD_NUMBER: _ClassVar[int]
+    ORDER_FIELD_NUMBER: _ClassVar[int]
     handle: int
     ticket: int
     start: int
@@ -169,7 +183,8 @@ class LeasedMessages(_message.Message):
     wait_ms: int
     ttl_ms: int
     last: bool
-    def __init__(self, handle: _Optional[int] = ..., ticket: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., failures: _Optional[int] = ..., deaths: _Optional[int] = ..., batches: _Optional[bytes] = ..., wait_ms: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., last: bool = ...) -> None: ...
+    order: Order
+    def __init__(self, handle: _Optional[int] = ..., ticket: _Optional[int] = ..., start: _Optional[int] = ..., end: _Optional[int] = ..., failures: _Optional[int] = ..., deaths: _Optional[int] = ..., batches: _Optional[bytes] = ..., wait_ms: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., last: bool = ..., order: _Optional[_Union[Order, str]] = ...) -> None: ...
 
 class Settled(_message.Message):
     __slots__ = ("number", "lost", "unknown", "dead")
@@ -212,7 +227,7 @@ class DescribeWorkRequest(_message.Message):
     def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., end: _Optional[int] = ...) -> None: ...
 
 class DescribeWorkResponse(_message.Message):
-    __slots__ = ("ready", "leased", "waiting", "dead", "expired", "oldest_offset", "workers", "reasons", "settled", "full")
+    __slots__ = ("ready", "leased", "waiting", "dead", "expired", "oldest_offset", "workers", "reasons", "settled", "full", "begun")
     class ReasonsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -230,6 +245,7 @@ class DescribeWorkResponse(_message.Message):
     REASONS_FIELD_NUMBER: _ClassVar[int]
     SETTLED_FIELD_NUMBER: _ClassVar[int]
     FULL_FIELD_NUMBER: _ClassVar[int]
+    BEGUN_FIELD_NUMBER: _ClassVar[int]
     ready: int
     leased: int
     waiting: int
@@ -240,7 +256,8 @@ class DescribeWorkResponse(_message.Message):
     reasons: _containers.ScalarMap[str, int]
     settled: int
     full: bool
-    def __init__(self, ready: _Optional[int] = ..., leased: _Optional[int] = ..., waiting: _Optional[int] = ..., dead: _Optional[int] = ..., expired: _Optional[int] = ..., oldest_offset: _Optional[int] = ..., workers: _Optional[_Iterable[_Union[ConnectedWorker, _Mapping]]] = ..., reasons: _Optional[_Mapping[str, int]] = ..., settled: _Optional[int] = ..., full: bool = ...) -> None: ...
+    begun: bool
+    def __init__(self, ready: _Optional[int] = ..., leased: _Optional[int] = ..., waiting: _Optional[int] = ..., dead: _Optional[int] = ..., expired: _Optional[int] = ..., oldest_offset: _Optional[int] = ..., workers: _Optional[_Iterable[_Union[ConnectedWorker, _Mapping]]] = ..., reasons: _Optional[_Mapping[str, int]] = ..., settled: _Optional[int] = ..., full: bool = ..., begun: bool = ...) -> None: ...
 
 class ConnectedWorker(_message.Message):
     __slots__ = ("worker_id", "leased", "concurrency", "client_id", "address", "order", "retries", "rate")
@@ -349,16 +366,18 @@ class ReceiveResponse(_message.Message):
     def __init__(self, leased: _Optional[_Iterable[_Union[LeasedMessages, _Mapping]]] = ..., has_more: bool = ...) -> None: ...
 
 class SettleRequest(_message.Message):
-    __slots__ = ("group", "topic_id", "partition", "settlements")
+    __slots__ = ("group", "topic_id", "partition", "settlements", "begin")
     GROUP_FIELD_NUMBER: _ClassVar[int]
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
     SETTLEMENTS_FIELD_NUMBER: _ClassVar[int]
+    BEGIN_FIELD_NUMBER: _ClassVar[int]
     group: str
     topic_id: bytes
     partition: int
     settlements: _containers.RepeatedCompositeFieldContainer[Settlement]
-    def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., settlements: _Optional[_Iterable[_Union[Settlement, _Mapping]]] = ...) -> None: ...
+    begin: int
+    def __init__(self, group: _Optional[str] = ..., topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., settlements: _Optional[_Iterable[_Union[Settlement, _Mapping]]] = ..., begin: _Optional[int] = ...) -> None: ...
 
 class SettleResponse(_message.Message):
     __slots__ = ("settled",)

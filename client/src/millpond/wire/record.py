@@ -39,7 +39,9 @@ class Headers(Mapping[str, bytes]):
             pairs = headers.items() if isinstance(headers, Mapping) else headers
         self._items = tuple((name, value) for name, value in pairs)
         for name, value in self._items:
-            if type(name) is not str or type(value) is not bytes:
+            if type(value) is _Steering:
+                self._items = tuple(item for item in self._items if type(item[1]) is not _Steering)
+            elif type(name) is not str or type(value) is not bytes:
                 kinds = f"{type(name).__name__} to {type(value).__name__}"
                 raise TypeError(f"headers must map str to bytes, but {name!r} maps {kinds}")
             if not name.isascii():
@@ -84,6 +86,34 @@ class Headers(Mapping[str, bytes]):
 
 
 NO_HEADERS: Final = Headers()
+
+
+class _Steering(bytes):
+    """The value of a header that steers the message it came with, and must not steer another one: new
+    `Headers` leave it out. The value has the mark, so that `{**message.headers, …}` keeps it.
+    """
+
+    __slots__ = ()
+
+
+class _Marked(Headers):
+    """Headers with such values. Producers make new ones of them."""
+
+    __slots__ = ()
+
+
+def mark_steering(headers: Headers) -> Headers:
+    """The headers of a message of a work queue, of which ours are not passed on to another message."""
+    items = headers.multi_items()
+    for name, _ in items:
+        if name.startswith("millpond-"):
+            return _Marked.from_items(
+                tuple(
+                    (each, _Steering(value) if each.startswith("millpond-") else value)
+                    for each, value in items
+                )
+            )
+    return headers
 
 
 # A NamedTuple, because its instances are created in C, and consumers create hundreds of thousands per second.

@@ -44,6 +44,19 @@ def test_each_message_counts_where_it_is():
     assert offsets(queue, State.READY, start=8, limit=3) == [8, 9, 10]
 
 
+def test_after_a_restart_a_retry_waits_and_only_what_workers_name_is_leased():
+    queue = Queue(messages=150)
+    queue.connect(retries_s=(3600.0,))
+    (failed,), (held,) = queue.take(), queue.take(messages=2)
+    queue.settle(failed, Verdict.NACK)
+    queue.delivery = Delivery(queue.progress.copy(), load=2, epoch_start=150, epoch_began=0.0, now=0.0)
+    queue.delivery.advance(0, 150)
+    assert describe(queue.delivery, MS)[:3] == (149, 0, 1)
+    assert (offsets(queue, State.WAITING), offsets(queue, State.READY, limit=1)) == ([0], [1])
+    queue.connect(holds=[(held.ticket, held.records)])
+    assert describe(queue.delivery, MS)[:3] == (147, 2, 1)
+
+
 def test_purged_messages_are_settled_whoever_has_them():
     """Rule Q10."""
     queue = Queue(messages=20)

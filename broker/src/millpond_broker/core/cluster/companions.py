@@ -6,16 +6,25 @@ Its id says so: see `companion_id` in `millpond.wire.companions`.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Final
 
 from millpond.wire.companions import DEAD_LETTERS, PRIORITIES, companion_id
 from millpond.wire.errors import InvalidRequest
 from millpond_broker.core.cluster.admin_requests import new_topic
-from millpond_broker.core.metadata.commands import CreateTopic
+from millpond_broker.core.metadata.commands import CreateTopic, SetTopicConfig
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 
 ENDINGS: Final = (*(f".{priority}" for priority in PRIORITIES if priority != "normal"), DEAD_LETTERS)
 """What a companion's name has after the name of its topic."""
+OWN_SETTINGS: Final = ("flush", "has_grown", "restoring")
+"""Settings that do not follow those of the topic."""
+OWN_SETTINGS_OF_LETTERS: Final = (
+    *OWN_SETTINGS,
+    *("cleanup_policy", "compaction_lag_ms_min", "compaction_lag_ms_max", "record_bytes_max"),
+    *("retention_bytes", "retention_ms", "schema"),
+)
+"""The same for dead letters, which are kept for their own time, whatever they are."""
 
 
 def new_companion(
@@ -39,6 +48,21 @@ def new_companion(
         replicas=owner.replicas,
         min_insync=owner.min_insync,
         config={key: value for key, value in owner.config_set if key not in left_out},
+    )
+
+
+def passed_on(companion: TopicImage, change: SetTopicConfig) -> SetTopicConfig:
+    """Return what a change of its topic means for a companion (rule Q8)."""
+    own = OWN_SETTINGS_OF_LETTERS if companion.name.endswith(DEAD_LETTERS) else OWN_SETTINGS
+    min_insync = change.min_insync
+    if min_insync is not None:
+        min_insync = min(min_insync, change.replicas or companion.replicas)
+    return replace(
+        change,
+        topic_id=companion.topic_id,
+        set=tuple((key, text) for key, text in change.set if key not in own),
+        unset=tuple(key for key in change.unset if key not in own),
+        min_insync=min_insync,
     )
 
 

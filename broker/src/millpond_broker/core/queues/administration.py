@@ -61,6 +61,8 @@ class Description(NamedTuple):
     """Among dead letters: those that are not to be opened again."""
     is_full: bool = False
     """Whether so many messages are open that nothing new is leased (rule Q13)."""
+    has_begun: bool = False
+    """Whether a worker of the group has ever been here."""
 
 
 class Listed(NamedTuple):
@@ -117,6 +119,7 @@ def describe(
         reasons=_reasons(progress.dead, progress.again.values()),
         finished=progress.finished.count,
         is_full=delivery.is_full,
+        has_begun=not delivery.is_new,
     )
 
 
@@ -137,6 +140,14 @@ def change(
     settled, reopened = _settle(delivery, OffsetSet(settle)), _reopen(delivery, OffsetSet(reopen))
     delivery.book.pending.answers.append(Changed(caller, settled, reopened))
     delivery.look_ahead(now)
+
+
+def begin(delivery: Delivery, caller: object, offset: int) -> None:
+    """A group that has never been here begins at this offset, whenever its first worker comes (rule Q11).
+    `Changed` reports when this is stored.
+    """
+    settled = _settle(delivery, OffsetSet([(0, offset)])) if delivery.is_new else 0
+    delivery.book.pending.answers.append(Changed(caller, settled, 0))
 
 
 def _settle(delivery: Delivery, records: OffsetSet) -> int:
@@ -219,17 +230,42 @@ def _who_has_what(delivery: Delivery, now_ms: int) -> tuple[dict[int, str], list
             if known is not None and known.due_ms > now_ms and not known.is_out:
                 del held[offset]
                 waiting.append(offset)
+        for offset in _held_up(delivery, held, waiting):
+            del held[offset]
+            waiting.append(offset)
         waiting.sort()
     return held, waiting
 
 
+def _held_up(delivery: Delivery, held: Mapping[int, str], waiting: Sequence[int]) -> list[int]:
+    """Records that their worker does not begin, because an earlier one with the same key waits (rule Q7)."""
+    if not waiting or not held:
+        return []
+    first: dict[object, int] = {}
+    for offset in sorted(waiting):
+        first.setdefault(delivery.key_of(offset), offset)
+    found, first_of_all = [], min(waiting)
+    for offset in sorted(held):
+        if offset < first_of_all or (worker := delivery.workers.get(held[offset])) is None:
+            continue
+        terms = worker.terms
+        order = terms.order_with(delivery.settings.order)
+        if order == "key":
+            key = delivery.key_of(offset)
+            # An older worker does not say what it does with those that have no key.
+            is_free = key is None and (terms.is_keyless_free or not terms.follows_order)
+            if not is_free and first.get(key, offset) < offset:
+                found.append(offset)
+        elif order == "strict":
+            found.append(offset)
+    return found
+
+
 def _held(delivery: Delivery) -> dict[int, str]:
-    """Return the worker that holds each record, by offset. The name is empty for a receipt, and for a record
-    whose worker may still come back after a leader change.
+    """Return the worker that holds each record, by offset. The name is empty for a receipt. After a leader
+    change, a record counts once its worker has named it: most of those that are doubtful were never leased.
     """
     held = dict.fromkeys(delivery.receipts.offsets(), "")
-    if delivery.workers:  # they may come back and name them
-        held |= dict.fromkeys((offset for part in delivery.doubtful for offset in range(*part)), "")
     for name, worker in delivery.workers.items():
         for lease in worker.held.values():
             held |= dict.fromkeys((offset for part in lease.left for offset in range(*part)), name)
@@ -238,10 +274,11 @@ def _held(delivery: Delivery) -> dict[int, str]:
 
 def _waiting(delivery: Delivery, now_ms: int) -> list[int]:
     """Records that wait for their next attempt."""
-    known: dict[int, Again] = {}
-    for offset in delivery.waiting.offsets():
-        if (entry := delivery.book.progress.again.get(offset)) is not None:
-            known[offset] = entry
+    known = {
+        offset: entry
+        for offset, entry in delivery.book.progress.again.items()
+        if offset in delivery.waiting or offset in delivery.doubtful
+    }
     for step in delivery.book.unstored():
         known |= step.again
     return sorted(

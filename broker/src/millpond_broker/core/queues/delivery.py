@@ -80,12 +80,12 @@ class Delivery:
                 self.doubtful.discard(offset, offset + 1)
         for part in progress.reopened:
             self.doubtful.discard(*part)
-        self._is_new = progress.leased_to == 0
+        self.is_new = progress.leased_to == 0
         """No worker of the group has ever been here."""
         self.owner: str | None = None
         """The worker that has the partition alone, if its records are leased in order."""
         self.key_of: Callable[[int], object] = lambda _offset: None
-        """The key of a record, which is asked for only when a worker has died (rule Q7)."""
+        """The key of a record, which is asked for only when something has failed (rule Q7)."""
         self._opened_last = -1
         """The last of the reopened records that have got a ticket."""
         self.members = 0
@@ -159,7 +159,7 @@ class Delivery:
     @property
     def is_closed(self) -> bool:
         """Whether the group gets only what was opened again: so it is with dead letters (rule Q10)."""
-        return self._progress.is_closed or (not self.has_letters and self._is_new)
+        return self._progress.is_closed or (not self.has_letters and self.is_new)
 
     @property
     def unsettled(self) -> int:
@@ -193,11 +193,11 @@ class Delivery:
         the first one of the group, records before `begin` count as settled. `redriven_only`: of dead letters
         it wants only those that were opened again.
         """
-        if self._is_new and begin is not None:
+        if self.is_new and begin is not None:
             self.book.pending.settled.append(Range(self._progress.head, max(self._progress.head, begin)))
             self._progress.drop_before(begin)
             self._move_to(begin)
-        self._is_new = self._is_new and redriven_only
+        self.is_new = self.is_new and redriven_only
         known = self.workers.get(worker)
         if known is None:
             known = self.workers[worker] = Worker(terms, now)
@@ -250,7 +250,7 @@ class Delivery:
 
     def admit(self, *, redriven_only: bool) -> bool:
         """Admit a caller without a stream. Return whether it can get messages, as in `connect` and `take`."""
-        self._is_new = self._is_new and redriven_only
+        self.is_new = self.is_new and redriven_only
         return not self.settings.is_paused and (self.is_closed or not redriven_only)
 
     def leave(self, worker: str, now_ms: int) -> None:
@@ -288,6 +288,9 @@ class Delivery:
 
     def follow(self, settings: QueueSettings) -> None:
         """The queue's settings have changed."""
+        for name, worker in self.workers.items():
+            if worker.terms.order_with(settings.order) != worker.terms.order_with(self.settings.order):
+                self.interrupted[name] = None  # it forgets what waits for its turn in the old order
         self.settings = self.outcomes.settings = settings
         self._look_at = 0.0  # leases may be shorter now
         self._arrange()
@@ -329,7 +332,7 @@ class Delivery:
         if self.owner != name and not self._is_free_for(worker):
             return 0
         self.owner = name
-        if worker.terms.is_in_order:
+        if worker.terms.order_with(self.settings.order) != "none":
             return OPEN_MAX
         # It knows no order, but keeps it if it has one record at a time.
         first = self.waiting.first()
@@ -372,10 +375,11 @@ class Delivery:
             return []  # the group works on all dead letters, which is another job
         if self.is_in_order:
             records_max = min(records_max, self._room_in_order(worker, known, now))
-        leases = []
+        leases, order = [], known.terms.order_with(self.settings.order)
         for records, entry, wait_s in self.pick(records_max, now, end):
             is_last = self.outcomes.is_last(Tried(entry.failures, entry.deaths, known.terms.retries_s))
-            lease = Lease(self.book.new_ticket(), records, entry.failures, entry.deaths, wait_s, is_last)
+            ticket = self.book.new_ticket()
+            lease = Lease(ticket, records, entry.failures, entry.deaths, wait_s, is_last, order)
             known.held[lease.ticket] = Held(lease, OffsetSet([records]), now + wait_s)
             leases.append(lease)
         self.look_ahead(now)

@@ -8,6 +8,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from millpond_broker.core.queues.offsets import OffsetSet, Range
+from millpond_broker.core.queues.settings import ORDERS
 
 RETRIES_S: Final = (5.0, 15.0, 60.0, 300.0, 900.0, *[3600.0] * 11)
 """Before each further attempt, half a day in all. After the last the record is a dead letter."""
@@ -39,6 +40,8 @@ class Lease(NamedTuple):
     """The worker does not begin before; only in order (rule Q7)."""
     is_last: bool = False
     """A failure of this attempt is final."""
+    order: str = "none"
+    """The order that the worker is to keep."""
 
 
 class Settlement(NamedTuple):
@@ -114,6 +117,14 @@ class Terms(NamedTuple):
     """As in the settings of a queue. It keeps an order if it gets a partition alone (rule Q7)."""
     rate: float = 0.0
     """Messages a second for the whole group; 0: as the queue's settings say."""
+    follows_order: bool = False
+    """It keeps the order that its leases name."""
+    is_keyless_free: bool = False
+    """Records without a key do not wait for each other."""
+
+    def order_with(self, of_queue: str) -> str:
+        """The order that it keeps in a queue with this setting."""
+        return max(self.order, of_queue, key=ORDERS.index) if self.follows_order else self.order
 
     @property
     def is_in_order(self) -> bool:

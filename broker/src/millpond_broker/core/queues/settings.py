@@ -86,11 +86,20 @@ def queue_topic(image: MetadataImage, topic_id: bytes, group: str) -> TopicImage
         return None
     name, _, suffix = topic.name.rpartition(".")
     main_id = image.topic_ids.get(name)
-    if main_id is None or companion_id(topic_id, main_id) != topic_id:
+    if main_id is None:
         return topic
     main = queue_topic(image, main_id, group)
-    is_part = f".{suffix}" != DEAD_LETTERS or (main is not None and group in main.queues)
-    return main if is_part else topic
+    if f".{suffix}" == DEAD_LETTERS:
+        return main if main is not None and group in main.queues else topic
+    return main if companion_id(topic_id, main_id) == topic_id else topic
+
+
+def is_dead_letters(image: MetadataImage, topic_id: bytes) -> bool:
+    """Whether dead letters of another topic go to this one, whoever has made it (rule Q8)."""
+    topic = image.topics.get(topic_id)
+    if topic is None or not topic.name.endswith(DEAD_LETTERS):
+        return False
+    return topic.name.removesuffix(DEAD_LETTERS) in image.topic_ids
 
 
 def day_of(now_ms: int) -> int:

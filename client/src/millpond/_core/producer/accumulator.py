@@ -510,4 +510,4 @@ def headers_of(headers: Headers | Mapping[str, bytes] | Any | None) -> Headers:
     """Convert what a user passed as headers. Raises TypeError."""
     if headers is None:
         return NO_HEADERS
-    return headers if isinstance(headers, Headers) else Headers(headers)
+    return headers if type(headers) is Headers else Headers(headers)

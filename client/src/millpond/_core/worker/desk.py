@@ -16,7 +16,7 @@ from millpond._core.worker.lane import HUNGRY_S, REFILL, Lane, Leased, Request, 
 from millpond._core.worker.lease import Inbox, Lease, Loop, Outcome
 from millpond._core.worker.messages import Message, Verdict
 from millpond._core.worker.ranges import in_a_row
-from millpond._core.worker.ready import Now
+from millpond._core.worker.ready import Now, lease_of
 
 AHEAD_S: Final = 0.2
 """What cannot begin within this time is given back, so that other workers get it."""
@@ -62,7 +62,6 @@ class Desk:
         """Messages that the program waits for, also beyond `concurrency`."""
         self.waiting = 0
         """How many handlers or loops wait for a message."""
-        self._is_ordered = order != "none"
         self._is_forgotten = False
         """Messages were given back since the program has last taken one, or waited for one."""
         self._others = 0
@@ -167,7 +166,7 @@ class Desk:
         self._measure(now)
         soon = self._pace * SOON_S
         for lane in self.lanes:
-            is_late = not self._is_ordered and now - lane.waits_since(now) >= AHEAD_S
+            is_late = not lane.is_ordered and now - lane.waits_since(now) >= AHEAD_S
             if not (all_of_them or (is_late and len(lane.ready) > soon)):
                 continue
             lane.revoke()  # otherwise the brokers would send them again
@@ -202,7 +201,7 @@ class Desk:
             key = message.lease, verdict, message.delay, message.reason[:REASON_CHARACTERS_MAX]
             if key != last:
                 last, offsets = key, found.setdefault(key, [])
-            offsets.append(message[2])
+            offsets.append(message[2] + lease_of(message).shift)
             self._settled += 1
             if verdict is not None:
                 self.outcomes[verdict.value] += 1
@@ -214,7 +213,7 @@ class Desk:
             if lease.partition.order is not None and verdict not in (Verdict.NACK, Verdict.RELEASE):
                 for offset in each:
                     lease.partition.order.settled(offset)
-        if self._is_ordered:
+        if self.is_ordered:
             self.begin(now)
 
     def _collect_acknowledged(self) -> None:
@@ -231,6 +230,11 @@ class Desk:
                 for offset in offsets:
                     partition.order.settled(offset)
 
+    @property
+    def is_ordered(self) -> bool:
+        """Whether the messages of some partition have an order."""
+        return any(lane.is_ordered for lane in self.lanes)
+
     def begin(self, now: float) -> None:
         """With an order: messages whose time or turn has come are ready."""
         self._only = None
@@ -246,7 +250,8 @@ class Desk:
             at
             for lane in self.lanes
             for partition in lane.partitions.values()
-            if partition.order is not None and (at := partition.order.begins_at()) is not None
+            if partition.order is not None and not partition.earlier
+            if (at := partition.order.begins_at()) is not None
         ]
         return min(times, default=None)
 

@@ -21,6 +21,7 @@ from millpond._core.worker.lease import Inbox, Lease, Outcome
 from millpond._core.worker.messages import Message, Verdict
 from millpond._core.worker.ready import Now, Part, Ready, lease_of
 from millpond.wire.batch import Batch, parse_batch
+from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
 from millpond.wire.header import BatchHeader, parse_header
 from millpond.wire.record import TopicPartition
@@ -60,6 +61,8 @@ class Partition:
     """Where a group begins that was never here; None: at the log start."""
     is_redriven: bool = False
     """Only dead letters are wanted that are to be tried again."""
+    has_letters: bool = False
+    """Its messages are dead letters."""
     broker: int | None = None
     """None: there is no subscription at present."""
     handle: int = 0
@@ -75,6 +78,9 @@ class Partition:
     keys: dict[int, bytes | None] = field(default_factory=dict)
     """Their raw keys by offset, where an order needs them: deserialized ones may have no hash."""
     order: KeyOrder[Message[Any, Any]] | None = None
+    order_name: str = "none"
+    earlier: Sequence[Lease] = ()
+    """Those that came before the order changed. Nothing begins in the new one until they are settled."""
 
 
 class WorkStart(NamedTuple):
@@ -121,6 +127,8 @@ class Leased(NamedTuple):
     """The time after which they have expired, by their timestamps; 0: never."""
     is_last: bool = False
     """A failure of this attempt is final."""
+    order: str = "none"
+    """That of the queue, unless the worker's is stricter."""
 
 
 class Settled(NamedTuple):
@@ -194,7 +202,9 @@ class Lane:
         self._reading = reading
         self._inbox = inbox
         self._order = order
-        self._is_keyless_free = order == "key" and not keyless_order
+        self.is_ordered = False
+        """Whether some partition has an order: that of the worker, or that of its queue."""
+        self._is_keyless_free = not keyless_order
         self._arrivals: deque[tuple[float, int]] = deque()
         """When messages came, and how many had come by then."""
         self.taken = 0
@@ -225,9 +235,10 @@ class Lane:
         for identity, key in wanted.items():
             partition = self.partitions.get(identity)
             if partition is None:
-                order: KeyOrder[Message[Any, Any]] | None = None if self._order == "none" else KeyOrder()
-                partition = Partition(key, identity[0], (begin or {}).get(identity), order=order)
+                partition = Partition(key, identity[0], (begin or {}).get(identity))
                 partition.is_redriven = topics[key.topic]
+                owner = key.topic.removesuffix(DEAD_LETTERS)
+                partition.has_letters = owner != key.topic and owner in view.topics
                 self.partitions[identity] = partition
             leader = view.leader(*key)
             if partition.broker is not None or leader is None or now < partition.retry_at:
@@ -287,7 +298,8 @@ class Lane:
     def _forget(self, message: Message[Any, Any]) -> None:
         lease = message.lease
         assert isinstance(lease, Lease), "it came from a broker"
-        lease.answered(message.offset, message.offset + 1, [(message.offset, message.offset + 1)])
+        offset = message.offset + lease.shift
+        lease.answered(offset, offset + 1, [(offset, offset + 1)])
         if not lease.left:
             lease.partition.leases.pop(lease.ticket, None)
 
@@ -363,8 +375,14 @@ class Lane:
         stream.credit = max(0, stream.credit - (leased.end - leased.start))
         if partition is None:
             return
+        order = self._order if leased.order == "none" else leased.order
+        if order != partition.order_name:
+            # A broker ends the subscription when the setting changes, so that nothing waits for its turn.
+            partition.order = None if order == "none" else KeyOrder()
+            partition.order_name, partition.earlier = order, list(partition.leases.values())
+            self.is_ordered = any(each.order is not None for each in self.partitions.values())
         if leased.batches:
-            partition.batches = self._opened(partition, leased.batches)
+            partition.batches = self._opened(partition, leased.batches, order)
         start, end = leased.start, leased.end
         lease = Lease(partition, self._inbox, leased.ticket, (start, end), leased.failures)
         lease.is_suspect, lease.is_last = leased.deaths >= SUSPECT_DEATHS, leased.is_last
@@ -386,10 +404,11 @@ class Lane:
                 self.ready.add(part)
             else:
                 for message in part.messages():
-                    key = None if self._order == "strict" else partition.keys.get(message.offset, message.key)
-                    if key is None and self._is_keyless_free:
-                        key = message.offset  # no other message has it
-                    partition.order.add(message.offset, key, message, now.s + leased.wait_s)
+                    offset = message.offset + lease.shift
+                    key = None if order == "strict" else partition.keys.get(offset, message.key)
+                    if key is None and order == "key" and self._is_keyless_free:
+                        key = offset  # no other message has it
+                    partition.order.add(offset, key, message, now.s + leased.wait_s)
         if found < end - start:  # offsets without a record, as compaction leaves them, are done
             there = {offset for batch in partition.batches for offset in batch.offsets}
             for offset in range(start, end):
@@ -402,6 +421,9 @@ class Lane:
     def begin(self, partition: Partition, now: float) -> None:
         """With an order: messages that may begin now are ready."""
         assert partition.order is not None, "there is an order"
+        if partition.earlier and any(lease.left for lease in partition.earlier):
+            return
+        partition.earlier = ()
         for message in partition.order.begin(now):
             (self.suspects if lease_of(message).is_suspect else self.ready).append(message)
 
@@ -418,7 +440,7 @@ class Lane:
             self._arrivals.popleft()
         return self._arrivals[0][0] if self._arrivals and self.ready else now
 
-    def _opened(self, partition: Partition, data: bytes) -> list[RecordBatch[Any, Any]]:
+    def _opened(self, partition: Partition, data: bytes, order: str) -> list[RecordBatch[Any, Any]]:
         reading = self._reading
         partition.keys.clear()
         batches, view, at = [], memoryview(data), 0
@@ -427,7 +449,7 @@ class Lane:
             batch = parse_batch(view[at : at + size])
             at += size
             batches += _readable(partition, batch, reading)
-            if self._order == "key" and reading.decode_key is not None:
+            if order == "key" and reading.decode_key is not None:
                 for raw in _readable(partition, batch, RAW):
                     partition.keys.update(zip(raw.offsets, raw.keys, strict=True))
         return batches

@@ -72,6 +72,7 @@ class Lease:
         "is_suspect",
         "left",
         "partition",
+        "shift",
         "start",
         "ticket",
     )
@@ -87,6 +88,8 @@ class Lease:
         self.failures = failures
         self.is_last = False
         """A failure of this attempt is final."""
+        self.shift = 0
+        """From the offset of a message to that in `partition`: a dead letter has the offset that it had."""
         self.is_suspect = False
         """Several workers have died with these messages."""
         self.left = end - start
@@ -125,16 +128,16 @@ class Lease:
         self.is_named = False
         offsets = self._acknowledged[:]
         del self._acknowledged[: len(offsets)]
-        return offsets
+        return [offset + self.shift for offset in offsets] if self.shift else offsets
 
     def receipt(self, message: Message[Any, Any]) -> Receipt:
         """Implements `Holder`."""
-        key = self.partition.key
-        return Receipt(self._inbox.group, self.partition.topic_id, key.partition, message.offset, self.ticket)
+        key, offset = self.partition.key, message.offset + self.shift
+        return Receipt(self._inbox.group, self.partition.topic_id, key.partition, offset, self.ticket)
 
     def settled(self, message: Message[Any, Any]) -> Awaitable[None]:
         """Implements `Holder`."""
-        offset = message.offset
+        offset = message.offset + self.shift
         waiting = None if self._waiting is None else self._waiting.get(offset)
         if waiting is None or waiting.cancelled():  # with the task that waited before
             waiting = self._inbox.loop.new_future()

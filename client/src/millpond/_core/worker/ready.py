@@ -11,10 +11,11 @@ from itertools import repeat
 from typing import Any, Final, NamedTuple
 
 from millpond._core.consumer.record_batch import RecordBatch
+from millpond._core.queue_lanes import revived
 from millpond._core.worker.lease import Lease
 from millpond._core.worker.messages import Message
 from millpond.wire.companions import EXPIRES
-from millpond.wire.record import NO_HEADERS
+from millpond.wire.record import NO_HEADERS, Record, mark_steering
 
 TOGETHER: Final = 250
 """Messages that are made at once."""
@@ -70,8 +71,7 @@ class Ready:
         self.may_expire = self.may_expire or part.ttl_ms > 0 or part.batch.has_headers
 
     def append(self, message: Message[Any, Any]) -> None:
-        """One that was made before, where none are in parts: with an order."""
-        assert not self._parts, "it would overtake them"
+        """One that was made before: with an order. It overtakes those in parts, which have none."""
         self.may_expire = self.may_expire or message.expires_at is not None
         self.made.append(message)
 
@@ -121,15 +121,20 @@ def _messages(
         part.timestamps,
         part.keys,
         part.values,
-        part.headers if part.has_headers else repeat(NO_HEADERS),
+        map(mark_steering, part.headers) if part.has_headers else repeat(NO_HEADERS),
         strict=False,
     )
-    made: list[Message[Any, Any]] = list(map(tuple.__new__, repeat(Message), columns))
+    rows: Iterable[tuple[Any, ...]] = columns
+    if lease.partition.is_redriven and first < last:
+        (letter,) = columns  # what was opened again is leased one by one
+        rows = [record := revived(Record(*letter))]
+        lease.shift = lease.start - record.offset
+    made: list[Message[Any, Any]] = list(map(tuple.__new__, repeat(Message), rows))
     for message in made:
         message.lease = lease
     for index, error in part.errors.items():
         made[index].bad = error
-    if part.has_headers:
+    if part.has_headers and not lease.partition.has_letters:  # dead letters do not expire
         for message in made:
             if (text := message.headers.get(EXPIRES)) is not None and text.isdigit():
                 message.expires_at = now.s + (int(text) - now.ms) / 1000

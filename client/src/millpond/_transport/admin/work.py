@@ -101,6 +101,18 @@ async def change(
     return changed
 
 
+async def begin(
+    connection: Connection, group: str, offsets: Mapping[TopicPartition, int], deadline: Deadline
+) -> None:
+    """Store where a group begins, in those of these partitions that it has never been in."""
+    requests = {
+        key: pb.SettleRequest(**_queue(connection, group, key), begin=offset)
+        for key, offset in offsets.items()
+        if offset
+    }
+    await _ask(connection, "Settle", requests, deadline)
+
+
 def ranges_of(offsets: Iterable[int]) -> list[tuple[int, int]]:
     """Sorted offsets as ranges with exclusive ends."""
     found: list[tuple[int, int]] = []

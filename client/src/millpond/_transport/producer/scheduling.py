@@ -27,6 +27,7 @@ from millpond.wire.errors import (
     UnknownTopic,
     caused,
 )
+from millpond.wire.partitioner import partition_for
 from millpond.wire.record import Headers
 from millpond.wire.schedules import PARTITIONS, SCHEDULED_TOPIC, partition_of
 
@@ -122,12 +123,19 @@ class Scheduler:
 
     async def schedule(self, topic: str, message: pb.MessageToSchedule, deadline: Deadline) -> pb.ScheduledId:
         """Returns once the message is durable. Raises what it was refused with, and OperationTimeout."""
-        return await self.schedule_in(self.partition_for(topic, message.id), topic, message, deadline)
+        return await self.schedule_in(self.partition_for(topic, message), topic, message, deadline)
 
-    def partition_for(self, topic: str, message_id: str) -> int:
-        """Where the next message is kept. A transaction stays in one partition: each costs it a marker."""
-        if message_id:
-            return partition_of(self._connection.view.full_name(topic), message_id)
+    def partition_for(self, topic: str, message: pb.MessageToSchedule) -> int:
+        """Where the next message is kept. Those that may have an order stay together, because partitions post
+        without regard to each other (rule Q7). The others of a transaction do, too: each costs it a marker.
+        """
+        view = self._connection.view
+        name = view.full_name(topic)
+        if message.id:
+            return partition_of(name, message.id)
+        count = len(view.topics[topic].partitions) if topic in view.topics else 0
+        if count == 1 or (count and message.HasField("key")):
+            return partition_of(name, f"partition {partition_for(message.key, count)}")
         if self._transaction is None:
             self._turn = (self._turn + 1) % PARTITIONS
         return self._turn

@@ -60,7 +60,7 @@ class Staging:
         self._check()
         writes = self._writes
         writes.scheduled[message.topic_id] = None
-        partition = self._scheduler.partition_for(topic, message.id)
+        partition = self._scheduler.partition_for(topic, message)
         try:
             found = await self._scheduler.schedule_in(partition, topic, message, deadline)
             # The commit names the version of the metadata, which has to have this topic.

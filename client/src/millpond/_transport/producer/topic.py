@@ -16,6 +16,7 @@ from millpond._core.producer.accumulator import (
 )
 from millpond._core.producer.batch import Ack, PendingBatch
 from millpond._core.producer.keyed import IdempotencyKey
+from millpond._core.queue_lanes import check_companion
 from millpond._core.retry import Deadline
 from millpond._core.serdes import Encode, SerdeContext
 from millpond._core.timestamps import milliseconds
@@ -62,6 +63,8 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         self._seen: ClusterView | None = None
         self.companion_of: str | None = None
         """The topic that this one belongs to. It is created when it is first needed."""
+        self._checked_id = _UNKNOWN_ID
+        """The id with which it was last found to belong to that one."""
         self._creating = asyncio.Lock()
         self.catch_up()
 
@@ -85,6 +88,14 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         if view is not self._seen:
             self.follow_view(view)
 
+    def belong_to(self, owner: str) -> None:
+        """It is for a priority of this topic. Raises InvalidRequest if another topic has taken its name."""
+        self.companion_of = owner
+        known = self.pipeline.connection.view.topics
+        if (topic := known.get(self.name)) is not None and topic.topic_id != self._checked_id:
+            check_companion(self.name, owner, known)
+            self._checked_id = topic.topic_id
+
     def require(self) -> None:
         """Raise UnknownTopic unless this client knows the topic."""
         self.catch_up()
@@ -103,6 +114,7 @@ class BoundTopic(TopicIntake, Generic[K, V]):
                     async with asyncio.timeout_at(deadline.at), self._creating:
                         if self.name not in connection.view.topics:
                             await create_companion(connection, owner, self.name, deadline)
+                    self.belong_to(self.companion_of)
             except (ClusterUnavailable, TimeoutError) as error:
                 late = DeliveryTimeout(timeout=deadline.timeout, outcome=Outcome.NOT_WRITTEN)
                 raise caused(late, error if isinstance(error, MillpondError) else None) from error

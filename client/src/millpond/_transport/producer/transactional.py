@@ -16,6 +16,7 @@ from millpond._core.producer.batch import UnawaitedFailures, copy_of
 from millpond._core.producer.draft import Draft, current_draft
 from millpond._core.producer.partition_queue import Identity
 from millpond._core.producer.transaction import TransactionWrites
+from millpond._core.receipts import Receipt
 from millpond._core.retry import Deadline
 from millpond._transport.admin.groups import ask_coordinator
 from millpond._transport.connection import Connection
@@ -28,6 +29,7 @@ from millpond._transport.producer.turns import Turns
 from millpond._transport.receiving import acknowledge_in_transaction
 from millpond.v1 import groups_pb2
 from millpond.v1 import transactions_pb2 as pb
+from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import (
     BrokerNotReady,
     ClientClosed,
@@ -300,7 +302,7 @@ class Transactional:
             *(
                 acknowledge_in_transaction(
                     self._connection,
-                    TopicPartition(writes.messages[receipts[0]], receipts[0].partition),
+                    _stored_in(self._connection, receipts[0], writes.messages[receipts[0]]),
                     receipts,
                     self._next,
                     deadline,
@@ -446,3 +448,10 @@ class Transactional:
                     if not may_have_arrived:
                         late.outcome = Outcome.NOT_WRITTEN
                     raise caused(late, error) from error
+
+
+def _stored_in(connection: Connection, receipt: Receipt, topic: str) -> TopicPartition:
+    """The partition of a receipt. A redriven message names its topic, but is among the dead letters."""
+    letters = connection.view.topics.get(topic + DEAD_LETTERS)
+    is_letter = letters is not None and letters.topic_id == receipt.topic_id
+    return TopicPartition(topic + DEAD_LETTERS if is_letter else topic, receipt.partition)

@@ -6,9 +6,12 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from millpond._core.worker.companions import topics_of
+from millpond._core.cluster_view import TopicView
+from millpond._core.queue_lanes import lanes, topics_of
 from millpond._core.worker.desk import Desk
+from millpond._transport.admin import work
 from millpond._transport.admin.ends import find_ends
+from millpond._transport.admin.metadata import catch_up
 from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond._transport.connection import Connection
 from millpond._transport.worker.streams import QUEUES
@@ -67,13 +70,35 @@ async def queue_end(
     """Ask the leaders where the topics and their companions end now. A worker that `stops` there waits for
     open transactions.
     """
-    view = connection.view
-    found = [view.topics[name] for lane in desk.lanes for name in topics_of(view, topics, lane.priority)]
-    questions = [OffsetQuestion(topic, number) for topic in found for number in range(len(topic.partitions))]
-    answers = await (find_ends if stops else list_offsets)(connection, questions, connection.deadline(None))
+    known = connection.view.topics
+    found = [known[name] for lane in desk.lanes for name in topics_of(topics, lane.priority, known)]
+    answers = await (find_ends if stops else list_offsets)(
+        connection, _questions(found), connection.deadline(None)
+    )
     offsets = {
-        (topic.topic_id, number): answers[topic.name, number].high_watermark  # type: ignore[index]  # a NamedTuple
-        for topic in found
-        for number in range(len(topic.partitions))
+        (known[key.topic].topic_id, key.partition): each.high_watermark for key, each in answers.items()
     }
     return QueueEnd(connection, group, offsets)
+
+
+async def begin_at_end(connection: Connection, group: str, topics: Sequence[str]) -> bool:
+    """Let the group begin at the end of those topics that it has never been on, with all priorities (rule
+    Q11). False: some brokers are too old for that, and have to be told where to begin when the worker comes.
+    """
+    deadline, is_done = connection.deadline(None), True
+    await catch_up(connection, deadline)
+    for name in topics:
+        known = connection.view.topics
+        found = [known[lane] for lane in lanes(name, known) if lane in known]
+        # The ends come first: they then lie before all that is sent after another worker has begun.
+        answers = await list_offsets(connection, _questions(found), deadline)
+        ends = {key: answer.high_watermark for key, answer in answers.items()}
+        states = (await work.describe(connection, group, dict.fromkeys(ends, 0), deadline)).values()
+        if not any(state.begun for state in states):
+            await work.begin(connection, group, ends, deadline)
+            is_done = is_done and all(state.HasField("begun") for state in states)
+    return is_done
+
+
+def _questions(topics: Sequence[TopicView]) -> list[OffsetQuestion]:
+    return [OffsetQuestion(topic, number) for topic in topics for number in range(len(topic.partitions))]

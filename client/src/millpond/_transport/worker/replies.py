@@ -62,7 +62,7 @@ class Replies:
                 "request %s wants its reply in %r, which is not for replies", message.id, topic[:100]
             )
             return
-        headers = {REQUEST_ID: message.headers.get(REQUEST_ID, b"")}
+        headers = {REQUEST_ID: bytes(message.headers.get(REQUEST_ID, b""))}
         value = None
         if message.outcome is Verdict.REJECT:
             headers[REQUEST_ERROR] = message.reason.encode()

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 import grpc.aio
 
-from millpond._core.worker.companions import dead_letters_of, topics_of
+from millpond._core.queue_lanes import dead_letters_of, topics_of
 from millpond._core.worker.desk import AHEAD_S, Desk
 from millpond._core.worker.lane import HUNGRY_S, Lane, Leased, Request, Settled, Stream
 from millpond._core.worker.messages import Verdict
@@ -56,6 +56,7 @@ _VERDICTS: Final = {
     Verdict.EXPIRE: pb.VERDICT_EXPIRE,
 }
 _ORDERS: Final = {"none": pb.ORDER_NONE, "key": pb.ORDER_KEY, "strict": pb.ORDER_STRICT}
+_ORDER_NAMES: Final = {number: name for name, number in _ORDERS.items()}
 
 
 class Options(NamedTuple):
@@ -87,7 +88,6 @@ class Working:
         self._desk = desk
         self._topics = topics
         self._group = options.group
-        self._is_ordered = options.order != "none"
         self._wants_dead_letters = options.dead_letters
         self._worker = pb.Worker(
             group=options.group,
@@ -95,6 +95,8 @@ class Working:
             concurrency=desk.concurrency,
             order=_ORDERS[options.order],
             rate=options.rate or 0.0,
+            follows_order=True,
+            keyless_free=not options.keyless_order,
         )
         if options.retries is not None:
             self._worker.retries.SetInParent()
@@ -175,7 +177,7 @@ class Working:
                 self._progress()  # its time may have come
             if now < look_at + LATE_S:
                 desk.give_back(now)
-            if self._is_ordered:
+            if desk.is_ordered:
                 desk.begin(now)
             if desk.ready:
                 self._progress()
@@ -188,14 +190,13 @@ class Working:
         return IDLE_LOOK_S if begins_at is None else max(0.001, min(IDLE_LOOK_S, begins_at - now))
 
     def _names(self, lane: Lane) -> dict[str, bool]:
-        """The topics of a priority. Dead letters that are to be tried again have a low one, and a mark."""
-        view = self._connection.view
-        names = dict.fromkeys(topics_of(view, self._topics, lane.priority), False)
+        """The topics of a priority. Those with dead letters that are to be tried again have a mark."""
+        known = self._connection.view.topics
+        names = topics_of(self._topics, lane.priority, known)
         if self._wants_dead_letters:
-            return dict.fromkeys(dead_letters_of(view, names), False)
-        if lane.priority == "low":
-            names |= dict.fromkeys(dead_letters_of(view, self._redriven), True)
-        return names
+            return dict.fromkeys(dead_letters_of(names, known), False)
+        redriven = dead_letters_of((name for name in names if name in self._redriven), known)
+        return dict.fromkeys(names, False) | dict.fromkeys(redriven, True)
 
     def _warn(self, now: float) -> None:
         """Log why nothing comes, since a worker waits for a cluster that is away."""
@@ -295,11 +296,19 @@ class Working:
                 wait_s=wait_s,
                 deaths=each.deaths,
                 ttl_ms=each.ttl_ms,
+                order=_ORDER_NAMES[each.order],
                 is_last=each.last if each.HasField("last") else each.failures >= self._retries,
             )
             desk.leased(stream, leased, now)
         if response.leased and desk.ready == ready:
             self._wakes[stream].set()  # gaps and markers of transactions are settled at once
+        for handle, count in response.missed.items():
+            if (partition := stream.partitions.get(handle)) is not None:
+                _log.warning(
+                    "up to %d messages of %s-%d were removed before the first worker of group %r came;"
+                    " retention keeps messages for a queue once it exists, as after `millpond queue alter`",
+                    *(count, *partition.key, self._group),
+                )
         for ended in response.ended:
             lane.ended(stream, ended.handle, now.s)
             self.trouble = error_of(ended.error)

@@ -7,7 +7,7 @@ import hashlib
 import pytest
 
 from millpond._core.cluster_view import ClusterView, TopicView
-from millpond._core.worker.companions import dead_letters_of, topics_of
+from millpond._core.queue_lanes import dead_letters_of, topics_of
 
 OWNER = b"o" * 16
 
@@ -29,9 +29,9 @@ def companion_id() -> bytes:
 
 def test_companions_are_found_by_name_and_id(companion_id: bytes) -> None:
     known = view(jobs=OWNER, jobs_high=companion_id, jobs_dlq=companion_id, jobs_low=b"u" * 16)
-    assert topics_of(known, ["jobs"], "normal") == ["jobs"]
-    assert topics_of(known, ["jobs"], "high") == ["jobs.high"]
-    assert topics_of(known, ["jobs"], "low") == [], "a user has made it"
-    assert topics_of(known, ["jobs"], "critical") == []
-    assert topics_of(known, ["jobs", "jobs.high"], "high") == [], "it is one of the worker's own"
-    assert dead_letters_of(known, ["jobs"]) == ["jobs.dlq"]
+    assert topics_of(["jobs"], "normal", known.topics) == ["jobs"]
+    assert topics_of(["jobs"], "high", known.topics) == ["jobs.high"]
+    assert topics_of(["jobs"], "low", known.topics) == [], "a user has made it"
+    assert topics_of(["jobs"], "critical", known.topics) == []
+    assert topics_of(["jobs", "jobs.high"], "high", known.topics) == [], "it is one of the worker's own"
+    assert dead_letters_of(["jobs"], known.topics) == ["jobs.dlq"]
