@@ -15,6 +15,7 @@ from millpond._core.cluster_view import TopicView
 from millpond._core.queue_lanes import dead_letters_of, lanes
 from millpond._core.receipts import Receipt
 from millpond._core.retry import Deadline
+from millpond._core.worker.messages import checked_reason, delay_of
 from millpond._transport import receiving
 from millpond._transport.connection import Connection
 from millpond._transport.receiving import ATTEMPT_S, VERDICTS, Place, Taken
@@ -165,7 +166,14 @@ class Receipts:
             if each.outcome not in VERDICTS:
                 raise InvalidRequest(reason=f"{each.outcome!r} is not one of {', '.join(VERDICTS)}")
             receipt = Receipt.parse(each.receipt)
-            parsed.append(receiving.Outcome(receipt, VERDICTS[each.outcome], each.delay, each.reason))
+            try:
+                delay, reason = (
+                    None if each.delay is None else delay_of(each.delay),
+                    checked_reason(each.reason),
+                )
+            except (TypeError, ValueError) as wrong:
+                raise InvalidRequest(reason=str(wrong)) from None
+            parsed.append(receiving.Outcome(receipt, VERDICTS[each.outcome], delay, reason))
         deadline = self._connection.deadline(timeout)
         results: dict[int, MillpondError | None] = {}
         for numbers in _by_queue([each.receipt for each in parsed]):

@@ -40,6 +40,15 @@ def check_number(value: object, what: str) -> None:
         raise TypeError(f"{what} must be a number, not {type(value).__name__}")
 
 
+def seconds(duration: float | timedelta, what: str) -> float:
+    """The seconds of a duration. Raises TypeError, which names the argument, `what`."""
+    if isinstance(duration, timedelta):
+        return duration.total_seconds()
+    if not isinstance(duration, int | float) or isinstance(duration, bool):
+        raise TypeError(f"{what} must be seconds or a timedelta, not {type(duration).__name__}")
+    return duration
+
+
 def other_unit(time: int) -> str | None:
     """The unit of an int that is evidently not in milliseconds; None for milliseconds."""
     return next((unit for start, end, unit in _OTHER_UNITS if start <= time < end), None)

@@ -14,7 +14,7 @@ from typing import Any, Final
 from millpond._core.consumer.record_batch import Reading
 from millpond._core.worker.lane import HUNGRY_S, REFILL, Lane, Leased, Request, Stream
 from millpond._core.worker.lease import Inbox, Lease, Loop, Outcome
-from millpond._core.worker.messages import Message, Verdict
+from millpond._core.worker.messages import REASON_CHARACTERS_MAX, Message, Verdict
 from millpond._core.worker.ranges import in_a_row
 from millpond._core.worker.ready import Now, lease_of
 
@@ -29,8 +29,6 @@ HOLD_S: Final = 30.0
 """For handlers to finish before a suspected message begins all the same."""
 AHEAD_MAX: Final = 20_000
 """Messages that are taken ahead of the handlers."""
-REASON_CHARACTERS_MAX: Final = 1000
-"""Brokers keep no more."""
 
 PLAIN: Final = {"normal": 1.0}
 

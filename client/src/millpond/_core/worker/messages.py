@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Generator
+from datetime import timedelta
 from enum import StrEnum
 from types import TracebackType
 from typing import Any, Final, Generic, Protocol, Self, TypeVar
 
 from millpond._core.receipts import Receipt
+from millpond._core.timestamps import seconds
 from millpond.wire.errors import MillpondError
 from millpond.wire.record import Record
 
@@ -27,6 +29,10 @@ class Verdict(StrEnum):
 
 
 _ACK: Final = Verdict.ACK
+
+DELAY_S_MAX: Final = 100 * 365 * 86_400
+REASON_CHARACTERS_MAX: Final = 1000
+"""Brokers keep no more."""
 
 
 class Holder(Protocol):
@@ -94,17 +100,19 @@ class Message(Record[K, V], Generic[K, V]):
             self.lease.settle(self)
         return Settlement(self)
 
-    def nack(self, delay: float | None = None, reason: str = "") -> Settlement:
-        """It has failed: it comes again after `delay` seconds, by default those of `retries`."""
-        return self._settle(Verdict.NACK, delay, reason)
+    def nack(self, delay: float | timedelta | None = None, reason: str | BaseException = "") -> Settlement:
+        """It has failed: it comes again after `delay` seconds, by default those of `retries`. This and the
+        next two raise TypeError and ValueError for their arguments, and then settle nothing.
+        """
+        return self._settle(Verdict.NACK, None if delay is None else delay_of(delay), checked_reason(reason))
 
-    def reject(self, reason: str) -> Settlement:
+    def reject(self, reason: str | BaseException) -> Settlement:
         """It is not to be tried again: it goes to the dead letters, `<topic>.dlq`."""
-        return self._settle(Verdict.REJECT, None, reason)
+        return self._settle(Verdict.REJECT, None, checked_reason(reason))
 
-    def release(self, delay: float = 0.0) -> Settlement:
+    def release(self, delay: float | timedelta = 0.0) -> Settlement:
         """Give it back without a failure, for this worker or another one."""
-        return self._settle(Verdict.RELEASE, delay, "")
+        return self._settle(Verdict.RELEASE, delay_of(delay), "")
 
     def committed(self) -> None:
         """A transaction has acknowledged it."""
@@ -145,9 +153,48 @@ class Message(Record[K, V], Generic[K, V]):
         self.__exit__(kind, error, trace)
 
 
+class RemoteFailure(Exception):
+    """An exception of a handler in another process. Its text is the whole reason."""
+
+
 def reason_of(error: BaseException) -> str:
     """What is told of a handler's exception."""
-    return f"{type(error).__name__}: {error}"
+    try:
+        text = str(error)
+    except BaseException:  # the program's own
+        text = "(its text cannot be made)"
+    return safe_text(text if isinstance(error, RemoteFailure) else f"{type(error).__name__}: {text}")
+
+
+def safe_text(text: str) -> str:
+    """A text that can be sent and stored: half of a surrogate pair is written as its escape."""
+    return str.encode(text, errors="backslashreplace").decode()
+
+
+def checked_reason(reason: str | BaseException | None) -> str:
+    """A reason that a program has given. Raises TypeError."""
+    if isinstance(reason, BaseException):
+        return reason_of(reason)
+    if reason is not None and not isinstance(reason, str):
+        raise TypeError(f"reason must be a str or an exception, not {type(reason).__name__}")
+    return safe_text(reason or "")
+
+
+def delay_of(delay: float | timedelta) -> float:
+    """The seconds of a delay that a program has given. Raises TypeError and ValueError."""
+    found = seconds(delay, "delay")
+    if not 0 <= found <= DELAY_S_MAX:
+        raise ValueError(f"delay must be from 0 seconds to a hundred years, not {delay}")
+    return float(found)
+
+
+def reply_of(result: object, error: BaseException | None) -> tuple[bytes | None, str | None]:
+    """The value of a reply to a request, or else the reason why it has failed."""
+    if error is not None:
+        return None, reason_of(error)[:REASON_CHARACTERS_MAX]
+    if result is None or isinstance(result, bytes | bytearray | memoryview):
+        return None if result is None else bytes(result), None
+    return None, f"TypeError: the handler returned {type(result).__name__}, not bytes"
 
 
 class Settlement:

@@ -8,9 +8,9 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final, Protocol
 
-from millpond._core.worker.messages import Message, Verdict, reason_of
+from millpond._core.worker.messages import Message, Verdict, reply_of
 from millpond.wire.companions import REPLIES, REPLY_TO, REQUEST_ERROR, REQUEST_ID
-from millpond.wire.errors import DeliveryFailed, MillpondError
+from millpond.wire.errors import DeliveryFailed, MillpondError, RecordTooLarge
 
 REPLY_S: Final = 30.0
 """The time allowed for a reply to be acknowledged, if the request does not say how long its sender waits."""
@@ -62,25 +62,33 @@ class Replies:
                 "request %s wants its reply in %r, which is not for replies", message.id, topic[:100]
             )
             return
-        headers = {REQUEST_ID: bytes(message.headers.get(REQUEST_ID, b""))}
-        value = None
-        if message.outcome is Verdict.REJECT:
-            headers[REQUEST_ERROR] = message.reason.encode()
-        elif error is not None:
-            headers[REQUEST_ERROR] = reason_of(error).encode(errors="replace")
-        elif result is None or isinstance(result, bytes | bytearray | memoryview):
-            value = None if result is None else bytes(result)
-        else:
-            headers[REQUEST_ERROR] = (
-                f"TypeError: the handler returned {type(result).__name__}, not bytes".encode()
-            )
+        value, reason = (
+            (None, message.reason) if message.outcome is Verdict.REJECT else reply_of(result, error)
+        )
         try:
-            async with self._opening:
-                if self._sender is None:
-                    self._sender = await self._open_sender()
-            await self._sender.send(topic, value, headers=headers, partition=int(partition), timeout=left_s)
+            try:
+                await self._send(message, int(partition), value, reason, left_s)
+            except RecordTooLarge as large:
+                _log.warning("the reply to request %s is too large: %s", message.id, large)
+                await self._send(message, int(partition), None, f"the reply is too large: {large}", left_s)
         except (MillpondError, ValueError) as failed:
             _log.warning("the reply to request %s was not sent: %s", message.id, failed)
+
+    async def _send(
+        self,
+        message: Message[Any, Any],
+        partition: int,
+        value: bytes | None,
+        reason: str | None,
+        left_s: float,
+    ) -> None:
+        headers = {REQUEST_ID: bytes(message.headers.get(REQUEST_ID, b""))}
+        if reason is not None:
+            headers[REQUEST_ERROR] = reason.encode()
+        async with self._opening:
+            if self._sender is None:
+                self._sender = await self._open_sender()
+        await self._sender.send(REPLIES, value, headers=headers, partition=partition, timeout=left_s)
 
     async def close(self) -> None:
         """Close the producer, if there is one."""
