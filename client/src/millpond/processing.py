@@ -7,7 +7,6 @@ event loop it awaits, and in a thread it blocks, so that the coroutine runs to i
 from __future__ import annotations
 
 import asyncio
-import inspect
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
@@ -15,8 +14,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from millpond._core.worker.messages import Message, Verdict
+from millpond._transport.runner.job import finished, is_asynchronous, is_unfinished
 from millpond._transport.tasks import Tasks
-from millpond._transport.worker.handlers import is_asynchronous
 from millpond.changes import Changes
 from millpond.group_consumer import GroupConsumer
 from millpond.transaction import Transaction
@@ -75,15 +74,7 @@ def run_here(work: Coroutine[Any, Any, Any]) -> Any:
 
 async def _handle(handler: Handler, what: Record[Any, Any], changes: Changes, wait: Wait) -> object:
     result = handler(what, changes)
-    if inspect.isgenerator(result) or inspect.isasyncgen(result):
-        raise TypeError("a handler cannot be a generator: it would never run")
-    if inspect.isawaitable(result):
-        return await wait(partial(_awaited, result))
-    return result
-
-
-async def _awaited(result: Awaitable[object]) -> object:
-    return await result
+    return await wait(partial(finished, result)) if is_unfinished(result) else result
 
 
 def _may_pass(error: BaseException | None) -> bool:

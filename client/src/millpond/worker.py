@@ -10,21 +10,23 @@ import asyncio
 import uuid
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, Generic, Literal, TypeVar
+from datetime import timedelta
+from typing import Any, Final, Generic, Literal, TypeVar, Unpack
 
 from millpond._core.consumer.record_batch import Reading
 from millpond._core.serdes import Deserializer, decode_with
+from millpond._core.timestamps import seconds
 from millpond._core.worker.messages import Message, Settlement
 from millpond._core.worker.traced import traced
 from millpond._transport.connection import Connection
 from millpond._transport.opening import Openable
+from millpond._transport.runner.running import RunOptions, work_of
+from millpond._transport.runner.termination import on_sigterm
 from millpond._transport.tracing import in_trace
-from millpond._transport.worker.handlers import Work
 from millpond._transport.worker.queue_end import begin_at_end
 from millpond._transport.worker.replies import Replies
 from millpond._transport.worker.streams import Options
 from millpond._transport.worker.taking import Taking
-from millpond._transport.worker.termination import on_sigterm
 from millpond.producer import Producer
 from millpond.wire.companions import PRIORITIES, WEIGHTS
 from millpond.wire.errors import ClientClosed, InvalidConfig
@@ -58,7 +60,7 @@ class Worker(Openable, Generic[K, V]):
         letters, `<topic>.dlq`. By default 5 s, 15 s, 1 min, 5 min, 15 min, then hourly, half a day in all.
         With [], the first failure is the last.
     time_limit: seconds that a handler may take for one message; more is a failure. An asynchronous handler is
-        cancelled. The thread of a plain function goes on without its message, and is named in the log.
+        cancelled. The thread of a plain function goes on without its message, and another takes its place.
     rate: messages a second that all workers of the group get together.
     start: where a group begins that has never been on the topics: at the "beginning", or at the "end", with
         what is sent from now on.
@@ -194,23 +196,38 @@ class Worker(Openable, Generic[K, V]):
 
     # --- messages --------------------------------------------------------------------------------------
 
-    async def run(self, handler: Handler[K, V], grace: float = 25.0) -> None:
+    async def run(
+        self, handler: Handler[K, V], grace: float | timedelta = 25.0, **options: Unpack[RunOptions]
+    ) -> None:
         """Call `handler` with each message until the worker is closed or this call is cancelled.
 
-        A message is acknowledged when the handler returns, and has failed when it raises, unless the handler
-        settled it itself. A handler that is a plain function runs in a thread.
+        A message is acknowledged when the handler has run to its end, and has failed whatever it raises,
+        SystemExit included, unless the handler settled it itself. A handler that is a plain function runs in
+        a thread. Each call begins with a copy of the context variables of this one.
+
+        run_in: "process" runs the handler in a pool of processes, while this one keeps the leases. A time
+            limit then kills, and a crash costs only that message an attempt. The handler and the hooks have
+            to be functions of a module, and values have to be picklable.
+        processes: how many there are; by default one for each of `concurrency`, which they share.
+        max_jobs, max_memory: a process is replaced after so many messages, or after one with which it has
+            grown beyond so many bytes.
+        on_start: called once in each process that runs the handler, before its first message.
+        around: called with each message, and returns a context manager in which the handler runs. That may be
+            an asynchronous one if the handler is `async`. It sees exceptions, and cannot suppress them.
+        log_jobs: log a line for each message, at level INFO of the logger `millpond.jobs`.
 
         SIGTERM, Ctrl-C, `close` and cancelling this call do the same: nothing new begins, what has not begun
         goes back to the queue, and handlers that are at work have `grace` seconds to finish. After that their
         messages are given back, without a failure. After SIGTERM this call returns, and the program has ten
         seconds to end by itself.
         """
+        arounds = () if self._connection.telemetry.tracer is None else (in_trace,)
+        work = work_of(handler, self._concurrency, self._time_limit, self._replies.send, arounds, **options)
+        grace = seconds(grace, "grace")
         if self._taking.is_over:
             await asyncio.sleep(0)  # a program that calls this again and again must let the loop end
             return
         await self  # opens it, if nobody has
-        traced_handler = handler if self._connection.telemetry.tracer is None else in_trace(handler)
-        work = Work(traced_handler, self._concurrency, self._time_limit, self._replies.send)
         with on_sigterm(self._taking.end, self._connection.loop):
             await self._taking.run(work, grace)
         if self._is_left_to_run:

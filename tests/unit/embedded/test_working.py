@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import logging
 import shutil
-import sys
 import threading
 import time
 from collections import Counter
@@ -123,7 +123,7 @@ def test_a_handler_that_takes_too_long_loses_its_message(
         worker.close()
         thread.join()
         assert not list(queue.dead_letters())
-    assert "millpond-handler-" in caplog.text
+    assert "thread millpond-worker-1" in caplog.text
 
 
 def test_the_end_of_a_run_waits_for_handlers_and_gives_back_the_rest(
@@ -149,8 +149,6 @@ def test_the_end_of_a_run_waits_for_handlers_and_gives_back_the_rest(
         assert worker.finished
         with queue.worker("g") as other:
             assert {message.attempt for message in taken(other, 10)} == {1}
-        with queue.worker("ends") as worker, pytest.raises(SystemExit):
-            worker.run(lambda _message: sys.exit(3))
     assert "is given back" in caplog.text
 
 
@@ -171,11 +169,6 @@ def test_options_that_no_worker_can_have_are_refused(directory: Path) -> None:
                 queue.worker("g", **options)
         with pytest.raises(InvalidGroupName):
             queue.worker("a/b")
-
-        async def handle(_message) -> None: ...
-
-        with queue.worker("g") as worker, pytest.raises(TypeError, match="plain functions"):
-            worker.run(handle)
 
 
 def test_a_damaged_partition_holds_up_no_other(directory: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -254,3 +247,18 @@ def test_the_log_of_outcomes_stays_small(directory: Path, monkeypatch: pytest.Mo
     with embedded.open(directory) as queue, queue.worker("g") as worker:
         assert len(taken(worker, 4)) == 4
         assert not worker.poll(timeout=0.1)
+
+
+def test_an_asynchronous_handler_can_run_on_the_loop_of_the_program(directory: Path) -> None:
+    seen = []
+    with embedded.open(directory) as queue, queue.worker("g", concurrency=2) as worker:
+
+        async def handle(message) -> None:
+            await message.ack()
+            seen.append(threading.current_thread())
+            if len(seen) == 2:
+                worker.close()
+
+        queue.produce_many([(None, b"a"), (None, b"b")])
+        asyncio.run(worker.run_async(handle))
+    assert seen == [threading.current_thread()] * 2

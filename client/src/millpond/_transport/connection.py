@@ -106,7 +106,7 @@ class Connection:
         self.view = ClusterView()
         self.telemetry = Telemetry()
         self._addresses = addresses
-        self._links: dict[str, Link] = {}
+        self.links: dict[str, Link] = {}
         self._tasks = Tasks("client")
         self.children: dict[int, Child] = {}
         self._holding: dict[int, ExitWork] = {}
@@ -292,8 +292,8 @@ class Connection:
                 await self._close_children(errors, deadline)
                 await self._tasks.stop()
             finally:
-                links = list(self._links.values())
-                self._links.clear()
+                links = list(self.links.values())
+                self.links.clear()
                 await asyncio.gather(*(link.close() for link in links))
         if errors:
             raise errors[0]
@@ -420,8 +420,8 @@ class Connection:
             if (view := self.view.brokers.get(broker)) is None:
                 raise ClusterUnavailable(tried={f"broker {broker}": "not a member of the cluster"})
             broker = view.address
-        if (link := self._links.get(broker)) is None:
-            link = self._links[broker] = Link(
+        if (link := self.links.get(broker)) is None:
+            link = self.links[broker] = Link(
                 broker, self.client_id, self.check, self._tls, self._authorization
             )
         return link

@@ -106,7 +106,10 @@ class LoopThread:
         asyncio.set_event_loop(self._loop)
         self._logs.start()
         try:
-            self._loop.run_forever()
+            while True:
+                with suppress(SystemExit, KeyboardInterrupt):  # of a task of a handler: that task has it
+                    self._loop.run_forever()
+                    break
         finally:
             self._ended = True
             self._loop.run_until_complete(self._tasks.stop())

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import functools
 import secrets
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from typing import Any, Final
 
 from millpond._core.tracing import Span
-from millpond._transport.worker.handlers import is_asynchronous
 from millpond.wire.trace_context import TraceContext, shortened
 
 _current: Final[ContextVar[TraceContext | None]] = ContextVar("millpond_trace", default=None)
@@ -71,26 +69,7 @@ def within(context: TraceContext) -> Iterator[None]:
             _current.reset(token)
 
 
-def in_trace(handler: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """Return a handler that runs in the trace of its message."""
-    if is_asynchronous(handler):
-
-        @functools.wraps(handler)
-        async def handle(message: Any) -> Any:
-            context: TraceContext | None = getattr(message, "trace", None)
-            if context is None:
-                return await handler(message)
-            with within(context):
-                return await handler(message)
-
-        return handle
-
-    @functools.wraps(handler)
-    def call(message: Any) -> Any:
-        context: TraceContext | None = getattr(message, "trace", None)
-        if context is None:
-            return handler(message)
-        with within(context):
-            return handler(message)
-
-    return call
+def in_trace(message: Any) -> AbstractContextManager[None]:
+    """A hook by which a handler runs in the trace of its message."""
+    context: TraceContext | None = getattr(message, "trace", None)
+    return nullcontext() if context is None else within(context)

@@ -7,6 +7,7 @@ that are ready, and add to a list of those that have an outcome, so that an inte
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import random
 import secrets
@@ -47,6 +48,8 @@ READY_MAX: Final = 5_000
 """Messages that are ready for a worker in memory."""
 READY_S: Final = 0.1
 """A worker's ready messages should last about this long, since other workers could be taking them."""
+STUCK_S: Final = 0.2
+"""What a worker has not begun after this long goes back, if another one is idle."""
 TROUBLE_S: Final = 1.0
 """After an error of the disk, before the next attempt."""
 PRODUCER_ID_BITS: Final = 62
@@ -71,6 +74,8 @@ class Taker:
         self.ready: Final[deque[Job]] = deque()
         self.arrivals: Final = Arrivals()
         """Of messages, and of outcomes that became durable."""
+        self.listeners: Final[dict[Callable[[], None], None]] = {}
+        """Told of messages, of durable outcomes and of the end, in any thread."""
         self.watch: Callable[[float], None] = _nothing
         """Called now and then with the time, for time limits."""
         self.begun: Final[dict[int, tuple[Job, float, str]]] = {}
@@ -84,6 +89,13 @@ class Taker:
         """How many messages it can use at once."""
         self._room = 0
         self._filled_at = 0.0
+        self.taken_at = 0.0
+        """When it last took a message that was ready."""
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether it could begin a message, and has none."""
+        return not (self.ready or self.is_ending) and len(self.begun) < self.terms.concurrency
 
     def room(self, now: float) -> int:
         """How many messages it can have. The more, the faster it has taken the last ones."""
@@ -100,7 +112,22 @@ class Taker:
         """Give it messages."""
         self._filled_at = now
         self.ready.extend(jobs)
+        self.tell()
+
+    def end(self) -> None:
+        """It takes no more messages. May be called in a signal handler."""
+        self.is_ending = True
+        self.tell()
+
+    def tell(self) -> None:
+        """Wake whoever waits."""
         self.arrivals.notify()
+        for listener in list(self.listeners):
+            listener()
+
+    def is_stuck(self, now: float) -> bool:
+        """Whether it has had messages ready for long, and does not get on with them."""
+        return bool(self.ready) and now - max(self._filled_at, self.taken_at) > STUCK_S
 
 
 @dataclass(frozen=True)
@@ -217,7 +244,7 @@ class Group:
         except BaseException as error:  # workers raise it, instead of waiting for ever
             self.failure = error
             for taker in (*self._takers, *self._joining):
-                taker.arrivals.notify()
+                taker.tell()
 
     def check(self) -> None:
         """Raise what has ended the thread."""
@@ -252,9 +279,10 @@ class Group:
         home, now, now_ms = self._home, time.monotonic(), _now_ms()
         self._connect(now)
         leaving = [taker for taker in self._takers if taker.is_leaving]
+        is_wanted = any(taker.is_idle for taker in self._takers)
         for taker in self._takers:
             taker.watch(now)
-            if taker.is_ending:
+            if taker.is_ending or (is_wanted and taker.is_stuck(now)):
                 self._take_back(taker)
         while self._outcomes:
             self._take_outcome(*self._outcomes.popleft(), now_ms)
@@ -268,7 +296,7 @@ class Group:
             for taker in self._takers:
                 delivery.renew(taker.name, now)
             delivery.tick(now, now_ms)
-        has_given = [self._give(taker, now) for taker in self._takers]
+        has_given = [self._give(taker, now) for taker in self._takers if taker.is_idle or not is_wanted]
         is_busy = any((self._store(), self._post_letters(), *has_given))
         unreadable, self._unreadable = self._unreadable, None
         if unreadable is not None:
@@ -283,7 +311,7 @@ class Group:
                 delivery.connect(taker.name, (), now, taker.terms)
 
     def _take_back(self, taker: Taker) -> None:
-        """What an ending worker has not begun."""
+        """What a worker has not begun."""
         while taker.ready:
             with suppress(IndexError):
                 taker.ready.popleft().release()
@@ -396,7 +424,7 @@ class Group:
                     answer.caller.has_left = True
                     told[answer.caller] = None
         for taker in told:
-            taker.arrivals.notify()
+            taker.tell()
         return True
 
     def _post_letters(self) -> bool:
@@ -466,8 +494,22 @@ class _Holder:
         raise InvalidRequest(reason=f"message {message.id} does not come from a cluster")
 
     async def settled(self, message: Message[Any, Any]) -> None:
-        """Workers of an embedded queue are synchronous."""
-        raise TypeError("call result() to wait for the outcome: this worker has no event loop")
+        """See `Holder` of messages."""
+        assert isinstance(message, Job), "it was made here"
+        loop, news = asyncio.get_running_loop(), asyncio.Event()
+
+        def listen() -> None:
+            with suppress(RuntimeError):  # the loop has ended
+                loop.call_soon_threadsafe(news.set)
+
+        self._taker.listeners[listen] = None
+        try:
+            while not (message.fate or self._group.failure):
+                await news.wait()
+                news.clear()
+        finally:
+            del self._taker.listeners[listen]
+        self.wait(message, 0.0)
 
     def wait(self, message: Message[Any, Any], timeout: float | None) -> None:
         """See `Holder` of messages."""

@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
-import inspect
+import asyncio
 import logging
+import math
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
+from contextvars import copy_context
+from datetime import timedelta
+from functools import partial
 from types import TracebackType
-from typing import Final, Self
+from typing import Any, Final, Self, Unpack
 
-from millpond._core.worker.messages import Message
-from millpond._transport.worker.termination import on_sigterm
+from millpond._core.timestamps import seconds
+from millpond._core.worker.messages import Message, reason_of
+from millpond._transport.own_loop import run_to_end
+from millpond._transport.runner.running import RunOptions, work_of
+from millpond._transport.runner.termination import on_sigterm
+from millpond.embedded.handling import Handling
 from millpond.embedded.running import Begun
 from millpond.embedded.work import READY_MAX, Group, Job, Taker, wait_for
 from millpond.wire.errors import ClientClosed, InvalidConfig, OperationTimeout
@@ -45,52 +53,69 @@ class Worker:
         self._taker = Taker(Terms(concurrency, retries))
         if time_limit is not None:
             self._taker.watch = self._watch
-        self._failure: BaseException | None = None
+        self._handlings: list[Handling] = []
         group.join(self._taker)
 
     # --- messages -------------------------------------------------------------------------------------
 
-    def run(self, handler: Handler, grace: float = CLOSE_S) -> None:
-        """Call `handler` with each message, in as many threads as `concurrency` says, until the worker is
-        closed or this call is interrupted, as by Ctrl-C or SIGTERM.
+    def run(
+        self, handler: Handler, grace: float | timedelta = CLOSE_S, **options: Unpack[RunOptions]
+    ) -> None:
+        """Call `handler` with each message, `concurrency` at a time, until the worker is closed or this call
+        is interrupted, as by Ctrl-C or SIGTERM. Handlers and options are those of `millpond.Worker.run`. An
+        `async` handler runs on an event loop in a thread of its own.
 
-        A message is acknowledged when the handler returns, and has failed when it raises, unless the handler
-        settled it itself. At the end, handlers that are at work have `grace` seconds to finish. After that
-        their messages are given back.
+        At the end, handlers that are at work have `grace` seconds to finish. After that their messages are
+        given back.
         """
-        if inspect.iscoroutinefunction(handler):
-            raise TypeError("this worker calls plain functions; an `async def` handler needs a cluster")
-        names = [f"millpond-handler-{number}" for number in range(1, self._concurrency + 1)]
-        threads = [
-            threading.Thread(target=self._handle, args=(handler,), name=name, daemon=True) for name in names
-        ]
+        handling, running = self._handling(handler, grace, options)
+        failures: list[BaseException] = []
+
+        def run() -> None:
+            try:
+                run_to_end(running)
+            except BaseException as error:  # raised in the caller's thread
+                failures.append(error)
+
+        thread = threading.Thread(
+            target=copy_context().run, args=(run,), name="millpond-handlers", daemon=True
+        )
         try:
-            with on_sigterm(self._end):
-                for thread in threads:
-                    thread.start()
-                while any(thread.is_alive() for thread in threads) and not self._taker.is_ending:
-                    wait_until(self._taker, lambda: self._taker.is_ending, LOOK_S)
+            with on_sigterm(self._taker.end):
+                thread.start()
+                while not handling.has_ended:
+                    wait_until(self._taker, lambda: handling.has_ended, LOOK_S)
         finally:
-            self._end()
-            self._finish(threads, grace)
-        if self._failure is not None:
-            raise self._failure
-
-    def _handle(self, handler: Handler) -> None:
-        try:
-            for message in self:
-                with suppress(Exception), message:
-                    handler(message)
-        except BaseException as error:  # it ends the program, as SystemExit does: `run` raises it
-            self._failure = error
-            self._end()
-
-    def _finish(self, threads: Sequence[threading.Thread], grace: float) -> None:
-        deadline = time.monotonic() + grace
-        for thread in threads:
+            self._taker.end()
             if thread.ident is not None:
-                thread.join(max(0.0, deadline - time.monotonic()))
-        self._give_up()
+                thread.join()  # the handlers have their grace
+        if failures:
+            raise failures[0]
+
+    async def run_async(
+        self, handler: Handler, grace: float | timedelta = CLOSE_S, **options: Unpack[RunOptions]
+    ) -> None:
+        """As `run`, on the caller's event loop. Cancelling it ends the worker."""
+        _, running = self._handling(handler, grace, options)
+        with on_sigterm(self._taker.end, asyncio.get_running_loop()):
+            await running()
+
+    def _handling(
+        self, handler: Handler, grace: float | timedelta, options: RunOptions
+    ) -> tuple[Handling, Callable[[], Coroutine[Any, Any, None]]]:
+        work = work_of(handler, self._concurrency, self._time_limit, None, **options)
+        handling = Handling(self._group, self._taker, partial(self._take, is_watched=False))
+        running = partial(handling.run, work, seconds(grace, "grace"))
+        self._handlings = [*(each for each in self._handlings if not each.has_ended), handling]
+        return handling, running
+
+    def troubles(self) -> list[str]:
+        """What keeps the worker from getting on, for health checks: handlers that go on after their time
+        limit, and the error that has ended its queue.
+        """
+        failure = self._group.failure
+        found = [trouble for handling in self._handlings for trouble in handling.troubles]
+        return found if failure is None else [*found, reason_of(failure)]
 
     def __iter__(self) -> Self:
         return self
@@ -122,14 +147,15 @@ class Worker:
             found.append(job)
         return found
 
-    def _take(self) -> Job | None:
-        """A message that is ready. Its handler can have begun from now on."""
+    def _take(self, *, is_watched: bool = True) -> Job | None:
+        """A message that is ready. Its handler can have begun from now on. `run` watches the time itself."""
         try:
             job = self._taker.ready.popleft()
         except IndexError:
             return None
         job.slot = self._group.running.begin(Begun(job.partition, job.offset, job.lease.failures))
-        self._taker.begun[job.slot] = job, time.monotonic(), threading.current_thread().name
+        self._taker.taken_at = now = time.monotonic()
+        self._taker.begun[job.slot] = job, now if is_watched else math.inf, threading.current_thread().name
         if not self._taker.ready:
             self._group.look()
         return job
@@ -159,11 +185,6 @@ class Worker:
         """Whether `close` has ended it."""
         return self._taker.has_left
 
-    def _end(self) -> None:
-        """Take no more messages. May be called in a signal handler."""
-        self._taker.is_ending = True
-        self._taker.arrivals.notify()
-
     def _give_up(self) -> None:
         for job, _, thread in list(self._taker.begun.values()):
             if job.outcome is None:
@@ -173,10 +194,15 @@ class Worker:
     def close(self, timeout: float | None = None) -> None:
         """Take no more messages, give back what has not begun, and wait for handlers that are at work, and
         until all outcomes are durable. What is not settled after `timeout` seconds, by default 25, goes back
-        to the queue. Closing again does nothing.
+        to the queue. Closing again does nothing. If a handler calls this, it only lets `run` end.
         """
         deadline = time.monotonic() + (CLOSE_S if timeout is None else timeout)
-        self._end()
+        self._taker.end()
+        task = None if asyncio._get_running_loop() is None else asyncio.current_task()  # noqa: SLF001 - documented, and raises nothing
+        if any(each.has_caller(task, threading.get_ident()) for each in self._handlings):
+            return
+        for handling in self._handlings:
+            handling.hurry(deadline - time.monotonic())
         own = threading.current_thread().name
         others = [job for job, _, thread in list(self._taker.begun.values()) if thread != own]
         wait_until(

@@ -5,12 +5,14 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Any, Generic, Self, TypeVar
+from datetime import timedelta
+from typing import Any, Generic, Self, TypeVar, Unpack
 
 from millpond import worker as asyncio_worker
 from millpond._core.worker.messages import Message
 from millpond._transport.loop_thread import LoopThread
-from millpond._transport.worker.termination import on_sigterm
+from millpond._transport.runner.running import RunOptions
+from millpond._transport.runner.termination import on_sigterm
 from millpond.sync.closing import Closing
 from millpond.wire.errors import ClientClosed, ForkedClient
 
@@ -26,12 +28,17 @@ class Worker(Closing, Generic[K, V]):
         self._thread = thread
         thread.run(inner._opened)  # noqa: SLF001 - the equivalent of awaiting it
 
-    def run(self, handler: Callable[[Message[K, V]], object], grace: float = 25.0) -> None:
+    def run(
+        self,
+        handler: Callable[[Message[K, V]], object],
+        grace: float | timedelta = 25.0,
+        **options: Unpack[RunOptions],
+    ) -> None:
         """Call `handler` with each message, in as many threads as `concurrency` says, until the worker is
         closed or this call is interrupted; see `millpond.Worker.run`. After Ctrl-C, the end of the `with`
         block of the worker waits for handlers that are at work.
         """
-        self._run(lambda: self._inner.run(handler, grace))
+        self._run(lambda: self._inner.run(handler, grace, **options))
 
     def _run(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         with on_sigterm(self._begin_to_end):

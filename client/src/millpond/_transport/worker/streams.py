@@ -119,6 +119,10 @@ class Working:
         """Why none will ever come, such as that the name of the group belongs to consumers."""
         self.heard_at = self._loop.time()
         """When the worker was last connected to every leader."""
+        self.settled_at = self._loop.time()
+        """When an outcome last became durable, or none was waiting for that."""
+        self.missing: list[str] = []
+        """Its topics that do not exist any more."""
         self._told_at = -TELL_AGAIN_S
         self._looking: asyncio.TimerHandle | None = None
         self.pulse: Pulse | None = None
@@ -200,6 +204,12 @@ class Working:
 
     def _warn(self, now: float) -> None:
         """Log why nothing comes, since a worker waits for a cluster that is away."""
+        missing = [name for name in self._topics if name not in self._connection.view.topics]
+        for name in set(missing).difference(self.missing):
+            _log.warning("topic %r was deleted; a worker of group %r waits for it", name, self._group)
+        self.missing = missing
+        if self._desk.is_settled:
+            self.settled_at = now
         if self._desk.is_connected:
             self.heard_at = now
         elif now - self.heard_at >= TELL_AFTER_S and now - self._told_at >= TELL_AGAIN_S:
@@ -284,7 +294,11 @@ class Working:
     def _take(self, stream: Stream, response: pb.WorkResponse) -> None:
         desk, lane, now = self._desk, stream.lane, Now(self._loop.time(), time.time() * 1000)
         stream.heard_at = now.s
+        if response.settled:
+            self.settled_at = now.s
         for settled in response.settled:  # first, because a message that was given back may come again
+            if settled.lost:
+                self._tell_lost(stream, settled)
             lane.answered(
                 stream, Settled(settled.number, _ranges(settled.lost), _ranges(settled.dead)), now.s
             )
@@ -326,6 +340,21 @@ class Working:
             self._progress()
             if self._looking is None:
                 self._looking = self._loop.call_later(AHEAD_S, self._look)
+
+    def _tell_lost(self, stream: Stream, settled: pb.Settled) -> None:
+        """Log outcomes that have come too late. Nothing is lost with a message that was only given back."""
+        partition, outcome = stream.sent.get(settled.number, (None, None))
+        if partition is None or outcome is None or outcome.verdict in (Verdict.RELEASE, Verdict.EXPIRE):
+            return
+        if offsets := [offset for each in settled.lost for offset in range(each.start, each.end)]:
+            name = f"{partition.key.topic}-{partition.key.partition}-{offsets[0]}"
+            _log.warning(
+                "the lease of message %s%s was lost, so its %s came too late, and it is delivered again; the"
+                " worker was out of touch, or a handler held up the whole process",
+                name,
+                f" and {len(offsets) - 1} more" if len(offsets) > 1 else "",
+                outcome.verdict.value,
+            )
 
     def _look(self) -> None:
         """Messages may have waited for too long."""

@@ -12,17 +12,21 @@ from millpond._core.consumer.record_batch import Reading
 from millpond._core.worker.desk import Desk
 from millpond._core.worker.messages import Message
 from millpond._transport.connection import Connection
+from millpond._transport.runner import forks
+from millpond._transport.runner.handlers import Handlers, Work
+from millpond._transport.runner.running import made
+from millpond._transport.runner.waiters import Waiters
 from millpond._transport.tasks import Tasks
-from millpond._transport.worker.handlers import Handlers, Work, made
 from millpond._transport.worker.queue_end import queue_end
 from millpond._transport.worker.streams import Options, Working
-from millpond._transport.worker.waiters import Waiters
 from millpond._transport.worker.watchdog import Pulse, unwatch, watch
 
 DURABLE_S: Final = 10.0
 """For outcomes to become durable when a worker is closed."""
 APART_S: Final = 10.0
 """Without a connection to every leader, after which a worker is not well."""
+STUCK_S: Final = 30.0
+"""Likewise, with outcomes of which none becomes durable."""
 
 
 class _Loop:
@@ -77,7 +81,7 @@ class Taking:
         self._running: dict[Handlers, None] = {}
         self._changed = asyncio.Event()
         self._over = asyncio.Event()
-        """Set when there will be no more messages, or a handler has ended the program."""
+        """Set when there will be no more messages, or the handlers cannot go on."""
         self._tasks = Tasks("worker")
         self._pulse: Pulse | None = None
         self.is_over = False
@@ -98,6 +102,11 @@ class Taking:
         self.end()
 
     # --- messages -------------------------------------------------------------------------------------
+
+    @property
+    def is_shared(self) -> bool:
+        """See `Source`. With an order, what is given back holds up the messages behind it."""
+        return not self._desk.is_ordered
 
     async def wait(self) -> None:
         """Until there may be a message, or `wake_all` is called. Raises ClientClosed."""
@@ -173,14 +182,17 @@ class Taking:
             handlers.progress()
 
     def failed(self) -> None:
-        """A handler has ended the program."""
+        """The handlers cannot go on."""
         self._over.set()
 
     # --- handlers -------------------------------------------------------------------------------------
 
     async def run(self, work: Work, grace: float) -> None:
-        """Handle messages until there are no more. Raises what a handler raises to end the program."""
-        handlers = made(self, work)
+        """Handle messages until there are no more. Raises why the worker cannot go on."""
+        with forks.guarded():
+            await self._run(await made(self, work), grace)
+
+    async def _run(self, handlers: Handlers, grace: float) -> None:
         self._running[handlers] = None
         self._desk.waiting += 1
         try:
@@ -250,10 +262,13 @@ class Taking:
 
     def troubles(self) -> list[str]:
         """Why the worker does not get on. May be called in any thread."""
-        found = [each for handlers in list(self._running) for each in handlers.hung]
+        found = [each for handlers in list(self._running) for each in handlers.troubles]
+        found += [f"topic {name!r} was deleted" for name in self._working.missing]
         if self._pulse is not None and (blocked_s := self._pulse.blocked_s):
             found.append(f"the event loop has been blocked for {blocked_s:.0f} s")
         elif (apart_s := self._loop.time() - self._working.heard_at) >= APART_S:
             reason = self._working.trouble or "some partitions have no leader"
             found.append(f"no messages for {apart_s:.0f} s: {reason}")
+        elif (stuck_s := self._loop.time() - self._working.settled_at) >= STUCK_S:
+            found.append(f"no outcome has become durable for {stuck_s:.0f} s")
         return found

@@ -51,8 +51,7 @@ def on_sigterm(end: Callable[[], None], loop: asyncio.AbstractEventLoop | None =
     try:
         yield
     finally:
-        del _ends[key]
-        if not _ends:
+        if _ends.pop(key, None) is not None and not _ends:  # a forked child has none
             if loop is not None:
                 loop.remove_signal_handler(signal.SIGTERM)
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
@@ -61,3 +60,6 @@ def on_sigterm(end: Callable[[], None], loop: asyncio.AbstractEventLoop | None =
                 ending = threading.Timer(END_S, _end_program)
                 ending.daemon = True
                 ending.start()
+
+
+os.register_at_fork(after_in_child=_ends.clear)

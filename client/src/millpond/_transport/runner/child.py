@@ -1,0 +1,245 @@
+"""A process of a pool. It runs handlers as its worker would, and tells the worker their outcomes."""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import io
+import multiprocessing.spawn
+import os
+import pickle
+import resource
+import signal
+import socket
+import sys
+import threading
+import traceback
+from collections import deque
+from collections.abc import Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from millpond._core.receipts import Receipt
+from millpond._core.worker.messages import Message, reason_of, reply_of
+from millpond._transport.own_loop import run_to_end
+from millpond._transport.runner import forks, running
+from millpond._transport.runner.failures import described
+from millpond._transport.runner.frames import READ_BYTES, Frames, Setup, frame
+from millpond._transport.runner.handlers import Handlers, Work
+from millpond._transport.runner.job import is_asynchronous
+from millpond._transport.runner.waiters import Waiters
+from millpond.wire.errors import InvalidRequest
+from millpond.wire.record import NO_HEADERS
+
+_PR_SET_PDEATHSIG: Final = 1
+
+
+class _Message(Message[Any, Any]):
+    """A copy of the worker's message."""
+
+    own_id = ""
+    lease: _Holder
+
+    @property
+    def id(self) -> str:
+        return self.own_id
+
+
+class _Holder:
+    """The worker's lease of one message."""
+
+    def __init__(
+        self, child: _Child, number: int, failures: int, is_last: bool, receipt: Receipt | None
+    ) -> None:
+        self.number = number
+        self.failures = failures
+        self.is_last = is_last
+        self._child = child
+        self._receipt = receipt
+
+    def settle(self, message: Message[Any, Any]) -> None:
+        self._child.send("settle", self.number, message.outcome, message.delay, message.reason)
+
+    def receipt(self, message: Message[Any, Any]) -> Receipt:
+        if self._receipt is None:
+            raise InvalidRequest(reason=f"message {message.id} does not come from a cluster")
+        return self._receipt
+
+    async def settled(self, _message: Message[Any, Any]) -> None:
+        await asyncio.wrap_future(self._child.ask("durable", self.number))
+
+    def wait(self, _message: Message[Any, Any], timeout: float | None) -> None:
+        self._child.ask("durable", self.number).result(timeout)
+
+
+class _Unpickler(pickle.Unpickler):
+    """Imports the program's main module, but only if something of it is needed."""
+
+    def __init__(self, data: bytes, main: dict[str, Any]) -> None:
+        super().__init__(io.BytesIO(data))
+        self._main = main
+
+    def find_class(self, module: str, name: str) -> Any:
+        if module == "__main__" and self._main:
+            running.is_importing_main = True
+            try:
+                multiprocessing.spawn.prepare(self._main)
+            finally:
+                running.is_importing_main = False
+                self._main.clear()
+        return super().find_class(module, name)
+
+
+class _Child:
+    """A `Source` of messages for handlers."""
+
+    is_shared = False
+
+    def __init__(self, connection: socket.socket, frames: Frames, setup: Setup) -> None:
+        self.is_over = False
+        self._connection = connection
+        self._frames = frames
+        self._setup = setup
+        self._sending = threading.Lock()
+        self._ready: deque[_Message] = deque()
+        self._questions: dict[int, Future[None]] = {}
+        self._asked = 0
+
+    async def run(self, handler: Any, arounds: tuple[Any, ...], on_start: Any) -> None:
+        """Until the worker closes the connection."""
+        loop, setup = asyncio.get_running_loop(), self._setup
+        self._waiters, self._ended = Waiters(loop), asyncio.Event()
+        work = Work(
+            handler,
+            setup.concurrency,
+            setup.limit_s if is_asynchronous(handler) else None,  # a thread is ended with its process
+            self._reply if setup.has_requests else None,
+            (self._tell_the_end, *arounds),
+            on_start,
+            tell=self._tell_failure,
+        )
+        handlers = await running.made(self, work)
+        loop.add_reader(self._connection, self._read, handlers)
+        handlers.start()
+        self.send("ready", is_asynchronous(handler))
+        await self._ended.wait()
+        loop.remove_reader(self._connection)
+        await handlers.finish(0.0)
+        if handlers.failure is not None:
+            raise handlers.failure
+
+    # --- for handlers -----------------------------------------------------------------------------------
+
+    def take(self) -> Message[Any, Any] | None:
+        return self._ready.popleft() if self._ready else None
+
+    async def wait(self) -> None:
+        await self._waiters.wait()
+
+    def wake_all(self) -> None:
+        self._waiters.wake_all()
+
+    def failed(self) -> None:
+        self.is_over = True
+        self._ended.set()
+
+    @contextmanager
+    def _tell_the_end(self, message: Any) -> Iterator[None]:
+        try:
+            yield
+        finally:
+            self.send("ended", message.lease.number, _memory_bytes() if self._setup.tells_memory else 0)
+
+    def _tell_failure(self, message: Any, error: BaseException) -> None:
+        self.send("failed", message.id, message.attempt, described(error))
+
+    async def _reply(self, message: Any, result: object, error: BaseException | None) -> None:
+        await asyncio.wrap_future(self.ask("reply", message.lease.number, *reply_of(result, error)))
+
+    # --- the connection ---------------------------------------------------------------------------------
+
+    def send(self, *items: object) -> None:
+        """Tell the worker something, from any thread."""
+        data = frame(*items)
+        if forks.is_forked():
+            return
+        with self._sending, suppress(OSError):  # the worker has gone, which `_read` notices
+            self._connection.sendall(data)
+
+    def ask(self, what: str, *items: object) -> Future[None]:
+        """Ask the worker to do something, from any thread."""
+        answer: Future[None] = Future()
+        with self._sending:
+            self._asked += 1
+            question = self._asked
+        self._questions[question] = answer
+        self.send(what, question, *items)
+        return answer
+
+    def _read(self, handlers: Handlers) -> None:
+        try:
+            data = self._connection.recv(READ_BYTES)
+        except OSError:
+            data = b""
+        if not data:
+            self.failed()
+        for what, *items in self._frames.add(data):
+            if what == "job":
+                self._add(*items)
+            elif what == "ping":
+                self.send("pong", *items)
+            elif (answer := self._questions.pop(items[0])).set_running_or_notify_cancel():
+                answer.set_result(None) if items[1] is None else answer.set_exception(items[1])
+        self._waiters.wake(len(self._ready))
+        handlers.progress()
+
+    def _add(self, number: int, data: bytes) -> None:
+        try:
+            record, headers, facts, holder = _Unpickler(data, self._setup.main).load()
+        except Exception as error:  # the program's own value
+            self.send("settle", number, "nack", None, reason_of(error))
+            self.send("ended", number, 0)
+            return
+        message = tuple.__new__(_Message, (*record, headers or NO_HEADERS))
+        vars(message).update(facts)
+        message.lease = _Holder(self, number, *holder)
+        self._ready.append(message)
+
+
+def _memory_bytes() -> int:
+    """The resident memory of this process. Without /proc: the most that it has had."""
+    try:
+        return int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1]) * resource.getpagesize()
+    except OSError:
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+
+
+def _stay(_number: int, _frame: object) -> None:
+    """A supervisor may signal all processes of a service. The worker ends this one, after its jobs."""
+
+
+def main(descriptor: int) -> None:
+    """Serve the worker at the other end of this socket."""
+    signal.signal(signal.SIGTERM, _stay)
+    signal.signal(signal.SIGINT, _stay)
+    with suppress(OSError, AttributeError):  # on Linux, a job that holds the interpreter ends with the worker
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    with socket.socket(fileno=descriptor) as connection, forks.guarded(), forks.private(connection):
+        connection.set_inheritable(False)
+        connection.setblocking(True)
+        frames, found = Frames(), list[tuple[Any, ...]]()
+        while not found:
+            if not (data := connection.recv(READ_BYTES)):
+                return
+            found += frames.add(data)
+        setup: Setup = found[0][0]
+        sys.argv[:] = setup.main.pop("sys_argv")
+        try:
+            functions = _Unpickler(setup.functions, setup.main).load()
+            run_to_end(partial(_Child(connection, frames, setup).run, *functions))
+        except BaseException:  # the worker reports it
+            connection.sendall(frame("unable", traceback.format_exc()))
+            os._exit(1)

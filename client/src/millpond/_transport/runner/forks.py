@@ -1,0 +1,125 @@
+"""A process that is forked while a worker runs inherits neither its signal handling nor its connections.
+
+Otherwise SIGTERM to such a child would end the worker, through the socket by which its event loop hears of
+signals. And brokers would not notice the worker's death while the child keeps its connections open.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from functools import lru_cache, partial
+from typing import Any, Final
+
+from millpond._transport import process
+
+_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
+
+_guards: Final[dict[object, None]] = {}
+_private: Final[dict[socket.socket, None]] = {}
+_forking: Final = threading.local()
+_is_forked = False
+
+
+@contextmanager
+def guarded() -> Iterator[None]:
+    """A worker runs in this block."""
+    _guards[key := object()] = None
+    try:
+        yield
+    finally:
+        _guards.pop(key, None)
+
+
+@contextmanager
+def private(own: socket.socket) -> Iterator[None]:
+    """Children that are forked in this block do not get this socket."""
+    _private[own] = None
+    try:
+        yield
+    finally:
+        _private.pop(own, None)
+
+
+def is_forked() -> bool:
+    """Whether this process was forked from one in which a worker runs."""
+    return _is_forked
+
+
+@lru_cache(maxsize=1000)
+def _peers_of(address: str) -> frozenset[tuple[str, int]]:
+    host, _, port = address.rpartition(":")
+    try:
+        found = socket.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM)
+    except OSError:
+        return frozenset()
+    return frozenset((str(peer[0]), int(peer[1])) for *_, peer in found)
+
+
+def _before() -> None:
+    _forking.mask = None
+    if _guards:
+        addresses = [address for each in list(process.connections) for address in list(each.links)]
+        _forking.brokers = frozenset().union(*map(_peers_of, addresses))
+        _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)  # until the child has its own ways
+
+
+def _in_parent() -> None:
+    if getattr(_forking, "mask", None) is not None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, _forking.mask)
+
+
+def _in_child() -> None:
+    global _is_forked  # noqa: PLW0603 - one per process, like the fork itself
+    if getattr(_forking, "mask", None) is None:
+        return
+    _is_forked = True
+    _guards.clear()
+    try:
+        signal.set_wakeup_fd(-1)
+        if _is_ours(signal.getsignal(signal.SIGTERM)):
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        if _is_ours(signal.getsignal(signal.SIGINT)):
+            signal.signal(signal.SIGINT, signal.default_int_handler)
+        _disconnect([*(each.fileno() for each in _private), *_connected_to(_forking.brokers)])
+        _private.clear()
+    finally:
+        _in_parent()
+
+
+def _is_ours(handler: Callable[..., Any] | int | None) -> bool:
+    """Whether a signal handler belongs to a worker or an event loop, and not to the program."""
+    while isinstance(handler, partial):
+        handler = handler.func
+    return str(getattr(handler, "__module__", "")).partition(".")[0] in ("millpond", "asyncio", "uvloop")
+
+
+def _connected_to(peers: frozenset[tuple[str, int]]) -> list[int]:
+    """The descriptors of such sockets. gRPC does not say which ones it has."""
+    found = []
+    for descriptor in map(int, os.listdir("/dev/fd") if peers else ()):  # noqa: PTH208 - only the names
+        with suppress(OSError):
+            opened = socket.socket(fileno=descriptor)
+            try:
+                peer = opened.getpeername()
+            finally:
+                opened.detach()
+            if isinstance(peer, tuple) and (str(peer[0]).removeprefix("::ffff:"), peer[1]) in peers:
+                found.append(descriptor)
+    return found
+
+
+def _disconnect(descriptors: Iterable[int]) -> None:
+    """The numbers stay taken, since objects that have them may still close them."""
+    nothing = os.open(os.devnull, os.O_RDWR)
+    for descriptor in descriptors:
+        with suppress(OSError):
+            os.dup2(nothing, descriptor, inheritable=False)
+    os.close(nothing)
+
+
+os.register_at_fork(before=_before, after_in_parent=_in_parent, after_in_child=_in_child)

@@ -1,0 +1,53 @@
+"""What a worker and a process of its pool say to each other: pickled tuples, each after its length.
+
+To the process: its setup, ("job", number, pickled message), ("answer", number, error or None), and ("ping",).
+From it: ("ready",), ("unable", traceback), ("pong",), and about the job with a number: "settle", "failed",
+"ended", and the questions "reply" and "durable".
+"""
+
+from __future__ import annotations
+
+import pickle
+import struct
+from collections.abc import Iterator
+from typing import Any, Final, NamedTuple
+
+_LENGTH: Final = struct.Struct(">Q")
+READ_BYTES: Final = 1 << 18
+
+
+class Setup(NamedTuple):
+    """What a process needs before its first job."""
+
+    main: dict[str, Any]
+    """How `multiprocessing` finds the program's main module."""
+    functions: bytes
+    """Pickled: the handler, its hooks, and `on_start`."""
+    concurrency: int
+    limit_s: float | None
+    has_requests: bool
+    tells_memory: bool
+
+
+def frame(*items: object) -> bytes:
+    """One message."""
+    data = pickle.dumps(items, pickle.HIGHEST_PROTOCOL)
+    return _LENGTH.pack(len(data)) + data
+
+
+class Frames:
+    """Cuts what was read into messages."""
+
+    def __init__(self) -> None:
+        self._data = bytearray()
+
+    def add(self, data: bytes) -> Iterator[tuple[Any, ...]]:
+        """The messages that are complete with these bytes."""
+        self._data += data
+        while len(self._data) >= _LENGTH.size:
+            end = _LENGTH.size + _LENGTH.unpack_from(self._data)[0]
+            if len(self._data) < end:
+                return
+            found = self._data[_LENGTH.size : end]
+            del self._data[:end]
+            yield pickle.loads(found)  # noqa: S301 - from our own parent or child

@@ -1,0 +1,324 @@
+"""Runs handlers in processes of their own, while this one holds the leases.
+
+A process that dies, or is killed at a time limit, costs its job an attempt. If it had several jobs, nobody
+knows which is to blame: each is then run again alone, and that counts as the same attempt.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import pickle
+from collections import deque
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import count
+from typing import Any, Final
+
+from millpond._core.worker.messages import Message, RemoteFailure, Verdict
+from millpond._transport.runner.failures import Described, Failures
+from millpond._transport.runner.handlers import Handlers, Slot, Source, Work
+from millpond._transport.runner.spawning import Process, setup_of
+from millpond.wire.errors import InvalidConfig, InvalidRequest, LeaseLost, MillpondError
+
+CANCEL_S: Final = 1.0
+"""For an asynchronous handler to end once it is cancelled at its time limit. Then its process is killed."""
+PONG_S: Final = 2.0
+"""A process that does not answer for this long is held up as a whole, by any of its jobs."""
+START_S: Final = 300.0
+"""For a process to import the program, and for `on_start`."""
+RESTART_S: Final = (0.0, 1.0, 2.0, 5.0, 10.0, 30.0)
+"""Before a process is started, after so many in a row could not start."""
+SETTLED_MAX: Final = 1000
+"""Messages of ended jobs that a process can still ask about."""
+
+_log: Final = logging.getLogger("millpond")
+
+
+@dataclass(slots=True, eq=False)
+class _Job(Slot):
+    child: _Child | None = None
+    number: int = 0
+    has_ended: bool = False
+    """Its handler has returned. The outcome follows."""
+
+
+class _Child:
+    """One process of the pool, and its jobs by number."""
+
+    def __init__(self) -> None:
+        self.process: Process | None = None
+        self.jobs: dict[int, _Job] = {}
+        self.earlier: dict[int, Message[Any, Any]] = {}
+        self.begun = 0
+        self.is_ready = False
+        self.cancels = False
+        """Its handler is asynchronous, and it cancels that at the time limit."""
+        self.is_alone = False
+        """Its job may have killed a process before, and gets no company."""
+        self.is_retired = False
+        """It gets no more jobs, and another has taken its place."""
+        self.has_hung_jobs = False
+        self.unable = ""
+        self.pongs: dict[int, asyncio.Event] = {}
+
+    def send(self, *items: object) -> None:
+        assert self.process is not None, "it has started"
+        self.process.send(*items)
+
+
+class ProcessHandlers(Handlers):
+    """See the module."""
+
+    def __init__(self, source: Source, work: Work) -> None:
+        super().__init__(source, work)
+        assert work.pool is not None, "that is why"
+        self._pool = work.pool
+        self._each = math.ceil(work.concurrency / work.pool.processes)
+        """Jobs of one process at a time."""
+        self._setup = setup_of(work, self._each)
+        self._children: dict[_Child, asyncio.Task[None]] = {}
+        self._suspects: deque[Message[Any, Any]] = deque()
+        self._numbers = count(1)
+        self._failures = Failures()
+        self._has_started = False
+        self._failed_starts = 0
+        self._unable = ""
+
+    def start(self) -> None:
+        super().start()
+        for _ in range(self._pool.processes):
+            self._start_child()
+
+    @property
+    def troubles(self) -> list[str]:
+        return [f"a process cannot start: {self._unable}"] if self._failed_starts else []
+
+    # --- processes --------------------------------------------------------------------------------------
+
+    def _start_child(self) -> None:
+        if not (self._is_finishing or self.failure):
+            child = _Child()
+            self._children[child] = self._tasks.start(self._live(child), "process")
+
+    async def _live(self, child: _Child) -> None:
+        how = ""
+        try:
+            await asyncio.sleep(RESTART_S[min(self._failed_starts, len(RESTART_S) - 1)])
+            async with Process.started(self._setup) as child.process:
+                patience = self._loop.call_later(
+                    START_S, lambda: None if child.is_ready else self._kill(child)
+                )
+                try:
+                    how = await child.process.listen(lambda items: self._hear(child, *items))
+                finally:
+                    patience.cancel()
+        except OSError as error:
+            how = f"could not be started: {error}"
+        finally:
+            del self._children[child]
+        self._has_died(child, how)
+
+    def _has_died(self, child: _Child, how: str) -> None:
+        if not child.is_ready:
+            self._could_not_start(child.unable or f"it {how}")
+        jobs = list(child.jobs.values())
+        for job in jobs:
+            message = job.message
+            assert message is not None, "a job has one"
+            self._leave(job)
+            if len(jobs) > 1:
+                self._suspects.extend([message] if message.outcome is None else [])
+            elif job.overdue is not None:
+                self._fail_soon(message, self._overtime())
+            else:
+                self._fail_soon(message, ChildProcessError(f"the handler's process {how}"))
+        if child.is_ready and len(jobs) != 1 and (jobs or not child.is_retired):
+            _log.warning("a process of the pool %s, with %d jobs; another takes its place", how, len(jobs))
+        if not child.is_retired:
+            self._start_child()
+        self.progress()
+
+    def _could_not_start(self, why: str) -> None:
+        self._failed_starts, self._unable = self._failed_starts + 1, why.strip().splitlines()[-1]
+        if self._is_finishing:
+            return
+        if self._has_started:  # the program's files may be changing just now
+            _log.warning("a process of the pool could not start; trying again\n%s", why)
+        else:
+            self._has_left(InvalidConfig(key="handler", reason=f"its process could not start: {why}"))
+
+    def _retire(self, child: _Child) -> None:
+        if not child.is_retired:
+            child.is_retired = True
+            self._start_child()
+        if not child.jobs and child.process is not None:
+            child.process.kill() if child.has_hung_jobs else child.process.end()
+
+    def _kill(self, child: _Child) -> None:
+        if child.process is not None:
+            child.process.kill()
+
+    # --- jobs -------------------------------------------------------------------------------------------
+
+    def progress(self) -> None:
+        """Give a message to each process that has room. Nothing waits there."""
+        while not self._is_finishing and len(self.slots) < self._work.concurrency:
+            free = [
+                child
+                for child in self._children
+                if child.is_ready and not (child.is_retired or (child.is_alone and child.jobs))
+            ]
+            child = min(free, key=lambda each: len(each.jobs), default=None)
+            if child is None or len(child.jobs) >= self._each:
+                return
+            child.is_alone = bool(self._suspects) and not child.jobs
+            message = self._suspects.popleft() if child.is_alone else self._source.take()
+            if message is None:
+                return
+            self._give(child, message)
+
+    def _give(self, child: _Child, message: Message[Any, Any]) -> None:
+        try:
+            data = b"" if message.bad is not None else _pickled(message)
+        except Exception as error:  # the program's own value
+            self._fail_soon(message, error)
+            return
+        if message.bad is not None:
+            self._fail_soon(message, message.bad)
+            return
+        assert child.process is not None, "it is ready"
+        number = next(self._numbers)
+        job = _Job(f"process {child.process.pid}", message, self._loop.time(), child=child, number=number)
+        child.jobs[number], self.slots[job] = job, None
+        child.send("job", number, data)
+        child.begun += 1
+        if self._pool.jobs_max is not None and child.begun >= self._pool.jobs_max:
+            self._retire(child)
+
+    def _hear(self, child: _Child, what: str, *items: Any) -> None:
+        match what, items:
+            case "settle", (number, verdict, delay, reason):
+                if (job := child.jobs.get(number)) is not None and job.message is not None:
+                    _settle(job.message, Verdict(verdict), delay, reason)
+                    self._end_if_over(child, job)
+            case "ended", (number, memory_bytes):
+                if (job := child.jobs.get(number)) is not None:
+                    job.has_ended = True
+                    if memory_bytes > (self._pool.memory_bytes_max or math.inf):
+                        self._retire(child)
+                    self._end_if_over(child, job)
+            case "failed", (message_id, attempt, Described() as failure):
+                self._failures.tell_described(message_id, attempt, failure)
+            case (("durable" | "reply"), (question, number, *reply)):
+                self._tasks.start(self._serve(child, question, number, reply), what)
+            case "ready", (cancels,):
+                child.cancels = cancels
+                child.is_ready, self._has_started, self._failed_starts = True, True, 0
+                self.progress()
+            case "unable", (why,):
+                child.unable = why
+            case "pong", (number,):
+                child.pongs.pop(number).set()
+
+    def _end_if_over(self, child: _Child, job: _Job) -> None:
+        if job.has_ended and job.message is not None and job.message.outcome is not None:
+            self._end(child, job)
+
+    def _end(self, child: _Child, job: _Job) -> None:
+        assert job.message is not None, "a job has one"
+        del child.jobs[job.number]
+        child.earlier[job.number] = job.message
+        if len(child.earlier) > min(SETTLED_MAX, 2 * self._each):
+            del child.earlier[next(iter(child.earlier))]
+        self._leave(job)
+        if child.is_retired:
+            self._retire(child)
+        self.progress()
+
+    async def _serve(self, child: _Child, question: int, number: int, reply: list[Any]) -> None:
+        """Send a reply for a process, or wait until an outcome is durable."""
+        job, error = child.jobs.get(number), None
+        message = child.earlier.get(number) if job is None else job.message
+        try:
+            if message is None:
+                raise LeaseLost(id=f"{number} of its pool")
+            if not reply:
+                await message.lease.settled(message)
+            elif self._work.reply is not None:
+                value, reason = reply
+                await self._work.reply(message, value, None if reason is None else RemoteFailure(reason))
+        except MillpondError as failed:
+            error = failed
+        child.send("answer", question, error)
+
+    # --- time limits and the end ------------------------------------------------------------------------
+
+    def _stop(self, slot: Slot, message: Message[Any, Any]) -> None:
+        assert isinstance(slot, _Job), "there are no others"
+        assert slot.child is not None, "it was given to one"
+        self._tasks.start(self._stop_job(slot.child, slot, message), "time-limit")
+
+    async def _stop_job(self, child: _Child, job: _Job, message: Message[Any, Any]) -> None:
+        """Other jobs of its process may end first, unless that is held up as a whole."""
+        await asyncio.sleep(CANCEL_S if child.cancels else 0.0)
+        pong = asyncio.Event()
+        if job in self.slots and len(child.jobs) > 1:
+            child.pongs[job.number] = pong
+            child.send("ping", job.number)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(PONG_S):
+                    await pong.wait()
+        if job not in self.slots:
+            return
+        child.has_hung_jobs = True
+        self._retire(child)
+        if pong.is_set():
+            self._fail_soon(message, self._overtime())
+            self._end(child, job)
+        else:
+            self._kill(child)
+
+    async def finish(self, grace: float) -> None:
+        self._is_finishing = True
+        try:
+            await self._until_left(grace)
+        finally:
+            self._give_up()
+            while self._suspects:
+                self._suspects.pop().release()
+            for child, living in self._children.items():
+                child.has_hung_jobs |= bool(child.jobs)
+                child.jobs.clear()
+                self._retire(child) if child.is_ready else living.cancel()
+            try:
+                await asyncio.wait(self._children.values()) if self._children else None
+            finally:
+                await self._tasks.stop()
+
+
+def _pickled(message: Message[Any, Any]) -> bytes:
+    """What a process makes its copy of a message from."""
+    try:
+        receipt = message.lease.receipt(message)
+    except InvalidRequest:
+        receipt = None
+    facts = {"own_id": message.id, "expires_at": message.expires_at, "trace": getattr(message, "trace", None)}
+    holder = message.lease.failures, message.lease.is_last, receipt
+    found = (*message[:6],), message.headers or None, facts, holder
+    return pickle.dumps(found, pickle.HIGHEST_PROTOCOL)
+
+
+def _settle(message: Message[Any, Any], verdict: Verdict, delay: float | None, reason: str) -> None:
+    match verdict:
+        case Verdict.ACK:
+            message.ack()
+        case Verdict.NACK:
+            message.nack(delay, reason)
+        case Verdict.RELEASE:
+            message.release(delay or 0.0)
+        case Verdict.REJECT:
+            message.reject(reason)
+        case Verdict.EXPIRE:
+            message.expire()

@@ -1,0 +1,146 @@
+"""Starts a process of a pool, talks to it, and ends it.
+
+It is a new interpreter, not a fork: gRPC's threads would be missing in one, and so would the program's.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import multiprocessing.spawn
+import os
+import pickle
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from typing import Any, Final, Self
+
+from millpond._transport.runner import forks
+from millpond._transport.runner.frames import READ_BYTES, Frames, Setup, frame
+from millpond._transport.runner.handlers import Work
+
+END_S: Final = 5.0
+"""For a process without jobs to end by itself, with its exit handlers. Then it is killed."""
+LOOK_S: Final = 0.5
+"""Between two looks whether a process lives. One that it has started may hold its socket open."""
+REAP_S: Final = 0.005
+
+_PROGRAM: Final = (
+    "import json, sys; sys.path[:] = json.loads(sys.argv[2]);"
+    "from millpond._transport.runner.child import main; main(int(sys.argv[1]))"
+)
+_OF_MAIN: Final = ("sys_argv", "init_main_from_name", "init_main_from_path")
+
+
+def setup_of(work: Work, concurrency: int) -> Setup:
+    """What each process is told. Raises TypeError for functions that it could not import."""
+    assert work.pool is not None, "that is why"
+    try:
+        functions = pickle.dumps((work.handler, work.arounds, work.on_start))
+    except Exception as error:  # of the program's own objects
+        raise TypeError(
+            f"for run_in='process', the handler and its hooks must be functions of a module: {error}"
+        ) from error
+    has_method = multiprocessing.get_start_method(allow_none=True) is not None
+    found = multiprocessing.spawn.get_preparation_data("millpond")
+    if not has_method:  # that call has fixed it, and the program may want to choose
+        multiprocessing.set_start_method(None, force=True)
+    main: dict[str, Any] = {name: found[name] for name in _OF_MAIN if name in found}
+    has_requests, tells_memory = work.reply is not None, work.pool.memory_bytes_max is not None
+    return Setup(main, functions, concurrency, work.limit_s, has_requests, tells_memory)
+
+
+class Process:
+    """See the module. Made by `started`."""
+
+    def __init__(
+        self, process: subprocess.Popen[bytes], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        self.pid: Final = process.pid
+        self._process = process
+        self._reader = reader
+        self._writer = writer
+        self._loop = asyncio.get_running_loop()
+        self._kill_at: float | None = None
+
+    @classmethod
+    @asynccontextmanager
+    async def started(cls, setup: Setup) -> AsyncIterator[Self]:
+        """A process, which is gone after the block. Raises OSError."""
+        ours, theirs = socket.socketpair()
+        with ours, forks.private(ours):
+            with theirs:
+                process = subprocess.Popen(  # noqa: S603, ASYNC220 - this very interpreter; it does not wait
+                    [sys.executable, "-c", _PROGRAM, str(theirs.fileno()), json.dumps([*map(str, sys.path)])],
+                    stdin=subprocess.DEVNULL,
+                    pass_fds=(theirs.fileno(),),
+                    process_group=0,  # Ctrl-C reaches only the worker, and a kill what a job has started
+                )
+            writer = None
+            try:
+                reader, writer = await asyncio.open_unix_connection(sock=ours, limit=READ_BYTES)
+                made = cls(process, reader, writer)
+                made.send(setup)
+                yield made
+            finally:
+                if writer is not None:
+                    writer.transport.abort()
+                if process.poll() is None:
+                    _kill(process)
+                    with suppress(subprocess.TimeoutExpired):
+                        process.wait(END_S)
+
+    def send(self, *items: object) -> None:
+        """Tell it something, unless it is ending."""
+        if self._kill_at is None and not self._writer.is_closing():
+            self._writer.write(frame(*items))
+
+    def end(self) -> None:
+        """Let it end by itself."""
+        if self._kill_at is None:
+            self._kill_at = self._loop.time() + END_S
+            with suppress(OSError):
+                self._writer.write_eof()
+
+    def kill(self) -> None:
+        """End it at once, with the processes that its jobs have started."""
+        if self._process.returncode is None:
+            _kill(self._process)
+
+    async def listen(self, hear: Callable[[tuple[Any, ...]], None]) -> str:
+        """Pass on what it says until it has ended. Return how, as in "was killed by SIGSEGV"."""
+        frames, looking = Frames(), self._loop.call_later(LOOK_S, lambda: None)
+
+        def look() -> None:
+            nonlocal looking
+            if self._process.poll() is not None:
+                with suppress(OSError):  # what it has said can still be read
+                    self._writer.get_extra_info("socket").shutdown(socket.SHUT_RD)
+            elif self._kill_at is not None and self._loop.time() >= self._kill_at:
+                self.kill()
+            looking = self._loop.call_later(LOOK_S, look)
+
+        look()
+        try:
+            with suppress(ConnectionError):
+                while data := await self._reader.read(READ_BYTES):
+                    for items in frames.add(data):
+                        hear(items)
+            self.end()
+            while (status := self._process.poll()) is None:  # noqa: ASYNC110 - it is ending, or is killed
+                await asyncio.sleep(REAP_S)
+        finally:
+            looking.cancel()
+        if status >= 0:
+            return f"ended with status {status}"
+        names = {each.value: each.name for each in signal.Signals}
+        return f"was killed by {names.get(-status, f'signal {-status}')}"
+
+
+def _kill(process: subprocess.Popen[bytes]) -> None:
+    with suppress(OSError):
+        os.killpg(process.pid, signal.SIGKILL)
+    process.kill()  # a job may have moved it to another group

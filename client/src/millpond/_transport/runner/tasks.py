@@ -1,0 +1,154 @@
+"""Runs an `async def` handler, in one task for each slot.
+
+A task for each job would cost more than all the rest. So a task does one job after the other, and is replaced
+after one that has left something behind: a context variable, or a cancellation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from contextvars import Context, copy_context
+from typing import Any, Final
+
+from millpond._core.worker.messages import Message
+from millpond._transport import process
+from millpond._transport.runner.handlers import Handlers, Slot, Source, Work
+from millpond._transport.runner.job import end_forked_child, finished, is_from_signal, surrounded
+from millpond._transport.tasks import Tasks
+from millpond.wire.record import NO_HEADERS
+
+STUBBORN_S: Final = 5.0
+"""For a handler to end once it is cancelled. After that its message is given up."""
+YIELD_S: Final = 0.01
+"""The time after which handlers that never wait let the event loop do something else."""
+
+
+class TaskHandlers(Handlers):
+    """See the module."""
+
+    def __init__(self, source: Source, work: Work) -> None:
+        super().__init__(source, work)
+        self._handler = surrounded(work.handler, work.arounds) if work.arounds else work.handler
+        self._jobs = Tasks("worker")
+        self._owner = asyncio.current_task()
+        self._cancelling = 0 if self._owner is None else self._owner.cancelling()
+        self._forks = process.forks
+        self._yield_at = 0.0
+
+    def start(self) -> None:
+        super().start()
+        for number in range(1, self._work.concurrency + 1):
+            self._start_slot(f"handler {number}")
+
+    def _start_slot(self, name: str) -> None:
+        slot = Slot(name)
+        self.slots[slot] = None
+        slot.task = self._context.run(self._jobs.start, self._run(slot), name.replace("handler ", "worker-"))
+        slot.task.add_done_callback(lambda _task: self._replace(slot))
+
+    def _replace(self, slot: Slot) -> None:
+        """A task has ended, for whatever reason."""
+        has_place = slot in self.slots
+        self._leave(slot)
+        if has_place and not (self._is_ending or self._source.is_over or self.failure):
+            self._start_slot(slot.name)
+
+    @property
+    def _is_ending(self) -> bool:
+        """Whether a cancellation is meant for the whole worker, as when `asyncio.run` ends."""
+        return self._is_finishing or (self._owner is not None and self._owner.cancelling() > self._cancelling)
+
+    async def _run(self, slot: Slot) -> None:
+        source, loop, handler = self._source, self._loop, self._handler
+        assert slot.task is not None, "it runs as one"
+        is_cancelled, fresh, forks = slot.task.cancelling, copy_context(), self._forks
+        try:
+            while not (self._is_finishing or source.is_over):
+                now = loop.time()
+                if now >= self._yield_at:
+                    self._yield_at = now + YIELD_S
+                    await asyncio.sleep(0)
+                message = source.take()
+                if message is None:
+                    await source.wait()
+                    continue
+                slot.began, slot.message = now, message
+                if message.bad is not None:
+                    await self._ended(slot, message, None, message.bad)
+                    continue
+                try:
+                    if (result := await handler(message)) is not None:
+                        result = await finished(result)
+                except BaseException as failed:  # `_ended` raises it again unless the message has failed
+                    await self._ended(slot, message, None, failed)
+                else:
+                    if message[6] is not NO_HEADERS or process.forks != forks:
+                        await self._ended(slot, message, result, None)
+                    elif message.outcome is None:
+                        message.ack()
+                slot.message = None
+                if is_cancelled() or slot.overdue is not None or _differs(fresh):
+                    return
+        except (asyncio.CancelledError, GeneratorExit):
+            raise
+        except BaseException as failure:  # of the source, or a signal: `Worker.run` raises it
+            self._has_left(failure)
+
+    async def _ended(
+        self, slot: Slot, message: Message[Any, Any], result: object, error: BaseException | None
+    ) -> None:
+        """A handler has returned or raised something."""
+        if process.forks != self._forks:
+            end_forked_child(error)
+        slot.message = None
+        if slot in self._abandoned:
+            return
+        is_cancelled = isinstance(error, asyncio.CancelledError)
+        if is_cancelled and slot.overdue is not None:
+            error = self._overtime()
+        elif error is not None and (
+            (is_cancelled and self._is_ending) or not self._loop.is_running() or is_from_signal(error)
+        ):
+            message.release()
+            raise error
+        if self._asks(message):
+            await self._answer(message, result, error)
+        elif error is not None:
+            self._fail(message, error)
+        else:
+            message.ack()
+
+    def _stop(self, slot: Slot, message: Message[Any, Any]) -> None:
+        assert slot.task is not None, "handlers are tasks"
+        slot.task.cancel()
+        self._tasks.start(self._replace_if_stubborn(slot, message), "stubborn")
+
+    async def _replace_if_stubborn(self, slot: Slot, message: Message[Any, Any]) -> None:
+        assert slot.task is not None, "handlers are tasks"
+        await asyncio.wait([slot.task], timeout=STUBBORN_S)
+        if slot.message is message and not self._is_finishing:
+            self._abandon(slot, message)
+            self._start_slot(slot.name)
+
+    async def finish(self, grace: float) -> None:
+        self._is_finishing = True
+        self._source.wake_all()
+        try:
+            await self._until_left(grace)
+        finally:
+            for slot in (*self.slots, *self._abandoned):
+                if slot.task is not None:
+                    slot.task.cancel()
+            self._deadline = math.inf
+            await self._until_left(STUBBORN_S)
+            self._give_up()
+            await self._tasks.stop()
+
+
+def _differs(fresh: Context) -> bool:
+    """Whether the caller's context is not this one any more. If nothing was set, that takes no comparing."""
+    try:
+        return copy_context() != fresh
+    except Exception:  # the program's own values
+        return True

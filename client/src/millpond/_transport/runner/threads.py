@@ -1,0 +1,208 @@
+"""Runs a plain function. Threads are started when they are needed.
+
+They cannot be cancelled: one whose time is over loses its message, and another takes its place.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from collections.abc import Coroutine
+from concurrent.futures import CancelledError, Future
+from contextlib import suppress
+from functools import partial
+from queue import Empty, SimpleQueue
+from typing import Any, Final
+
+from millpond._core.worker.desk import AHEAD_S as GIVE_BACK_S
+from millpond._core.worker.desk import SOON_S
+from millpond._core.worker.messages import Message, Settlement
+from millpond._transport import process
+from millpond._transport.runner.handlers import Handlers, Slot, Source, Work
+from millpond._transport.runner.job import call_surrounded, end_forked_child, finished, is_unfinished
+from millpond.wire.record import NO_HEADERS
+
+AHEAD_S: Final = 0.05
+"""Messages that threads begin within this time are at hand. The event loop gets its turn only now and then
+while threads are busy.
+"""
+
+_log: Final = logging.getLogger("millpond")
+
+
+class ThreadHandlers(Handlers):
+    """See the module."""
+
+    def __init__(self, source: Source, work: Work) -> None:
+        super().__init__(source, work)
+        self._inbox: SimpleQueue[Message[Any, Any] | None] = SimpleQueue()
+        """Messages that threads are to begin. None ends one."""
+        self._given = 0
+        """Messages, so far."""
+        self._done = 0
+        """Those of threads that have ended."""
+        self._threads = 0
+        self._ahead = 0
+        self._counted, self._counted_at = 0, self._loop.time()
+        self._looking: asyncio.TimerHandle | None = None
+        self._awaited: dict[int, Future[Any]] = {}
+        """By thread: what it waits for on the event loop."""
+
+    def start(self) -> None:
+        super().start()
+        self.progress()
+
+    # --- on the event loop ------------------------------------------------------------------------------
+
+    def _count_done(self) -> int:
+        return self._done + sum([slot.done for slot in self.slots])
+
+    def progress(self) -> None:
+        """Keep as many messages at hand as threads can begin soon."""
+        if self._is_finishing:
+            return
+        now, done, concurrency = self._loop.time(), self._count_done(), self._work.concurrency
+        if now - self._counted_at >= AHEAD_S:
+            self._ahead = int((done - self._counted) * AHEAD_S / (now - self._counted_at))
+            self._counted, self._counted_at = done, now
+        room = concurrency + self._ahead - (self._given - done)
+        while room > 0 and (message := self._source.take()) is not None:
+            room -= 1
+            self._given += 1
+            self._inbox.put(message)
+        while len(self.slots) < min(concurrency, self._given - done) and self._start_thread():
+            pass
+        if self._given - done > len(self.slots) and self._looking is None:
+            self._looking = self._loop.call_later(GIVE_BACK_S, self._look, done)
+
+    def _look(self, done_before: int) -> None:
+        """Give back what is at hand, if the threads have become too slow to begin it soon."""
+        self._looking = None
+        done = self._count_done()
+        soon = (done - done_before) * SOON_S / GIVE_BACK_S
+        spare = self._given - done - self._work.concurrency - soon
+        with suppress(Empty):
+            while spare > 0 and self._source.is_shared and (message := self._inbox.get_nowait()) is not None:
+                message.release()
+                spare, self._given, self._ahead = spare - 1, self._given - 1, 0
+        self.progress()
+
+    def _start_thread(self) -> bool:
+        self._threads += 1
+        name = f"millpond-worker-{self._threads}"
+        slot = Slot(f"thread {name}")
+        try:
+            threading.Thread(target=self._run, args=(slot,), name=name, daemon=True).start()
+        except RuntimeError as error:  # it is tried again
+            _log.warning("the worker has %d threads, and gets no more: %s", len(self.slots), error)
+            return False
+        self.slots[slot] = None
+        return True
+
+    def _stop(self, slot: Slot, message: Message[Any, Any]) -> None:
+        if slot.claims.pop(id(message), False):
+            if (awaited := self._awaited.get(slot.thread or 0)) is not None:
+                awaited.cancel()
+            self._done += slot.done + 1
+            self._abandon(slot, message)
+            self.progress()
+
+    def _leave(self, slot: Slot, failure: BaseException | None = None) -> None:
+        if slot in self.slots:
+            self._done += slot.done
+        super()._leave(slot, failure)
+
+    async def finish(self, grace: float) -> None:
+        self._is_finishing = True
+        if self._looking is not None:
+            self._looking.cancel()
+        with suppress(Empty):
+            while True:
+                if (message := self._inbox.get_nowait()) is not None:
+                    message.release()
+        for _ in self.slots:
+            self._inbox.put(None)
+        try:
+            await self._until_left(grace)
+        finally:
+            self._give_up()
+            for awaited in list(self._awaited.values()):
+                awaited.cancel()
+            await self._tasks.stop()
+
+    # --- in the threads ---------------------------------------------------------------------------------
+
+    def _run(self, slot: Slot) -> None:
+        slot.thread = threading.get_ident()
+        work, fresh, claims, forks = self._work, self._context.copy, slot.claims, process.forks
+        call = partial(call_surrounded, self._call, work.arounds) if work.arounds else self._call
+        failure: BaseException | None = None
+        try:
+            while (message := self._next()) is not None:
+                claims[claim := id(message)] = True
+                slot.began = self._loop.time()
+                slot.message = message
+                error: BaseException | None = message.bad
+                result = None
+                try:
+                    if error is None:
+                        result = fresh().run(call, message)
+                except BaseException as failed:  # it is the message's failure, and told to the broker
+                    error = failed
+                if process.forks != forks:
+                    end_forked_child(error)
+                if not claims.pop(claim, False):
+                    break  # its time was over
+                if error is None and message[6] is NO_HEADERS:
+                    message.ack()
+                else:
+                    self._conclude(message, result, error)
+                slot.message = None
+                slot.done += 1
+        except BaseException as failed:  # a defect of ours: `Worker.run` raises it
+            failure = failed
+        with suppress(RuntimeError):  # the loop has not waited for this thread
+            self._loop.call_soon_threadsafe(self._leave, slot, failure)
+
+    def _next(self) -> Message[Any, Any] | None:
+        try:
+            return self._inbox.get_nowait()
+        except Empty:
+            with suppress(RuntimeError):  # the loop has not waited for this thread
+                self._loop.call_soon_threadsafe(self.progress)
+            return self._inbox.get()
+
+    def _call(self, message: Message[Any, Any]) -> object:
+        result = self._work.handler(message)
+        if result is None or isinstance(result, Settlement):
+            return None
+        return self._await(finished(result)) if is_unfinished(result) else result
+
+    def _conclude(self, message: Message[Any, Any], result: object, error: BaseException | None) -> None:
+        if self._asks(message):
+            with suppress(RuntimeError, CancelledError):  # the worker has ended
+                self._await(self._answer(message, result, error))
+        elif error is None:
+            message.ack()
+        else:
+            self._fail(message, error)
+
+    def _await(self, work: Coroutine[Any, Any, Any]) -> Any:
+        thread = threading.get_ident()
+        self._awaited[thread] = awaited = asyncio.run_coroutine_threadsafe(_caught(work), self._loop)
+        try:
+            result, error = awaited.result()
+        finally:
+            del self._awaited[thread]
+        if error is not None:
+            raise error
+        return result
+
+
+async def _caught(work: Coroutine[Any, Any, Any]) -> tuple[Any, BaseException | None]:
+    """What a coroutine returns or raises. SystemExit would end the event loop."""
+    try:
+        return await work, None
+    except BaseException as error:  # raised in the thread that waits for it
+        return None, error

@@ -1,0 +1,105 @@
+"""Gives the messages of an embedded worker to the runner of handlers, which works on an event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from millpond._core.worker.messages import Message
+from millpond._transport.runner import forks
+from millpond._transport.runner.handlers import Handlers, Work
+from millpond._transport.runner.running import made
+from millpond._transport.runner.waiters import Waiters
+from millpond.embedded.work import Group, Taker
+
+
+class Handling:
+    """One call of `run`, and the `Source` of its handlers. Made in any thread."""
+
+    is_shared = True
+
+    def __init__(self, group: Group, taker: Taker, take: Callable[[], Message[Any, Any] | None]) -> None:
+        self.take = take
+        self.has_ended = False
+        self._group = group
+        self._taker = taker
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._handlers: Handlers | None = None
+        self._is_told = False
+
+    async def run(self, work: Work, grace: float) -> None:
+        """Handle messages until the worker ends. Raises why it cannot go on."""
+        self._loop = asyncio.get_running_loop()
+        self._waiters, self._over = Waiters(self._loop), asyncio.Event()
+        try:
+            with forks.guarded():
+                self._handlers = handlers = await made(self, work)
+                self._taker.listeners[self._tell] = None
+                try:
+                    handlers.start()
+                    self._progress()
+                    await self._over.wait()
+                finally:
+                    self._taker.end()
+                    await handlers.finish(grace)
+        finally:
+            self._taker.listeners.pop(self._tell, None)
+            self.has_ended = True
+            self._taker.arrivals.notify()
+        self._group.check()
+        if handlers.failure is not None:
+            raise handlers.failure
+
+    # --- in any thread ----------------------------------------------------------------------------------
+
+    def _tell(self) -> None:
+        if not self._is_told:
+            self._is_told = True
+            self._call(self._progress)
+
+    def hurry(self, seconds: float) -> None:
+        """Handlers have no longer than this to end."""
+        if self._handlers is not None:
+            self._call(self._handlers.hurry, seconds)
+
+    def _call(self, function: Callable[..., None], *given: object) -> None:
+        assert self._loop is not None, "it runs"
+        with suppress(RuntimeError):  # the loop has ended
+            self._loop.call_soon_threadsafe(function, *given)
+
+    def has_caller(self, task: object, thread: int) -> bool:
+        """Whether a handler runs in this task or thread."""
+        return self._handlers is not None and self._handlers.is_from_here(task, thread)
+
+    @property
+    def troubles(self) -> list[str]:
+        """See `Handlers`."""
+        return [] if self._handlers is None else self._handlers.troubles
+
+    # --- on the event loop ------------------------------------------------------------------------------
+
+    def _progress(self) -> None:
+        assert self._handlers is not None, "it runs"
+        self._is_told = False
+        if self.is_over:
+            self._over.set()
+        else:
+            self._waiters.wake(len(self._taker.ready))
+            self._handlers.progress()
+
+    @property
+    def is_over(self) -> bool:
+        """See `Source`, also for the rest."""
+        return self._taker.is_ending or self._group.failure is not None
+
+    async def wait(self) -> None:
+        self._group.look()
+        await self._waiters.wait()
+
+    def wake_all(self) -> None:
+        self._waiters.wake_all()
+
+    def failed(self) -> None:
+        self._over.set()
