@@ -5,11 +5,16 @@ from __future__ import annotations
 import json
 import os
 import signal
+import subprocess
+import sys
 import time
 import urllib.error
 import urllib.request
 from pathlib import Path
 
+import pytest
+
+from millpond.testing import LocalCluster
 from tests.integration.cli.conftest import Cli
 
 HANDLER = """
@@ -110,3 +115,110 @@ def test_several_processes_share_the_work_and_replace_one_that_dies(cli: Cli, tm
         assert working.wait(timeout=60) == 143
     for process in set(seen):
         assert not Path(f"/proc/{process}").exists(), "none is left behind"
+
+
+SERVICE = """
+import contextlib, logging, os, time
+
+def started():
+    print("started", flush=True)
+
+@contextlib.asynccontextmanager
+async def around(message):
+    yield
+    print("after", message.value.decode(), os.getpid(), flush=True)
+
+async def handle(message):
+    try:
+        {}["missing"]
+    except KeyError:
+        logging.getLogger("shop").exception("the shop has failed")
+    logging.getLogger("shop").info("a detail")
+    if message.value == b"stuck":
+        time.sleep(600)
+"""
+
+
+@pytest.mark.parametrize("pool", [(), ("--max-jobs", "1")])
+def test_hooks_are_called_and_the_program_keeps_its_own_lines(cli: Cli, tmp_path: Path, pool) -> None:
+    (tmp_path / "service.py").write_text(SERVICE)
+    topic = cli.topic()
+    cli.run("produce", topic, stdin=b"one\ntwo\n")
+    hooks = (
+        "--on-start",
+        "service:started",
+        "--around",
+        "service:around",
+        "--log-jobs",
+        "--log-level",
+        "info",
+    )
+    words = ("work", topic, "service:handle", "--group", topic, "--no-follow", *hooks, *pool)
+    with cli.start(*words, directory=tmp_path) as working:
+        output, told = (each.decode() for each in working.communicate(timeout=100))
+    assert working.returncode == 0
+    assert output.startswith("started\n")
+    assert len({line.split()[2] for line in output.splitlines() if "after" in line}) == 1 + bool(pool)
+    assert told.count("KeyError: 'missing'") == told.count("a detail") == told.count(" is done after ") == 2
+
+
+def test_a_pool_kills_at_the_time_limit_and_has_metrics(cli: Cli, tmp_path: Path) -> None:
+    (tmp_path / "service.py").write_text(SERVICE)
+    topic = cli.topic()
+    cli.run("produce", topic, stdin=b"stuck\n")
+    options = ("--processes", "1", "--time-limit", "0.1", "--retries", "", "--http", "0", "--grace", "1s")
+    with cli.start(
+        "work", topic, "service:handle", "--group", topic, *options, directory=tmp_path
+    ) as working:
+        assert _health(working)[0] == 200
+        while b"time limit of 0.1 s" not in (line := working.stderr.readline()):
+            assert line, "it has ended"
+        with urllib.request.urlopen(f"{working.address}metrics", timeout=60) as answer:
+            assert b"millpond_client" in answer.read()
+        assert _health(working)[0] == 200
+        working.send_signal(signal.SIGTERM)
+        assert working.wait(timeout=60) == 143
+
+
+def test_a_module_that_does_not_import_shows_where(cli: Cli, tmp_path: Path) -> None:
+    (tmp_path / "broken.py").write_text("import os\nos.environ['NO_SUCH_SETTING']\n")
+    with cli.start("work", "t", "broken:handle", "--group", "g", directory=tmp_path) as working:
+        _, told = working.communicate(timeout=60)
+    assert working.returncode == 2
+    assert b'broken.py", line 2' in told
+
+
+def test_a_pool_outlasts_an_outage_in_which_one_of_its_processes_dies(tmp_path: Path) -> None:
+    (tmp_path / "sums.py").write_text(SUMS)
+    with (
+        LocalCluster() as cluster,
+        cluster.sync_client(timeout=100.0) as client,
+        client.producer() as producer,
+    ):
+        client.admin.create_topic("jobs", partitions=1)
+        words = [
+            "work",
+            "jobs",
+            "sums:add",
+            "--group",
+            "g",
+            "--json",
+            "--processes",
+            "1",
+            "-b",
+            cluster.bootstrap,
+        ]
+        with subprocess.Popen(
+            [sys.executable, "-m", "millpond", *words], cwd=tmp_path, stdout=subprocess.PIPE
+        ) as working:
+            try:
+                producer.send("jobs", b'{"a": 1, "b": 2}')
+                first = int(working.stdout.readline().split()[0])
+                cluster.kill(0)
+                os.kill(first, signal.SIGKILL)
+                cluster.restart(0)
+                producer.send("jobs", b'{"a": 3, "b": 4}')
+                while not (line := working.stdout.readline()).endswith(b" 7\n"):
+                    assert line, "it has ended"
+            finally:
+                working.terminate()

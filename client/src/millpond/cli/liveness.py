@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
+from millpond._transport.runner.forks import private
 from millpond.cli.output import say
 
 Troubles = Callable[[], list[str]]
@@ -44,7 +45,7 @@ def answering(host: str, port: int, troubles: Troubles, metrics: Metrics | None 
         def log_message(self, format: str, *arguments: object) -> None:  # noqa: A002 - named by the standard library
             """Supervisors ask every few seconds."""
 
-    with ThreadingHTTPServer((host, port), Handler) as server:
+    with ThreadingHTTPServer((host, port), Handler) as server, private(server.socket):
         server.daemon_threads = True
         serving = threading.Thread(
             target=server.serve_forever, args=(0.1,), name="millpond-http", daemon=True

@@ -194,14 +194,19 @@ _OPTIONS: Final = (
 
 
 def with_client(
-    common: CommonOptions, work: Callable[[Client], Awaitable[T]], *, patience: float = TIMEOUT_SECONDS
+    common: CommonOptions,
+    work: Callable[[Client], Awaitable[T]],
+    *,
+    patience: float = TIMEOUT_SECONDS,
+    has_program: bool = False,
 ) -> T:
     """Connect, do the work, close, and return the result. Ctrl-C cancels the work and raises
     KeyboardInterrupt; SIGTERM raises Terminated. Without --timeout, calls may take `patience` seconds once
-    there is a connection.
+    there is a connection. `has_program`: the user's code runs here, and logging is set up beside it.
     """
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # our errors contain the same in one line
-    warn_on_stderr()
+    if not has_program:
+        warn_on_stderr()
     from millpond.client import connect  # noqa: PLC0415 - grpc takes a quarter of a second
 
     bootstrap = None if is_default_cluster() else common.bootstrap
@@ -282,12 +287,10 @@ def _first(group: BaseExceptionGroup[Any]) -> BaseException:
 
 
 class _OneLineHandler(logging.Handler):
-    """Prints warnings of the client and its libraries in one line. Only handlers' failures get tracebacks."""
+    """Prints warnings of the client and its libraries in one line."""
 
     def emit(self, record: logging.LogRecord) -> None:
         print("millpond: " + " ".join(record.getMessage().split()), file=sys.stderr)
-        if record.exc_info and getattr(record, "is_of_handler", False):
-            sys.stderr.write(logging.Formatter().formatException(record.exc_info) + "\n")
 
 
 def warn_on_stderr() -> None:
@@ -295,3 +298,28 @@ def warn_on_stderr() -> None:
     logger = logging.getLogger()
     if not any(isinstance(handler, _OneLineHandler) for handler in logger.handlers):
         logger.addHandler(_OneLineHandler(logging.WARNING))
+
+
+class _UnlessProgramLogs(logging.Handler):
+    """Prints the client's lines for as long as the program has no handler of its own for them."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if logging.getLogger().handlers:
+            return
+        line, _, rest = record.getMessage().partition("\n")  # a traceback of another process may follow
+        trace = record.exc_info and logging.Formatter().formatException(record.exc_info)
+        sys.stderr.write("".join(f"{part}\n" for part in (f"millpond: {line}", rest, trace) if part))
+
+
+def log_beside_program(level: str | None, *, logs_jobs: bool) -> None:
+    """Print the client's lines, after the program was imported. What that has set up stays as it is."""
+    logger = logging.getLogger("millpond")
+    if not any(not isinstance(handler, logging.NullHandler) for handler in logger.handlers):
+        logger.addHandler(_UnlessProgramLogs())
+    if level is not None:
+        logger.setLevel(level.upper())
+        if logging.lastResort is not None and not logging.getLogger().handlers:
+            logging.lastResort.setLevel(level.upper())  # a later `basicConfig` of the program still counts
+            logging.getLogger().setLevel(level.upper())
+    if logs_jobs:
+        logging.getLogger("millpond.jobs").setLevel(logging.INFO)

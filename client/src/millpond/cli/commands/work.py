@@ -5,8 +5,10 @@ from __future__ import annotations
 import json
 import os
 import sys
+import traceback
 from collections.abc import Callable
-from contextlib import ExitStack, nullcontext
+from contextlib import nullcontext
+from dataclasses import dataclass
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
@@ -15,12 +17,13 @@ import click
 from millpond.cli.app import Command
 from millpond.cli.liveness import answering
 from millpond.cli.output import say
-from millpond.cli.session import CommonOptions, common, with_client
-from millpond.cli.worker_processes import PIPE_VARIABLE, Processes, telling
+from millpond.cli.session import CommonOptions, common, log_beside_program, with_client
+from millpond.cli.values import seconds_of
 
 if TYPE_CHECKING:
     from millpond import Client
 
+LEVELS: Final = ("debug", "info", "warning", "error")
 PORT_MAX: Final = 65_535
 
 
@@ -66,10 +69,40 @@ def _address(
 @click.option(
     "--processes",
     type=click.IntRange(min=1),
-    default=1,
-    show_default=True,
-    help="How many processes to run, each with that concurrency. One that dies is replaced.",
+    help="Run the function in this many processes, each with that concurrency. A time limit kills them, and"
+    " one that dies is replaced.  [default: in this process]",
 )
+@click.option(
+    "--max-jobs", type=click.IntRange(min=1), metavar="N", help="Replace a process after this many messages."
+)
+@click.option(
+    "--max-memory",
+    type=click.IntRange(min=1),
+    metavar="MIB",
+    help="Replace a process after a message with which it has grown beyond this.",
+)
+@click.option(
+    "--grace",
+    default="25",
+    show_default=True,
+    callback=lambda _context, _parameter, text: seconds_of(text, "time"),
+    metavar="SECONDS",
+    help="How long messages in work may take to finish after Ctrl-C or SIGTERM.",
+)
+@click.option(
+    "--on-start", metavar="MODULE:FUNCTION", help="Call this in each process, before its first message."
+)
+@click.option(
+    "--around",
+    metavar="MODULE:FUNCTION",
+    help="Call this with each message. The function runs in the context manager that it returns.",
+)
+@click.option(
+    "--log-level",
+    type=click.Choice(LEVELS, case_sensitive=False),
+    help="For millpond's own lines, and those of a program that does not set up logging.  [default: warning]",
+)
+@click.option("--log-jobs", is_flag=True, help="Log a line for each message.")
 @click.option(
     "--order",
     type=click.Choice(("none", "key", "strict")),
@@ -101,8 +134,8 @@ def _address(
     "--http",
     metavar="[HOST:]PORT",
     callback=_address,
-    help="Serve the worker's health there: 200, or 503 with the reason. With one process, /metrics is"
-    " for Prometheus.  [default host: 127.0.0.1]",
+    help="Serve the worker's health there: 200, or 503 with the reason. /metrics is for Prometheus."
+    "  [default host: 127.0.0.1]",
 )
 @click.option("--json", "is_json", is_flag=True, help="Decode values as JSON into message.value.")
 @click.option(
@@ -118,7 +151,14 @@ def command(
     *,
     group: str,
     retries: list[float] | None,
-    processes: int,
+    processes: int | None,
+    max_jobs: int | None,
+    max_memory: int | None,
+    grace: float,
+    on_start: str | None,
+    around: str | None,
+    log_level: str | None,
+    log_jobs: bool,
     http: tuple[str, int] | None,
     is_json: bool,
     follow: bool,
@@ -131,20 +171,29 @@ def command(
     with value, key, headers, topic and attempt. If it returns something, only those who sent a request see
     it.
 
-    Ctrl-C and SIGTERM take no more messages, and let those in work finish for 25 seconds.
+    Ctrl-C and SIGTERM take no more messages, and let those in work finish.
 
     Examples:
       millpond work emails mailer:send --group mailer --concurrency 20
       millpond work images thumbnails:make --group thumbnails --retries 10,60 --processes 4
       millpond work orders billing:add --group billing --json --order key
     """
-    handler = _imported(function)
-
-    is_child = PIPE_VARIABLE in os.environ
-    if processes > 1 and not is_child:
-        several = Processes(processes)
-        with answering(*http, several.troubles) if http else nullcontext():
-            return several.run()
+    named = [None if each is None else _imported(each) for each in (function, on_start, around)]
+    log_beside_program(log_level, logs_jobs=log_jobs)
+    _check(named[0])
+    running: dict[str, Any] = {"on_start": named[1], "around": named[2], "log_jobs": log_jobs}
+    handler: Any = named[0]
+    if processes or max_jobs or max_memory:
+        options["concurrency"] *= processes or 1
+        handler = _Named(function)
+        running |= {
+            "run_in": "process",
+            "processes": processes or 1,
+            "max_jobs": max_jobs,
+            "max_memory": max_memory and max_memory << 20,
+            "on_start": _Start(on_start, log_level, log_jobs),
+            "around": around and _Named(around),
+        }
     options |= {"retries": retries, "stop": None if follow else "end"}
     if is_json:
         options["value_deserializer"] = json.loads
@@ -152,30 +201,70 @@ def command(
     async def work(client: Client) -> None:
         async with client.worker(*topics, group=group, **options) as worker:
             say(f"working on {', '.join(topics)} as group {group}; Ctrl-C ends it")
-            with ExitStack() as telling_others:
-                if is_child:
-                    telling_others.enter_context(telling(worker.troubles))
-                elif http:
-                    metrics = client.stats
-                    telling_others.enter_context(
-                        answering(*http, worker.troubles, lambda: metrics().prometheus())
-                    )
-                await worker.run(handler)
+            with (
+                answering(*http, worker.troubles, lambda: client.stats().prometheus())
+                if http
+                else nullcontext()
+            ):
+                await worker.run(handler, grace, **running)
 
-    with_client(common, work)
+    with_client(common, work, has_program=True)
     return 0
+
+
+def _check(handler: Any) -> None:
+    from millpond._transport.runner.job import check_handler  # noqa: PLC0415 - --help does not need it
+
+    try:
+        check_handler(handler)
+    except TypeError as error:
+        raise click.UsageError(str(error)) from None
+
+
+class _Named:
+    """MODULE:FUNCTION. Another process gets the function itself for it, also one that cannot be pickled."""
+
+    def __init__(self, text: str) -> None:
+        self.text = text
+
+    def __call__(self, *given: Any) -> Any:
+        return _imported(self.text)(*given)
+
+    def __reduce__(self) -> tuple[Callable[[str], Any], tuple[str]]:
+        return _imported, (self.text,)
+
+
+@dataclass(frozen=True)
+class _Start:
+    """What a process of the pool does first."""
+
+    on_start: str | None
+    log_level: str | None
+    logs_jobs: bool
+
+    def __call__(self) -> Any:
+        hook = None if self.on_start is None else _imported(self.on_start)
+        log_beside_program(self.log_level, logs_jobs=self.logs_jobs)
+        return None if hook is None else hook()
 
 
 def _imported(function: str) -> Callable[..., Any]:
     module, _, name = function.partition(":")
     if not (module and name):
         raise click.UsageError(f"{function!r} is not of the form MODULE:FUNCTION")
-    sys.path.insert(0, os.getcwd())  # noqa: PTH109 - as `python -m` has it
+    if (here := os.getcwd()) not in sys.path[:1]:  # noqa: PTH109 - as `python -m` has it
+        sys.path.insert(0, here)
     try:
         found: Any = import_module(module)
+    except (Exception, SystemExit) as error:  # the program's own
+        is_missing = isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}.")
+        if not is_missing:
+            sys.stderr.writelines(traceback.format_exception(error))
+        raise click.UsageError(f"{function} cannot be imported: {str(error) or repr(error)}") from error
+    try:
         for part in name.split("."):
             found = getattr(found, part)
-    except (ImportError, AttributeError) as error:
+    except AttributeError as error:
         raise click.UsageError(f"{function} cannot be imported: {error}") from error
     if not callable(found):
         raise click.UsageError(f"{function} is not a function")
