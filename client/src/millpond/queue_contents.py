@@ -125,6 +125,7 @@ class _Found(NamedTuple):
     key: TopicPartition
     state: State
     listed: Listed
+    id: str
 
 
 class QueueContents(QueueAdmin):
@@ -211,7 +212,7 @@ class QueueContents(QueueAdmin):
         for each in found:
             by_partition.setdefault(each.key, {})[each.listed.offset] = each
         messages = [
-            _message(of_it[record.offset], record, self._connection.view.full_name(""))
+            _message(of_it[record.offset], record)
             for key, of_it in by_partition.items()
             for record in await self._records(key, sorted(of_it), wanted.deadline)
         ]
@@ -270,14 +271,16 @@ class QueueContents(QueueAdmin):
         await self._queue(topic, group, deadline)
         keys = self._partitions(lanes(topic, self._connection.view.topics))
         starts = await self._starts(keys, wanted)
+        redriven = await self._find(topic, STATES[:-1], wanted, letters_only=True)
+        count = await self._change(redriven, wanted, reopen=False, dry_run=dry_run)
         if not dry_run:
             ranges = {key: [(starts[key], OFFSET_MAX)] for key in keys}
-            return await calls.change(self._connection, group, ranges, deadline, reopen=False)
+            return count + await calls.change(self._connection, group, ranges, deadline, reopen=False)
         whole, before = await asyncio.gather(
             calls.describe(self._connection, group, dict.fromkeys(keys), deadline),
             calls.describe(self._connection, group, starts, deadline),
         )
-        return sum(map(_open_in, whole.values())) - sum(map(_open_in, before.values()))
+        return count + sum(map(_open_in, whole.values())) - sum(map(_open_in, before.values()))
 
     async def _change(self, found: Sequence[_Found], wanted: _Wanted, *, reopen: bool, dry_run: bool) -> int:
         offsets: dict[TopicPartition, set[int]] = {}
@@ -357,23 +360,29 @@ class QueueContents(QueueAdmin):
         answers = await list_offsets(self._connection, questions, wanted.deadline)
         return {key: max(answer.of_time, starts[key]) for key, answer in answers.items()}
 
-    async def _find(self, topic: str, states: Sequence[State], wanted: _Wanted) -> list[_Found]:
+    async def _find(
+        self, topic: str, states: Sequence[State], wanted: _Wanted, *, letters_only: bool = False
+    ) -> list[_Found]:
         """Messages that are wanted. If they are limited, partitions take turns."""
         await self._queue(topic, wanted.group, wanted.deadline)
         known = self._connection.view.topics
         found = []
         for state in states:
-            keys = self._partitions(dead_letters(topic, known) if state == "dead" else lanes(topic, known))
-            if wanted.id is not None and state != "dead":
+            keys = [] if state == "dead" or letters_only else self._partitions(lanes(topic, known))
+            if wanted.id is not None:
                 keys = [key for key in keys if key == _place(wanted.id)[0]]
-            starts = await self._starts(keys, wanted)
-            found += [await self._find_in(key, state, starts[key], wanted) for key in keys]
+            letters = self._partitions(dead_letters(topic, known))  # those that were redriven have any state
+            starts = await self._starts([*keys, *letters], wanted)
+            for key, start in starts.items():
+                found.append(await self._find_in(key, state, start, wanted, has_letters=key in letters))
         return [each for turn in zip_longest(*found) for each in turn if each is not None][: wanted.limit]
 
-    async def _find_in(self, key: TopicPartition, state: State, start: int, wanted: _Wanted) -> list[_Found]:
+    async def _find_in(
+        self, key: TopicPartition, state: State, start: int, wanted: _Wanted, *, has_letters: bool
+    ) -> list[_Found]:
         found: list[_Found] = []
         size, is_dead = PAGE, state == "dead"
-        if is_dead:
+        if has_letters:
             size = LETTERS
         elif wanted.id is not None:
             size, start = 1, max(start, _place(wanted.id)[1])
@@ -390,24 +399,30 @@ class QueueContents(QueueAdmin):
                 reason="" if is_dead else wanted.reason or "",
                 deadline=wanted.deadline,
             )
-            if is_dead:
-                found += await self._letters(key, [each.offset for each in page], wanted)
+            if has_letters:
+                found += await self._letters(key, state, page, wanted)
             else:
                 passing = (each for each in page if wanted.takes(_id(key, each.offset), each.reason))
-                found += [_Found(key, state, each) for each in passing]
+                found += [_Found(key, state, each, _id(key, each.offset)) for each in passing]
             if len(page) < size or size == 1:
                 break
             start = page[-1].offset + 1
         return found[: wanted.limit]
 
-    async def _letters(self, key: TopicPartition, offsets: Sequence[int], wanted: _Wanted) -> list[_Found]:
+    async def _letters(
+        self, key: TopicPartition, state: State, page: Sequence[Listed], wanted: _Wanted
+    ) -> list[_Found]:
         """Dead letters of this group. The topic has those of all."""
-        found = []
-        for record in await self._records(key, offsets, wanted.deadline):
+        found, by_offset = [], {each.offset: each for each in page}
+        for record in await self._records(key, list(by_offset), wanted.deadline):
             letter = dead_letter(record, self._connection.view.full_name(""))
-            if letter is not None and letter.group == wanted.group and wanted.takes(letter.id, letter.reason):
+            if letter is None or letter.group != wanted.group:
+                continue
+            listed = by_offset[record.offset]
+            if state == "dead":
                 listed = Listed(record.offset, letter.attempts, letter.reason, 0, "")
-                found.append(_Found(key, "dead", listed))
+            if wanted.takes(letter.id, listed.reason):
+                found.append(_Found(key, state, listed, letter.id))
         return found
 
     async def _records(
@@ -491,10 +506,9 @@ def _id(key: TopicPartition, offset: int) -> str:
     return f"{key.topic}-{key.partition}-{offset}"
 
 
-def _message(found: _Found, record: Stored, prefix: str) -> QueueMessage:
-    letter = dead_letter(record, prefix) if found.state == "dead" else None
+def _message(found: _Found, record: Stored) -> QueueMessage:
     return QueueMessage(
-        id=_id(found.key, record.offset) if letter is None else letter.id,
+        id=found.id,
         state=found.state,
         attempts=found.listed.failures,
         reason=found.listed.reason,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
 from typing import Any
 
 import pytest
@@ -115,6 +116,23 @@ async def test_receipts_bring_a_redriven_message_with_its_id(
     (second,) = await client.receipts.receive(jobs, jobs, wait=WAIT_S)
     assert (second.id, second.topic) == (first.id, jobs)
     assert await client.receipts.settle([Outcome(second.receipt)]) == [None]
+
+
+async def test_a_redriven_message_is_shown_and_purged_like_any_other(
+    client: Client, producer: Sending, jobs: str
+) -> None:
+    admin = client.admin
+    await producer.send_many(jobs, [b"a", b"b", b"c"])
+    async with client.worker(jobs, group=jobs) as worker:
+        for message in await take(worker, 3):
+            await message.reject("service down")
+    for offset in (1, 2):
+        await until(partial(admin.redrive, jobs, jobs, id=f"{jobs}-0-{offset}"))
+    assert [each.id for each in await admin.peek(jobs, jobs)] == [f"{jobs}-0-1", f"{jobs}-0-2"]
+    assert await admin.purge(jobs, jobs, id=f"{jobs}-0-2") == 1
+    assert await admin.purge(jobs, jobs) == 1
+    assert await admin.peek(jobs, jobs) == []
+    assert [each.id for each in await admin.peek(jobs, jobs, state="dead")] == [f"{jobs}-0-0"]
 
 
 async def test_dead_letters_do_not_expire(client: Client, producer: Sending, jobs: str) -> None:
