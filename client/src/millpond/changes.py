@@ -35,8 +35,8 @@ class Changes:
     `producer.process` gets one, and every `Transaction` is one.
 
     These methods wait for nothing, in the asyncio client as well. What they are given is copied, and written
-    at the commit, which raises TransactionAborted if something is refused. `send` and `schedule` can be
-    called in any task or thread, `set` and `delete` only inside the transaction.
+    at the commit, which raises TransactionAborted if something is refused. `set` and `delete` can only be
+    called inside the transaction, the others in any task or thread.
     """
 
     def __init__(self, producer: Producer[Any, Any], below: Draft | None = None) -> None:
@@ -91,6 +91,11 @@ class Changes:
             self._unordered.append(call)
         else:
             self._calls.append(lambda _deadline: call())
+
+    def cancel(self, topic: str, id: str) -> None:  # noqa: A002 - as in `Producer.cancel`
+        """Take back a scheduled message with the transaction, also one that was noted before in it."""
+        self._note()
+        self._calls.append(lambda _deadline: self._producer.cancel(topic, id))
 
     def set(self, table: Table[Any, Any] | SyncTable[Any, Any], key: Any, value: Any) -> None:
         """Store a value in a table with the transaction. Inside the transaction the table has it at once."""

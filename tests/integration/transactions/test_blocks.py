@@ -181,3 +181,15 @@ async def test_what_is_noted_is_written_as_it_was_or_aborts_everything(client, n
         with pytest.raises(InvalidRequest, match="request"):
             await producer.request(names.target, b"97")
     assert await numbers(client, names.target) == list(range(30))
+
+
+async def test_what_is_noted_for_one_scheduled_id_counts_in_its_order(client, names) -> None:
+    async with (
+        client.producer(transactional_id=names.name) as producer,
+        producer.transaction() as transaction,
+    ):
+        for name in ("gone", "kept"):
+            transaction.cancel(names.target, "kept")
+            transaction.schedule(names.target, b"1", delay=600, id=name)
+        transaction.cancel(names.target, "gone")
+    assert [each.id for each in await client.admin.list_scheduled(names.target)] == ["kept"]

@@ -21,8 +21,9 @@ class Transaction:
         self._inner = inner
         self._thread = thread
         self.send = inner.send
-        """See `millpond.Changes`, also for the next three."""
+        """See `millpond.Changes`, also for the next four."""
         self.schedule = inner.schedule
+        self.cancel = inner.cancel
         self.set = inner.set
         self.delete = inner.delete
 
