@@ -222,3 +222,31 @@ def test_a_pool_outlasts_an_outage_in_which_one_of_its_processes_dies(tmp_path: 
                     assert line, "it has ended"
             finally:
                 working.terminate()
+
+
+LEAVING = """
+import asyncio, sys
+
+async def leave():
+    sys.exit(3)
+
+async def handle(message):
+    if message.value == b"bad":
+        await asyncio.gather(leave())
+    print(message.value.decode(), flush=True)
+"""
+
+
+def test_a_task_of_a_handler_that_exits_fails_its_message_and_ctrl_c_still_works(
+    cli: Cli, tmp_path: Path
+) -> None:
+    (tmp_path / "leaving.py").write_text(LEAVING)
+    topic = cli.topic()
+    cli.run("produce", topic, stdin=b"bad\n")
+    with cli.start("work", topic, "leaving:handle", "--group", topic, directory=tmp_path) as working:
+        while b"SystemExit: 3" not in (line := working.stderr.readline()):
+            assert line, "it has ended"
+        cli.run("produce", topic, stdin=b"good\n")
+        assert working.stdout.readline() == b"good\n"
+        working.send_signal(signal.SIGINT)
+        assert working.wait(timeout=60) == 130

@@ -13,7 +13,7 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
@@ -239,13 +239,30 @@ def with_client(
             raise
 
     try:
-        return asyncio.run(connected())
+        return _run_beside_program(connected) if has_program else asyncio.run(connected())
     except asyncio.CancelledError:
         if is_terminated:
             raise Terminated from None
         raise
     except ExceptionGroup as group:
         raise _first(group) from None
+
+
+def _run_beside_program(work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    """As `asyncio.run`, but `sys.exit()` in a task of the program is only the result of that task."""
+    from millpond._transport.runner.job import is_from_signal  # noqa: PLC0415 - only one command needs it
+
+    async def until_done() -> T:
+        return await main
+
+    with asyncio.Runner() as runner:
+        main = asyncio.Task(work(), loop=runner.get_loop())
+        while True:
+            try:
+                return runner.run(until_done())
+            except SystemExit as error:
+                if main.done() or is_from_signal(error):
+                    raise
 
 
 @contextlib.contextmanager
