@@ -16,7 +16,7 @@ import grpc.aio
 
 from millpond._core.queue_lanes import dead_letters_of, topics_of
 from millpond._core.worker.desk import AHEAD_S, Desk
-from millpond._core.worker.lane import HUNGRY_S, Lane, Leased, Request, Settled, Stream
+from millpond._core.worker.lane import HUNGRY_S, Lane, Leased, Partition, Request, Settled, Stream
 from millpond._core.worker.messages import Verdict
 from millpond._core.worker.ready import Now
 from millpond._transport.channel import WRITE_ERRORS, Link
@@ -55,6 +55,8 @@ _VERDICTS: Final = {
     Verdict.REJECT: pb.VERDICT_REJECT,
     Verdict.EXPIRE: pb.VERDICT_EXPIRE,
 }
+_UNDONE: Final = (Verdict.RELEASE, Verdict.EXPIRE)
+"""Outcomes of messages on which no work was done."""
 _ORDERS: Final = {"none": pb.ORDER_NONE, "key": pb.ORDER_KEY, "strict": pb.ORDER_STRICT}
 _ORDER_NAMES: Final = {number: name for name, number in _ORDERS.items()}
 
@@ -297,8 +299,12 @@ class Working:
         if response.settled:
             self.settled_at = now.s
         for settled in response.settled:  # first, because a message that was given back may come again
-            if settled.lost:
-                self._tell_lost(stream, settled)
+            if (
+                settled.lost
+                and (sent := stream.sent.get(settled.number)) is not None
+                and sent[1].verdict not in _UNDONE
+            ):
+                _tell_lost(sent[0], _ranges(settled.lost))
             lane.answered(
                 stream, Settled(settled.number, _ranges(settled.lost), _ranges(settled.dead)), now.s
             )
@@ -313,6 +319,10 @@ class Working:
                 order=_ORDER_NAMES[each.order],
                 is_last=each.last if each.HasField("last") else each.failures >= self._retries,
             )
+            if each.deaths and (partition := stream.partitions.get(each.handle)) is not None:
+                # Now, since the next attempt may hold up the answer to the last outcome.
+                held = (part for lease in partition.leases.values() for part in lease.held)
+                _tell_lost(partition, [(max(start, each.start), min(end_, each.end)) for start, end_ in held])
             desk.leased(stream, leased, now)
         if response.leased and desk.ready == ready:
             self._wakes[stream].set()  # gaps and markers of transactions are settled at once
@@ -341,26 +351,21 @@ class Working:
             if self._looking is None:
                 self._looking = self._loop.call_later(AHEAD_S, self._look)
 
-    def _tell_lost(self, stream: Stream, settled: pb.Settled) -> None:
-        """Log outcomes that have come too late. Nothing is lost with a message that was only given back."""
-        partition, outcome = stream.sent.get(settled.number, (None, None))
-        if partition is None or outcome is None or outcome.verdict in (Verdict.RELEASE, Verdict.EXPIRE):
-            return
-        if offsets := [offset for each in settled.lost for offset in range(each.start, each.end)]:
-            name = f"{partition.key.topic}-{partition.key.partition}-{offsets[0]}"
-            _log.warning(
-                "the lease of message %s%s was lost, so its %s came too late, and it is delivered again; the"
-                " worker was out of touch, or a handler held up the whole process",
-                name,
-                f" and {len(offsets) - 1} more" if len(offsets) > 1 else "",
-                outcome.verdict.value,
-            )
-
     def _look(self) -> None:
         """Messages may have waited for too long."""
         self._looking = None
         if self._desk.ready:
             self._wake.set()
+
+
+def _tell_lost(partition: Partition, ranges: Sequence[tuple[int, int]]) -> None:
+    """Log that brokers have taken these messages from the worker."""
+    if offsets := [offset for each in ranges for offset in range(*each)]:
+        _log.warning(
+            "the lease of message %s-%d-%d%s was lost, so its outcome does not count, and it is delivered"
+            " again; the worker was out of touch, or a handler held up the whole process",
+            *(*partition.key, offsets[0], f" and {len(offsets) - 1} more" if len(offsets) > 1 else ""),
+        )
 
 
 def _ranges(ranges: Iterable[pb.OffsetRange]) -> list[tuple[int, int]]:
