@@ -181,7 +181,7 @@ PAGES: Final = (
         "The queue in your process",
         "More under [embedded queue](../embedded.md).",
         (
-            Part("embedded.queue.open", "embedded"),
+            Part("embedded.opening.open", "embedded"),
             Part("embedded.queue.Queue", "queue"),
             Part("embedded.producing.producer", "embedded"),
             Part("embedded.producing.Producer", "producer"),

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from millpond import embedded
+from millpond.embedded import opening, upkeep
 from millpond.embedded import queue as queue_module
-from millpond.embedded import upkeep
 from millpond.wire.partitioner import partition_for
 from tests.unit.embedded.watched import WAIT_SECONDS_MAX, WatchedFiles
 
@@ -99,7 +99,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[int]]:
     for module in (queue_module, upkeep):
         monkeypatch.setattr(module, "_now_ms", lambda: now[0])
     monkeypatch.setattr(upkeep, "RETENTION_SECONDS", 0.0)
-    monkeypatch.setattr(queue_module, "OsFiles", lambda: WatchedFiles(syncs_really=False))
+    monkeypatch.setattr(opening, "OsFiles", lambda: WatchedFiles(syncs_really=False))
     return iter([now])
 
 

@@ -13,8 +13,9 @@ Only one process can open a queue at a time; others can produce to it with `prod
 thread-safe. This package needs neither grpc nor pysyncobj.
 """
 
+from millpond.embedded.opening import open  # noqa: A004 - users write embedded.open
 from millpond.embedded.producing import Producer, producer
-from millpond.embedded.queue import Queue, open  # noqa: A004 - users write embedded.open
+from millpond.embedded.queue import Queue
 from millpond.embedded.stats import GroupStats, PartitionStats, QueueStats
 from millpond.embedded.table import Table
 from millpond.embedded.worker import Worker

@@ -8,8 +8,8 @@ The first copy is made beside the directory, and gets its name when it is whole.
 from __future__ import annotations
 
 import uuid
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack
 from pathlib import Path
 from typing import Final
 
@@ -33,19 +33,23 @@ _READ_BYTES: Final = 1 << 20
 
 
 class Source:
-    """The open queue: the logs with records, and those that say where groups and workers are."""
+    """The open queue: the logs with records, and those that say where groups and workers are, and which
+    messages wait for their time. None of these enters a log with records inside `pause`.
+    """
 
     def __init__(
         self,
         path: Path,
         *,
-        records: Sequence[Partition],
+        records: Callable[[], Sequence[Partition]],
         positions: Sequence[Partition],
+        pause: AbstractContextManager[object],
         is_compacted: bool,
     ) -> None:
         self.path = path
         self.records = records
         self.positions = positions
+        self.pause = pause
         self.is_compacted = is_compacted
 
 
@@ -108,11 +112,14 @@ class _Copy:
 
     def run(self, source: Source) -> None:
         """Add what is new, and delete what the queue has deleted."""
-        records = [(each, self._open(each, source)) for each in source.records]
         positions = [(each, self._open(each, source)) for each in source.positions]
-        read = [list(_new_in(each, copy.log.log_end)) for each, copy in positions]
+        with source.pause:  # so that a scheduled message either waits in the copy, or has entered it
+            starts = {each: each.bounds()[0] for each in source.positions}
+            read = [list(_new_in(each, copy.log.log_end)) for each, copy in positions]
+            ends = {each: each.bounds()[1] for each in source.records()}
+        records = [(each, self._open(each, source)) for each in ends]
         for each, copy in records:
-            for piece in _new_in(each, copy.log.log_end):
+            for piece in _new_in(each, copy.log.log_end, ends[each]):
                 _append(copy, piece)
         self._sync([copy for _, copy in records])
         for (_, copy), pieces in zip(positions, read, strict=True):
@@ -121,7 +128,7 @@ class _Copy:
         self._sync([copy for _, copy in positions])
         for each, copy in (*records, *positions):
             log = copy.log
-            log.trim(min(each.bounds()[0], log.log_end))
+            log.trim(min(starts.get(each, each.bounds()[0]), log.log_end))
             log.close(broker_epoch=0)
             self._inventory.note(log.directory.name, known_of(log))
         self._inventory.close()
@@ -156,12 +163,14 @@ def _continues(partition: Partition, copy: Log) -> bool:
         return theirs.batch.header.crc == ours.batch.header.crc
 
 
-def _new_in(partition: Partition, offset: int) -> Iterator[Framed]:
-    """What a log has from an offset on, or from its beginning if that is later."""
+def _new_in(partition: Partition, offset: int, end: int = 1 << 63) -> Iterator[Framed]:
+    """What a log has from an offset on, or from its beginning if that is later, and before `end`."""
     while True:
         with partition.lock:
             offset = max(offset, partition.log.first_offset)
-            piece = partition.log.read_framed(offset, _READ_BYTES, partition.readable_end)
+            if offset >= end:
+                return
+            piece = partition.log.read_framed(offset, _READ_BYTES, min(end, partition.readable_end))
         if not piece.data:
             return
         offset = piece.next_offset

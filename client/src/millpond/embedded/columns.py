@@ -6,9 +6,11 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from millpond.embedded.partition import PendingAppend
+from millpond.embedded.sending import Way
 from millpond.wire.batch import ANONYMOUS, Batch, Producer, encode_batch
 from millpond.wire.errors import MillpondError, Outcome, PartialDelivery, RecordTooLarge
 from millpond.wire.partitioner import partition_for
+from millpond.wire.record import Headers
 
 BATCH_RECORDS_MAX: Final = 10_000
 BATCH_BYTES_MAX: Final = 1 << 20
@@ -25,7 +27,8 @@ def _anonymous(_records: int) -> Producer:
 class Column:
     """The records of one call for one partition, with their indexes in the call."""
 
-    def __init__(self) -> None:
+    def __init__(self, headers: Headers | None) -> None:
+        self._headers = headers
         self.indexes: list[int] = []
         self._keys: list[bytes | None] = []
         self._values: list[bytes | None] = []
@@ -52,24 +55,28 @@ class Column:
                 self._values[start:end],
                 now_ms,
                 keys=self._keys[start:end],
+                headers=None if self._headers is None else [self._headers] * (end - start),
                 producer=producer_of(end - start),
             )
             for start, end in zip(self._cuts, ends, strict=True)
         ]
 
 
-def columns_of(pairs: Sequence[Pair], keyless: int, partitions: int, bytes_max: int) -> dict[int, Column]:
-    """Sort records by partition. Those without a key go to the partition `keyless`.
+def columns_of(
+    pairs: Sequence[Pair], keyless: int, partitions: int, bytes_max: int, way: Way
+) -> dict[int, Column]:
+    """Sort records by place. Those without a key go to the partition `keyless`.
 
     Raises TypeError for anything but bytes or None, and RecordTooLarge.
     """
     columns: dict[int, Column] = {}
+    place = way.place
     for index, (key, value) in enumerate(pairs):
         check_record(key, value, bytes_max)
-        number = keyless if key is None else partition_for(key, partitions)
+        number = place or (keyless if key is None else partition_for(key, partitions))
         column = columns.get(number)
         if column is None:
-            column = columns[number] = Column()
+            column = columns[number] = Column(way.headers)
         column.add(index, key, value)
     return columns
 
@@ -95,8 +102,10 @@ def results_of(
         if number in failed:
             errors.update(dict.fromkeys(column.indexes, failed[number]))
         else:
-            for offset, index in enumerate(column.indexes, start=tickets[number].base_offset):
-                result[index] = (number, offset)
+            ticket = tickets[number]
+            _, partition = ticket.partition.log.partition
+            for offset, index in enumerate(column.indexes, start=ticket.base_offset):
+                result[index] = (partition, offset)
     if errors and len(errors) == count:
         # Prefer an error with an unknown outcome, since a retry after `not_written` could create duplicates.
         raise max(failed.values(), key=lambda error: getattr(error, "outcome", None) == Outcome.UNKNOWN)

@@ -1,15 +1,18 @@
-"""Opens the logs of a queue, and reports lost records. A queue has no replicas from which to restore them."""
+"""Opens and closes the logs of a queue, and reports lost records: a queue has no replicas to restore them."""
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
 from pathlib import Path
 
+from millpond.embedded.partition import Partition
+from millpond.wire.errors import MillpondError, StorageFull
 from millpond.wire.record import TopicPartition
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.inventory import Inventory
 from millpond_broker.storage.log import Log, LogOptions
-from millpond_broker.storage.missing import go_on, open_log
+from millpond_broker.storage.missing import go_on, known_of, open_log
 
 _logger = logging.getLogger("millpond.embedded")
 
@@ -38,3 +41,29 @@ def open_log_whole(
             found.cut_offset,
         )
     return log
+
+
+def close_logs(partitions: Sequence[Partition], inventory: Inventory, path: Path) -> None:
+    """Make all logs durable and close them. Raises the first error, after all are closed."""
+    troubles: list[MillpondError] = []
+    for partition in partitions:
+        with partition.lock:
+            if partition.log.failure is not None and not partition.waits_for_sync:
+                # Records were acknowledged before this failed sync.
+                troubles.append(partition.log.failure)
+            try:
+                partition.log.close(broker_epoch=0)
+                if partition.log.corruption is None:
+                    inventory.note(partition.log.directory.name, known_of(partition.log))
+            except StorageFull as error:
+                # The records are durable. Only the mark of a clean close is missing, so the next start
+                # has to verify them.
+                _logger.warning("the clean close could not be recorded: %s", str(error))
+            except MillpondError as error:
+                troubles.append(error)
+    if troubles:
+        raise troubles[0]
+    try:
+        inventory.close()
+    except OSError as error:  # the next start uses the older inventory
+        _logger.warning("the inventory of %s could not be written: %s", path, str(error))

@@ -10,17 +10,21 @@ import time
 import uuid
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from datetime import datetime
 from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
 
+from millpond._core.durations import Duration
 from millpond.embedded.columns import Column, Pair, columns_of
 from millpond.embedded.queue import Queue
+from millpond.embedded.sending import Way, at_once, later
 from millpond.embedded.settings import Settings, stored_settings
 from millpond.embedded.shield import Shield
-from millpond.embedded.spool import DIRECTORY, framed
+from millpond.embedded.spool import DIRECTORY, MORE_DIRECTORY, framed
 from millpond.wire import batch as wire
+from millpond.wire.companions import Priority
 from millpond.wire.errors import (
     ClientClosed,
     DirectoryInUse,
@@ -54,12 +58,15 @@ def producer(path: str | os.PathLike[str], *, files: Files | None = None) -> Pro
             if time.monotonic() > deadline:
                 raise
             time.sleep(0.01)
-    directory = home / DIRECTORY
+    _make_directory(files, home / DIRECTORY)
+    return Producer(files, home, settings, bytes_max=TopicConfig().record_bytes_max)
+
+
+def _make_directory(files: Files, directory: Path) -> None:
     if not files.exists(directory):
         with suppress(FileExistsError):
             files.make_directory(directory)
-        files.sync_directory(home)
-    return Producer(files, home, settings, bytes_max=TopicConfig().record_bytes_max)
+        files.sync_directory(directory.parent)
 
 
 class Producer:
@@ -71,50 +78,111 @@ class Producer:
 
     def __init__(self, files: Files, path: Path, settings: Settings, *, bytes_max: int) -> None:
         self.path = path
-        self._files = files
-        self._directory = path / DIRECTORY
+        is_synced = settings.flush == "commit"
+        self._plain = _Writer(files, path / DIRECTORY, is_synced=is_synced)
+        self._more = _Writer(files, path / MORE_DIRECTORY, is_synced=is_synced)
         self._partitions = settings.partitions
-        self._is_synced = settings.flush == "commit"
         self._bytes_max = bytes_max
         self._turn = threading.Lock()
+        self._next_keyless = secrets.randbelow(settings.partitions)
+        self._is_closed = False
+        self._shield = Shield("producer")
+
+    def produce(
+        self,
+        key: bytes | None,
+        value: bytes | None,
+        *,
+        priority: Priority | None = None,
+        ttl: Duration | None = None,
+    ) -> None:
+        """Add one record. It is on disk when this returns, unless the queue flushes at intervals; consumers
+        and workers get it a moment later.
+
+        Options and errors are those of `Queue.produce`. The offset is not known yet.
+        """
+        self._shield.run(self._produce, [(key, value)], at_once(priority, ttl))
+
+    def produce_many(
+        self, pairs: Iterable[Pair], *, priority: Priority | None = None, ttl: Duration | None = None
+    ) -> None:
+        """Add (key, value) records with one sync: all of them or none."""
+        taken = list(pairs)
+        self._shield.run(self._produce, taken, at_once(priority, ttl))
+
+    def schedule(
+        self,
+        key: bytes | None,
+        value: bytes | None,
+        *,
+        delay: Duration | None = None,
+        at: int | datetime | None = None,
+        priority: Priority | None = None,
+        ttl: Duration | None = None,
+    ) -> None:
+        """Let a record enter the queue later, exactly once; see `Queue.schedule`."""
+        self._shield.run(self._produce, [(key, value)], later(delay, at, priority, ttl))
+
+    def _produce(self, pairs: Sequence[Pair], way: Way) -> None:
+        with self._turn:
+            if self._is_closed:
+                raise ClientClosed(what="producer")
+            self._next_keyless = (self._next_keyless + 1) % self._partitions
+            columns = columns_of(pairs, self._next_keyless, self._partitions, self._bytes_max, way)
+            if columns:
+                (self._plain if way.place is None else self._more).write(columns)
+
+    def close(self) -> None:
+        """Release the file. Everything was written before. Closing again does nothing."""
+        self._shield.run(self._close)
+        self._shield.join(LOCKED_S_MAX)
+
+    def _close(self) -> None:
+        with self._turn:
+            if not self._is_closed:
+                self._is_closed = True
+                self._plain.close()
+                self._more.close()
+                self._shield.stop()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+
+
+class _Writer:
+    """The files of one producer in one directory of the spool."""
+
+    def __init__(self, files: Files, directory: Path, *, is_synced: bool) -> None:
+        self._files = files
+        self._directory = directory
+        self._is_synced = is_synced
         self._writer = uuid.uuid4().hex
         self._number = 0
         self._file: File | None = None
         self._producer_id = 0
         self._sequences: dict[int, int] = {}
         """The next one for each partition, in this file."""
-        self._next_keyless = secrets.randbelow(settings.partitions)
-        self._is_closed = False
-        self._shield = Shield("producer")
 
-    def produce(self, key: bytes | None, value: bytes | None) -> None:
-        """Add one record. It is on disk when this returns, unless the queue flushes at intervals; consumers
-        and workers get it a moment later.
+    def write(self, columns: dict[int, Column]) -> None:
+        """Add all records or none. They are durable if the queue's are. Raises StorageFull, StorageFailed."""
+        try:
+            if self._file is None:
+                _make_directory(self._files, self._directory)
+            with self._locked() as file:
+                self._write(file, columns)
+        except OSError as error:
+            if error.errno in DISK_FULL:
+                raise StorageFull(path=str(self._directory)) from error
+            raise StorageFailed(path=str(self._directory), reason=str(error)) from error
 
-        Raises the errors of `Queue.produce`. The partition is chosen as there; its offset is not known yet.
-        """
-        self._shield.run(self._produce, [(key, value)])
-
-    def produce_many(self, pairs: Iterable[Pair]) -> None:
-        """Add (key, value) records with one sync: all of them or none."""
-        taken = list(pairs)
-        self._shield.run(self._produce, taken)
-
-    def _produce(self, pairs: Sequence[Pair]) -> None:
-        with self._turn:
-            if self._is_closed:
-                raise ClientClosed(what="producer")
-            self._next_keyless = (self._next_keyless + 1) % self._partitions
-            columns = columns_of(pairs, self._next_keyless, self._partitions, self._bytes_max)
-            if not columns:
-                return
-            try:
-                with self._locked() as file:
-                    self._write(file, columns)
-            except OSError as error:
-                if error.errno in DISK_FULL:
-                    raise StorageFull(path=str(self._directory)) from error
-                raise StorageFailed(path=str(self._directory), reason=str(error)) from error
+    def close(self) -> None:
+        """Release the file."""
+        self._begin_file()
 
     def _write(self, file: File, columns: dict[int, Column]) -> None:
         position, sequences = file.size(), dict(self._sequences)
@@ -192,23 +260,3 @@ class Producer:
     def _begin_another(self) -> None:
         self._number += 1
         self._begin_file()
-
-    def close(self) -> None:
-        """Release the file. Everything was written before. Closing again does nothing."""
-        self._shield.run(self._close)
-        self._shield.join(LOCKED_S_MAX)
-
-    def _close(self) -> None:
-        with self._turn:
-            if not self._is_closed:
-                self._is_closed = True
-                self._begin_file()
-                self._shield.stop()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()

@@ -9,17 +9,23 @@ import time
 import uuid
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from datetime import datetime
 from pathlib import Path
 from types import TracebackType
-from typing import Final, Literal, Self
+from typing import Final, Self
 
+from millpond._core.durations import Duration, Retries, in_seconds, waits_of
+from millpond._core.priorities import Priorities, weights_of
 from millpond.embedded.backup import Source, back_up
 from millpond.embedded.columns import Pair, check_record, columns_of, results_of
 from millpond.embedded.commits import Commits
-from millpond.embedded.logs import open_log_whole
+from millpond.embedded.lanes import TOPIC, Lanes
+from millpond.embedded.logs import close_logs, open_log_whole
 from millpond.embedded.offsets import GroupOffsets
 from millpond.embedded.partition import Partition, PendingAppend, RawRecord
-from millpond.embedded.settings import check_open_files, load_settings, parse_config
+from millpond.embedded.retention import needs_of
+from millpond.embedded.sending import Way, at_once, later
+from millpond.embedded.settings import load_settings
 from millpond.embedded.shield import Arrivals, Shield
 from millpond.embedded.spool import LOOK_S, Intake
 from millpond.embedded.stats import GroupStats, QueueStats, lag_records, partition_stats, with_shares
@@ -28,6 +34,7 @@ from millpond.embedded.upkeep import Upkeep
 from millpond.embedded.work_queues import PROGRESS, WorkQueues, beside_workers
 from millpond.embedded.worker import Worker, check_options
 from millpond.wire.batch import encode_batch
+from millpond.wire.companions import Priority
 from millpond.wire.errors import (
     ClientClosed,
     CorruptBatch,
@@ -45,17 +52,12 @@ from millpond.wire.partitioner import partition_for
 from millpond.wire.record import TopicPartition
 from millpond_broker.core.metadata.topic_config import TopicConfig
 from millpond_broker.storage.directory import DataDirectory
-from millpond_broker.storage.files import DISK_FULL, Files, OsFiles
+from millpond_broker.storage.files import DISK_FULL, Files
 from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.inventory import Inventory
 from millpond_broker.storage.log import LogOptions
-from millpond_broker.storage.missing import known_of
 from millpond_broker.storage.options import log_options_of
 
-TOPIC: Final = "queue"
-"""The `topic` of all records."""
-PARTITIONS_MAX: Final = 1024
-"""Each partition keeps a file open, and this is the usual limit of open files per process."""
 _OFFSETS_TOPIC: Final = "__offsets"
 _OFFSETS_SEGMENT_BYTES: Final = 1 << 20
 _READ_BYTES: Final = 1 << 20
@@ -63,39 +65,6 @@ _CLOSE_SECONDS_MAX: Final = 130.0
 """Slightly longer than a producer waits for a hanging disk, so that running calls end before."""
 
 _logger = logging.getLogger("millpond.embedded")
-
-
-def open(  # noqa: A001 - the public name; users write embedded.open
-    path: str | os.PathLike[str],
-    *,
-    partitions: int | None = None,
-    flush: Literal["commit", "interval"] = "commit",
-    config: Mapping[str, str | int] | None = None,
-    files: Files | None = None,
-) -> Queue:
-    """Open the queue in the directory `path`, or create one if the directory is empty or missing.
-
-    partitions: the number of partitions, which cannot change later. By default 4 for a new queue, and the
-        existing number otherwise.
-    flush: "commit" or "interval", which cannot change later. With "commit", a record is on disk when
-        `produce` returns. "interval" is faster, but a power loss can lose the records of the last second
-        (`flush_interval_ms`).
-    config: topic settings by name, such as `{"retention_bytes": 1 << 30}`. They apply until the queue is
-        closed. By default, records are never deleted; with `{"cleanup_policy": "compact"}`, only the latest
-        record of each key is kept.
-    files: for tests of failing disks.
-
-    Raises DirectoryInUse if another process, or another Queue in this one, has the directory open;
-    UnsupportedFormat if a later version created it; NotADataDirectory, InvalidConfig, StorageFull,
-    StorageFailed. An existing queue is not changed by an error.
-    """
-    settings = parse_config(config or {}, flush)
-    if partitions is not None and not (isinstance(partitions, int) and 1 <= partitions <= PARTITIONS_MAX):
-        raise InvalidConfig(
-            key="partitions", reason=f"must be an int from 1 to {PARTITIONS_MAX}, not {partitions!r}"
-        )
-    check_open_files(partitions or 0)
-    return Queue(files or OsFiles(), Path(path).absolute(), partitions, settings)
 
 
 class Queue:
@@ -132,6 +101,9 @@ class Queue:
                 self._commits = Commits(group_commit)
                 taken.callback(self._abandon_logs)
                 self._open_logs(files, partitions)
+                self._intake.take_in()
+                self._upkeep = self._upkeep_of(files)
+                self._upkeep.retain()
             except OSError as error:
                 full = error.errno in DISK_FULL
                 raise (
@@ -174,45 +146,67 @@ class Queue:
         self._files, self._offsets_log = files, offsets
         self._offsets = GroupOffsets(offsets, self._commits, _now_ms)
         self._offsets.clamp([each.log for each in self._data])
-        self._intake = Intake(files, self.path, self._data, self._commits)
+
+        def open_single(topic: str, options: LogOptions) -> Partition:
+            return open_log(topic, 0, options)
+
+        def exists(topic: str) -> bool:
+            return place(topic, 0).name in set(inventory) or files.exists(place(topic, 0))
+
+        self._lanes = Lanes(self._data, options, open_log=open_single, exists=exists)
+        self._intake = Intake(files, self.path, self._lanes, self._commits, self._arrivals)
         self._work = WorkQueues(
             files,
             self.path,
             topic=TOPIC,
             settings=settings,
-            partitions=self._data,
+            lanes=self._lanes,
             is_compacted=config.cleanup_policy != "delete",
             commits=self._commits,
             intake=self._intake,
-            open_log=lambda topic, options: open_log(topic, 0, options),
-            exists=lambda topic: place(topic, 0).name in set(inventory),
+            open_log=open_single,
+            exists=exists,
         )
-        self._intake.take_in()
-        self._upkeep = Upkeep(
+
+    def _upkeep_of(self, files: Files) -> Upkeep:
+        return Upkeep(
             files,
             self.path,
-            config,
+            self._config,
             partitions=self._partitions,
-            data=self._data,
-            inventory=inventory,
+            lanes=self._lanes,
+            needs=needs_of(self._work, self._offsets),
+            inventory=self._inventory,
             commits=self._commits,
         )
-        self._upkeep.retain()
 
     # --- producing ------------------------------------------------------------------------------------
 
-    def produce(self, key: bytes | None, value: bytes | None) -> tuple[int, int]:
+    def produce(
+        self,
+        key: bytes | None,
+        value: bytes | None,
+        *,
+        priority: Priority | None = None,
+        ttl: Duration | None = None,
+    ) -> tuple[int, int]:
         """Append one record and return its (partition, offset).
 
         The record is on disk when this returns, unless the queue flushes at intervals. Records with the same
         key go to the same partition, in order; a record without a key can go to any. A value of None is a
         tombstone. Calls from several threads share syncs to disk.
 
+        priority: "critical", "high", "normal", "low" or "background". Each but "normal" has one partition of
+            its own, which workers take from and `consume` does not read.
+        ttl: seconds after which workers no longer handle the message.
+
         Raises TypeError for anything but bytes or None, RecordTooLarge, StorageFull (nothing was written),
         StorageFailed or DeliveryTimeout (see `.outcome`), and CorruptBatch if the partition is damaged and
         accepts no more records.
         """
-        return self._shield.run(self._produce, key, value)
+        if priority is None and ttl is None:
+            return self._shield.run(self._produce, key, value)
+        return self.produce_many([(key, value)], priority=priority, ttl=ttl)[0]
 
     def _produce(self, key: bytes | None, value: bytes | None) -> tuple[int, int]:
         with self._call():
@@ -227,11 +221,13 @@ class Queue:
                 raise error
             return number, ticket.base_offset
 
-    def produce_many(self, pairs: Iterable[Pair]) -> list[tuple[int, int]]:
+    def produce_many(
+        self, pairs: Iterable[Pair], *, priority: Priority | None = None, ttl: Duration | None = None
+    ) -> list[tuple[int, int]]:
         """Append (key, value) records with one sync, and return their (partition, offset) in order.
 
         All records are held in memory. Those of one partition are appended together or not at all. Records
-        without a key go to one partition, in order.
+        without a key go to one partition, in order. `priority` and `ttl` are as in `produce`, for all.
 
         Raises the errors of `produce`, with nothing written, if a record is invalid or a partition accepts
         none. Raises PartialDelivery if only some partitions were written; its `result` is None at the indexes
@@ -239,22 +235,44 @@ class Queue:
         """
         # Consumed in the caller's thread, since the iterable may use this queue itself.
         taken = list(pairs)
-        return self._shield.run(self._produce_many, taken)
+        return self._shield.run(self._produce_many, taken, at_once(priority, ttl))
 
-    def _produce_many(self, pairs: Sequence[Pair]) -> list[tuple[int, int]]:
+    def schedule(
+        self,
+        key: bytes | None,
+        value: bytes | None,
+        *,
+        delay: Duration | None = None,
+        at: int | datetime | None = None,
+        priority: Priority | None = None,
+        ttl: Duration | None = None,
+    ) -> None:
+        """Let a record enter the queue later, exactly once. It is as durable as after `produce`.
+
+        delay: seconds from now.
+        at: a time, as an aware datetime or in ms since 1970; one that has passed is now. Give one of the two.
+        priority, ttl: as in `produce`. The time to live begins when the record is due.
+
+        Raises ValueError for times that make no sense, and the errors of `produce`.
+        """
+        self._shield.run(self._produce_many, [(key, value)], later(delay, at, priority, ttl))
+
+    def _produce_many(self, pairs: Sequence[Pair], way: Way) -> list[tuple[int, int]]:
         with self._call():
             bytes_max = self._config.record_bytes_max
+            if way.priority != "normal" and self._config.cleanup_policy != "delete":
+                raise InvalidConfig(key="priority", reason="is for workers, and a compacted queue has none")
             if any(key is None for key, _ in pairs):
                 self._check_keyless()
-            columns = columns_of(pairs, self._keyless(), len(self._data), bytes_max)
+            columns = columns_of(pairs, self._keyless(), len(self._data), bytes_max, way)
             for number in columns:
-                self._data[number].check_takes_appends()
+                self._lanes.at(number).check_takes_appends()
             tickets: dict[int, PendingAppend] = {}
             failed: dict[int, MillpondError] = {}
             now_ms = _now_ms()
             for number, column in columns.items():
                 try:
-                    tickets[number] = self._data[number].append(column.batches(now_ms))
+                    tickets[number] = self._lanes.at(number).append(column.batches(now_ms))
                 except (StorageFull, StorageFailed, CorruptBatch) as error:
                     failed[number] = error
             unconfirmed = self._confirmed(list(tickets.values()))
@@ -285,7 +303,7 @@ class Queue:
     # --- consuming ------------------------------------------------------------------------------------
 
     def consume(
-        self, group: str, *, partitions: Sequence[int] | None = None, timeout: float | None = None
+        self, group: str, *, partitions: Sequence[int] | None = None, timeout: Duration | None = None
     ) -> Iterator[RawRecord]:
         """Iterate over records from the last committed offset of `group`, in order within each partition.
 
@@ -302,6 +320,7 @@ class Queue:
         numbers = list(range(len(self._data)) if partitions is None else partitions)
         for number in numbers:
             self._check_partition(number)
+        timeout = in_seconds(timeout)
         if timeout is not None and not timeout >= 0:
             raise ValueError(f"timeout must be at least 0, not {timeout}")
         positions = self._shield.run(self._positions, group, numbers)
@@ -426,8 +445,10 @@ class Queue:
         self,
         group: str,
         concurrency: int = 1,
-        retries: Sequence[float] | None = None,
-        time_limit: float | None = None,
+        retries: Retries | None = None,
+        time_limit: Duration | None = None,
+        *,
+        priorities: Priorities | None = None,
     ) -> Worker:
         """Return a worker, which takes messages one by one and settles each by itself.
 
@@ -435,21 +456,25 @@ class Queue:
 
         concurrency: the number of threads in which `run` calls the handler.
         retries: seconds before each further attempt of a message that failed; after the last it is a dead
-            letter. By default 5 s, 15 s, 1 min, 5 min, 15 min, then hourly, half a day in all.
+            letter. By default 5 s, 15 s, 1 min, 5 min, 15 min, then hourly, half a day in all. A number, such
+            as 3, takes that many of these.
         time_limit: seconds that a handler may take for one message; more is a failure.
+        priorities: one name or several take only those; `{"high": 3, "low": 1}` takes them in proportion.
 
         Raises InvalidGroupName, InvalidConfig (also if the queue is compacted), the errors of an append, and
         CorruptBatch if the log of what became of messages is damaged.
         """
         check_group_name(group)
-        check_options(concurrency, retries, time_limit)
-        return self._shield.run(self._worker, group, concurrency, retries, time_limit)
+        waits, limit_s, weights = waits_of(retries), in_seconds(time_limit), weights_of(priorities)
+        check_options(concurrency, limit_s)
 
-    def _worker(
-        self, group: str, concurrency: int, retries: Sequence[float] | None, time_limit: float | None
-    ) -> Worker:
-        with self._call():
-            return self._work.worker(group, concurrency=concurrency, retries=retries, time_limit=time_limit)
+        def make() -> Worker:
+            with self._call():
+                return self._work.worker(
+                    group, concurrency=concurrency, retries=waits, time_limit=limit_s, weights=weights
+                )
+
+        return self._shield.run(make)
 
     def dead_letters(self) -> Iterator[RawRecord]:
         """Iterate over the messages that no worker could handle, the oldest first. Headers say why
@@ -492,11 +517,13 @@ class Queue:
     def _backup(self, to: Path) -> None:
         with self._call():
             self._intake.take_in()
-            progress, letters = self._work.logs()
+            progress, _ = self._work.logs()
+            scheduled = [] if self._lanes.scheduled is None else [self._lanes.scheduled]
             source = Source(
                 self.path,
-                records=[*self._data, *letters],
-                positions=[*progress, self._offsets_log],
+                records=lambda: [*self._lanes.messages.values(), *self._work.logs()[1]],
+                positions=[*progress, *scheduled, self._offsets_log],
+                pause=self._intake.scheduler.turn,
                 is_compacted=self._config.cleanup_policy != "delete",
             )
             back_up(self._files, source, to)
@@ -547,31 +574,7 @@ class Queue:
                 self._work.close()
                 self._intake.take_in(is_last=True)
                 self._upkeep.stop()
-                self._close_logs()
-
-    def _close_logs(self) -> None:
-        troubles: list[MillpondError] = []
-        for partition in self._partitions:
-            with partition.lock:
-                if partition.log.failure is not None and not partition.waits_for_sync:
-                    # Records were acknowledged before this failed sync.
-                    troubles.append(partition.log.failure)
-                try:
-                    partition.log.close(broker_epoch=0)
-                    if partition.log.corruption is None:
-                        self._inventory.note(partition.log.directory.name, known_of(partition.log))
-                except StorageFull as error:
-                    # The records are durable. Only the mark of a clean close is missing, so the next start
-                    # has to verify them.
-                    _logger.warning("the clean close could not be recorded: %s", str(error))
-                except MillpondError as error:
-                    troubles.append(error)
-        if troubles:
-            raise troubles[0]
-        try:
-            self._inventory.close()
-        except OSError as error:  # the next start uses the older inventory
-            _logger.warning("the inventory of %s could not be written: %s", self.path, str(error))
+                close_logs(self._partitions, self._inventory, self.path)
 
     def _abandon_logs(self) -> None:
         for partition in self._partitions:

@@ -23,6 +23,7 @@ class Begun(NamedTuple):
     """A message that a worker had, and after how many failures."""
 
     partition: int
+    """Its place (`lanes`)."""
     offset: int
     failures: int
 

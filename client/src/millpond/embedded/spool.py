@@ -1,12 +1,13 @@
 """Records from other processes: a process that produces writes them to a file, and the queue takes them in.
 
 <queue>/spool/<writer>-<number>    batches, each with a frame, as in the segment of a log
+<queue>/spool-more/…               the same for priorities and for later, which earlier versions do not know
 
 Only one process can have a queue open, but any number can produce to it (`producer`). Each writes to its own
 file, and holds that file's lock while writing. The process that has the queue open appends the batches to
 their partitions unchanged, and removes a file that has been idle for a while, under its lock. The batches
 carry a producer id and sequence numbers, so that those already in the log are recognised after a crash. The
-leader epoch field, which every log overwrites, holds the partition number.
+leader epoch field, which every log overwrites, holds the place (`lanes`).
 """
 
 from __future__ import annotations
@@ -14,12 +15,14 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
 from millpond.embedded.commits import Commits
-from millpond.embedded.partition import Partition, PendingAppend
+from millpond.embedded.lanes import Lanes
+from millpond.embedded.partition import PendingAppend
+from millpond.embedded.scheduled import Scheduler
+from millpond.embedded.shield import Arrivals
 from millpond.wire.batch import Batch, parse_batch
 from millpond.wire.errors import CorruptBatch, MillpondError
 from millpond.wire.frame import FRAME_BYTES, check_frame, pack_frame
@@ -27,6 +30,7 @@ from millpond.wire.header import CRC_START, HEADER_BYTES, parse_header
 from millpond_broker.storage.files import File, Files
 
 DIRECTORY: Final = "spool"
+MORE_DIRECTORY: Final = "spool-more"
 LOOK_S: Final = 0.02
 """How often the queue checks for records from other processes while a caller is waiting for records."""
 QUIET_S: Final = 1.0
@@ -44,22 +48,13 @@ def framed(batch: Batch, partition: int) -> bytes:
 
 
 class Intake:
-    """The queue's side: takes in what others have produced. Thread-safe."""
+    """The queue's side: takes in what others have produced, and what has become due. Thread-safe."""
 
-    def __init__(self, files: Files, path: Path, partitions: Sequence[Partition], commits: Commits) -> None:
-        self._files = files
-        self._directory = path / DIRECTORY
-        self._partitions = partitions
-        self._commits = commits
-        self._turn = threading.Lock()
+    def __init__(self, files: Files, path: Path, lanes: Lanes, commits: Commits, arrivals: Arrivals) -> None:
+        self._spools = [_Spool(files, path / name, lanes, commits) for name in (DIRECTORY, MORE_DIRECTORY)]
+        self.scheduler: Final = Scheduler(lanes, commits)
+        self._arrivals = arrivals
         self._due = 0.0
-        self._positions: dict[str, int] = {}
-        """How far each file was taken in."""
-        self._quiet_since: dict[str, float] = {}
-        self._troubles: set[str] = set()
-        """Files whose trouble was logged."""
-        self._damaged: set[str] = set()
-        """Files with records that cannot be read."""
 
     def look(self) -> bool:
         """As `take_in`, unless the last time is not long ago."""
@@ -68,6 +63,33 @@ class Intake:
             return False
         self._due = now + LOOK_S
         return self.take_in()
+
+    def take_in(self, *, is_last: bool = False) -> bool:
+        """See `_Spool.take_in` and `Scheduler.post`. Consumers that wait are woken."""
+        found = [spool.take_in(is_last=is_last) for spool in self._spools]
+        if has_posted := self.scheduler.post():
+            self._due = 0.0  # there may be more
+        if has_news := has_posted or any(found):
+            self._arrivals.notify()
+        return has_news
+
+
+class _Spool:
+    """One directory of files that others write to. Thread-safe."""
+
+    def __init__(self, files: Files, directory: Path, lanes: Lanes, commits: Commits) -> None:
+        self._files = files
+        self._directory = directory
+        self._lanes = lanes
+        self._commits = commits
+        self._turn = threading.Lock()
+        self._positions: dict[str, int] = {}
+        """How far each file was taken in."""
+        self._quiet_since: dict[str, float] = {}
+        self._troubles: set[str] = set()
+        """Files whose trouble was logged."""
+        self._damaged: set[str] = set()
+        """Files with records that cannot be read."""
 
     def take_in(self, *, is_last: bool = False) -> bool:
         """Append what is new to the partitions, and return whether there was something. `is_last`: remove all
@@ -120,7 +142,7 @@ class Intake:
             while (found := _next_batch(file, self._positions.get(name, 0))) is not None:
                 batch, size_bytes = found
                 try:
-                    ticket = self._partitions[batch.header.leader_epoch].append_once(batch)
+                    ticket = self._lanes.at(batch.header.leader_epoch).append_once(batch)
                 except MillpondError as error:
                     if name not in self._troubles:
                         self._troubles.add(name)

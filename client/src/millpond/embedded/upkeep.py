@@ -13,7 +13,9 @@ from pathlib import Path
 from typing import Final
 
 from millpond.embedded.commits import Commits
+from millpond.embedded.lanes import Lanes
 from millpond.embedded.partition import Partition
+from millpond.embedded.retention import Needs
 from millpond.wire.errors import MillpondError
 from millpond_broker.core.metadata.topic_config import TopicConfig
 from millpond_broker.storage.cleaning import CleaningJob, CleaningReport, clean
@@ -51,16 +53,19 @@ class Upkeep:
         config: TopicConfig,
         *,
         partitions: Sequence[Partition],
-        data: Sequence[Partition],
+        lanes: Lanes,
+        needs: Callable[[int], Needs],
         inventory: Inventory,
         commits: Commits,
     ) -> None:
-        """`partitions` are all logs, also later ones; `data` are those with the queue's records."""
+        """`partitions` are all logs, also later ones; `needs` says who needs the records of a place."""
         self._files = files
         self._path = path
         self._config = config
         self._partitions = partitions
-        self._data = data
+        self._lanes = lanes
+        self._data = lanes.partitions
+        self._needs = needs
         self._inventory = inventory
         self._commits = commits
         self._retention_due = 0.0
@@ -115,15 +120,20 @@ class Upkeep:
     def retain(self) -> None:
         """Apply retention."""
         self._retention_due = time.monotonic() + RETENTION_SECONDS
-        for partition in self._data:
+        has_limit = self._config.retention_ms is not None or self._config.retention_bytes is not None
+        for place, partition in self._lanes.messages.items():
+            needs = self._needs(place) if has_limit else Needs({}, 0)
             with partition.lock:
                 log = partition.log
+                start = log.log_start
                 if log.failure is None and log.corruption is None:
                     try:
-                        log.retain(_now_ms(), partition.readable_end)
+                        log.retain(_now_ms(), partition.readable_end, needs.is_needed)
                     except MillpondError as error:
                         _logger.warning("retention of %s: %s", log.directory, str(error))
                     self._inventory.note(log.directory.name, known_of(log))
+                end = log.log_start
+            needs.removed("{}-{}".format(*log.partition), start, end)
         try:
             self._inventory.save()
         except OSError as error:  # it can be written later

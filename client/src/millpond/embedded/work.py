@@ -14,15 +14,17 @@ import secrets
 import threading
 import time
 import uuid
-from collections import deque
-from collections.abc import Callable, Sequence
+from collections import Counter, deque
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
+from millpond._core.priorities import Turns
 from millpond._core.worker.messages import Message
 from millpond.embedded.commits import Commits
+from millpond.embedded.lanes import Lanes, priority_at
 from millpond.embedded.partition import Partition, RawRecord
 from millpond.embedded.running import Begun, Running
 from millpond.embedded.shield import Arrivals
@@ -61,6 +63,7 @@ class Job(Message[bytes | None, bytes | None]):
     """A message, and what is known of its outcome."""
 
     slot: int = 0
+    lease: _Holder
     fate: Settled | None = None
     """Set once the outcome is durable."""
 
@@ -68,7 +71,8 @@ class Job(Message[bytes | None, bytes | None]):
 class Taker:
     """A worker, as its group sees it."""
 
-    def __init__(self, terms: Terms) -> None:
+    def __init__(self, terms: Terms, weights: Mapping[str, float]) -> None:
+        self.turns: Final = Turns(weights)
         self.name: Final = uuid.uuid4().hex
         self.terms: Final = terms
         self.ready: Final[deque[Job]] = deque()
@@ -137,7 +141,7 @@ class Home:
     files: Files
     path: Path
     topic_id: str
-    partitions: Sequence[Partition]
+    lanes: Lanes
     commits: Commits
     intake: Intake
     log: WorkLog
@@ -162,34 +166,41 @@ class Group:
         self._damaged: set[int] = set()
         self._unreadable: MillpondError | OSError | None = None
         """Why messages that were to be given to a worker could not be read."""
-        self._steps = [0] * len(home.partitions)
+        self._steps: Counter[int] = Counter()
+        self._loads: dict[int, int] = {}
         self._storing: dict[int, StoreProgress] = {}
         self._is_closing = False
         self._has_trouble = False
         self.failure: BaseException | None = None
-        self._deliveries = self._load(terms)
+        self._deliveries = self._load(home.lanes.messages, self.running.found, terms)
+        """By place."""
         self._thread = threading.Thread(target=self._work, name="millpond-work", daemon=True)
         self._thread.start()
 
-    def _load(self, terms: Terms) -> list[Delivery]:
-        """`terms`: of the first worker, which are taken for those of the last process, too."""
+    def _load(
+        self, logs: Mapping[int, Partition], begun: Sequence[Begun], terms: Terms
+    ) -> dict[int, Delivery]:
+        """`begun`: what the last process was at. `terms`: of the first worker, which are taken for those of
+        that process, too.
+        """
         now, now_ms = time.monotonic(), _now_ms()
-        ends = [partition.bounds()[1] for partition in self._home.partitions]
-        loaded = self._home.log.ask(
-            [LoadProgress(self._key(number), ((0, 0),), end) for number, end in enumerate(ends)]
+        ends = {number: partition.bounds()[1] for number, partition in logs.items()}
+        replies = self._home.log.ask(
+            [LoadProgress(self._key(number), ((0, 0),), end) for number, end in ends.items()]
         )
-        self._loads = [found.load for found in loaded]
+        loaded = dict(zip(ends, replies, strict=True))
+        self._loads |= {number: found.load for number, found in loaded.items()}
         at_work = [
             each
-            for each in self.running.found
-            if each.partition < len(loaded) and _is_at(loaded[each.partition].progress, each)
+            for each in begun
+            if each.partition in loaded and _is_at(loaded[each.partition].progress, each)
         ][: terms.concurrency]  # it took others, and had not begun with them
-        deliveries = []
-        for number, (end, found) in enumerate(zip(ends, loaded, strict=True)):
+        deliveries = {}
+        for number, found in loaded.items():
             delivery = Delivery(
                 found.progress,
                 load=found.load,
-                epoch_start=end,
+                epoch_start=ends[number],
                 epoch_began=now,
                 now=now,
                 now_ms=now_ms,
@@ -202,7 +213,7 @@ class Group:
                 delivery.disconnect("before", now)
             # Nobody else can come back: the wait for that is over.
             delivery.tick(now + LEADER_LEASE_S + AWAY_S, now_ms)
-            deliveries.append(delivery)
+            deliveries[number] = delivery
         return deliveries
 
     def _key(self, number: int) -> tuple[str, str, int]:
@@ -271,7 +282,7 @@ class Group:
 
     def _pause_s(self) -> float:
         now = time.monotonic()
-        due = [at for delivery in self._deliveries if (at := delivery.wake_at(now)) is not None]
+        due = [at for delivery in self._deliveries.values() if (at := delivery.wake_at(now)) is not None]
         return max(0.0, min([now + LOOK_S, *due]) - now)
 
     def _step(self) -> bool:
@@ -288,16 +299,17 @@ class Group:
             self._take_outcome(*self._outcomes.popleft(), now_ms)
         for taker in leaving:  # after all that it has settled
             self._disconnect(taker, now_ms)
-        home.intake.look()
-        for number, delivery in enumerate(self._deliveries):
-            partition = home.partitions[number]
+        has_news = home.intake.look()
+        self._add_new_lanes(now)
+        for number, delivery in self._deliveries.items():
+            partition = home.lanes.at(number)
             with partition.lock:
                 delivery.advance(partition.log.log_start, partition.readable_end)
             for taker in self._takers:
                 delivery.renew(taker.name, now)
             delivery.tick(now, now_ms)
         has_given = [self._give(taker, now) for taker in self._takers if taker.is_idle or not is_wanted]
-        is_busy = any((self._store(), self._post_letters(), *has_given))
+        is_busy = any((self._store(), self._post_letters(), has_news, *has_given))
         unreadable, self._unreadable = self._unreadable, None
         if unreadable is not None:
             raise unreadable
@@ -307,8 +319,18 @@ class Group:
         while self._joining:
             taker = self._joining.popleft()
             self._takers.append(taker)
-            for delivery in self._deliveries:
+            for delivery in self._deliveries.values():
                 delivery.connect(taker.name, (), now, taker.terms)
+
+    def _add_new_lanes(self, now: float) -> None:
+        """The first message of a priority has created a log."""
+        logs = self._home.lanes.messages
+        if len(logs) > len(self._deliveries):
+            new = {number: log for number, log in logs.items() if number not in self._deliveries}
+            for number, delivery in self._load(new, (), Terms()).items():
+                self._deliveries[number] = delivery
+                for taker in self._takers:
+                    delivery.connect(taker.name, (), now, taker.terms)
 
     def _take_back(self, taker: Taker) -> None:
         """What a worker has not begun."""
@@ -318,7 +340,7 @@ class Group:
 
     def _disconnect(self, taker: Taker, now_ms: int) -> None:
         self._takers.remove(taker)
-        for delivery in self._deliveries:
+        for delivery in self._deliveries.values():
             delivery.leave(taker.name, now_ms)
             delivery.book.pending.answers.append(Settled(taker))
 
@@ -327,27 +349,48 @@ class Group:
         records = Range(job.offset, job.offset + 1)
         verdict = Verdict[job.outcome.name]
         settlement = Settlement((taker, job), ticket, records, verdict, job.delay, job.reason)
-        self._deliveries[job.partition].settle(taker.name, settlement, now_ms)
+        self._deliveries[job.lease.place].settle(taker.name, settlement, now_ms)
 
     # --- messages -------------------------------------------------------------------------------------
 
     def _give(self, taker: Taker, now: float) -> bool:
-        """Give a worker what it has room for, from all partitions in turn."""
-        room, jobs = taker.room(now), list[Job]()
-        count = len(self._deliveries)
-        for number in [(self._turn + step) % count for step in range(count)]:
-            if room <= len(jobs):
-                break
-            if number not in self._damaged:
-                for lease in self._deliveries[number].take(taker.name, room - len(jobs), now):
-                    jobs += self._jobs(taker, number, lease)
+        """Give a worker what it has room for, from its priorities in proportion."""
+        room, count = taker.room(now), len(self._home.lanes.partitions)
         self._turn += 1
+        places = {"normal": [(self._turn + step) % count for step in range(count)]}
+        places |= {priority_at(number): [number] for number in self._deliveries if number >= count}
+        places = {name: numbers for name, numbers in places.items() if name in taker.turns.weights}
+        if len(places) == 1:
+            jobs = self._lease(taker, next(iter(places.values())), room, now)
+        else:
+            available = {name: self._available(numbers, now) for name, numbers in places.items()}
+            turns = taker.turns.take(available, room)
+            leased = {
+                name: iter(self._lease(taker, places[name], wanted, now))
+                for name, wanted in Counter(turns).items()
+            }
+            jobs = [job for name in turns if (job := next(leased[name], None)) is not None]
         if jobs:
             taker.fill(jobs, now)
         return bool(jobs)
 
+    def _available(self, places: Sequence[int], now: float) -> int:
+        deliveries = [self._deliveries[number] for number in places if number not in self._damaged]
+        for delivery in deliveries:
+            delivery.look_ahead(now)
+        return sum(delivery.available(now) for delivery in deliveries)
+
+    def _lease(self, taker: Taker, places: Sequence[int], count: int, now: float) -> list[Job]:
+        """Up to `count` messages, from the first places that have some."""
+        jobs: list[Job] = []
+        for number in places:
+            if len(jobs) < count and number not in self._damaged:
+                for lease in self._deliveries[number].take(taker.name, count - len(jobs), now):
+                    jobs += self._jobs(taker, number, lease)
+        return jobs
+
     def _jobs(self, taker: Taker, number: int, lease: Lease) -> list[Job]:
-        holder = _Holder(self, taker, lease)
+        holder = _Holder(self, taker, number, lease)
         jobs = []
         missing = range(*lease.records)
         found, unread_from = self._read(number, lease.records)
@@ -373,7 +416,7 @@ class Group:
         try:
             while position < records.end:
                 if not ahead or ahead[0].offset != position:
-                    ahead = self._home.partitions[number].read(position, _READ_BYTES)
+                    ahead = self._home.lanes.at(number).read(position, _READ_BYTES)
                 if not ahead:
                     break
                 count = sum(record.offset < records.end for record in ahead[: records.end - position])
@@ -381,7 +424,7 @@ class Group:
                 position = ahead[count - 1].offset + 1 if count else records.end
                 ahead = ahead[count:]
         except OffsetOutOfRange:  # retention has removed the first ones
-            unread_from = max(position, self._home.partitions[number].log.log_start)
+            unread_from = max(position, self._home.lanes.at(number).log.log_start)
         except CorruptBatch as error:
             unread_from = position
             self._is_damaged(number, error)
@@ -399,7 +442,7 @@ class Group:
 
     def _store(self) -> bool:
         """Store the next step of each partition, all with one sync, and tell those who wait for it."""
-        for number, delivery in enumerate(self._deliveries):
+        for number, delivery in self._deliveries.items():
             if number not in self._storing and (change := delivery.changes()) is not None:
                 self._steps[number] += 1
                 key, load, step = self._key(number), self._loads[number], self._steps[number]
@@ -430,7 +473,7 @@ class Group:
     def _post_letters(self) -> bool:
         """Post the next dead letter of each partition."""
         is_busy = False
-        for number, delivery in enumerate(self._deliveries):
+        for number, delivery in self._deliveries.items():
             letters = delivery.letters
             found = letters.next()
             if not found or number in self._damaged:
@@ -440,7 +483,7 @@ class Group:
                 letters.post_as(secrets.randbits(PRODUCER_ID_BITS))
                 continue
             ((offset, again),) = found
-            partition = self._home.partitions[number]
+            partition = self._home.lanes.at(number)
             try:
                 records = partition.read(offset, 1)[:1]
             except CorruptBatch as error:
@@ -473,7 +516,8 @@ def wait_for(arrivals: Arrivals, holds: Callable[[], object], timeout: float | N
 class _Holder:
     """A lease, as its messages see it."""
 
-    def __init__(self, group: Group, taker: Taker, lease: Lease) -> None:
+    def __init__(self, group: Group, taker: Taker, place: int, lease: Lease) -> None:
+        self.place: Final = place
         self.failures: int = lease.failures
         self.is_last: bool = lease.is_last
         self._group = group

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
 from millpond.embedded.commits import Commits
+from millpond.embedded.lanes import Lanes
 from millpond.embedded.partition import Partition, RawRecord
 from millpond.embedded.settings import Settings, note_workers
 from millpond.embedded.spool import Intake
@@ -18,9 +19,9 @@ from millpond.embedded.work import Group, Home
 from millpond.embedded.work_log import WorkLog
 from millpond.embedded.worker import Worker
 from millpond.wire.companions import DEAD_LETTERS
-from millpond.wire.errors import CorruptBatch, InvalidConfig
+from millpond.wire.errors import CorruptBatch, InvalidConfig, MillpondError
 from millpond_broker.core.queues.leases import Terms
-from millpond_broker.core.queues.machine import LoadProgress
+from millpond_broker.core.queues.machine import LoadProgress, ReadProgress
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.log import LogOptions
 
@@ -56,7 +57,7 @@ class WorkQueues:
         *,
         topic: str,
         settings: Settings,
-        partitions: Sequence[Partition],
+        lanes: Lanes,
         is_compacted: bool,
         commits: Commits,
         intake: Intake,
@@ -69,7 +70,7 @@ class WorkQueues:
         self._settings = settings
         self._topic_id = settings.topic_id
         self._is_compacted = is_compacted
-        self._partitions = partitions
+        self._lanes = lanes
         self._commits = commits
         self._intake = intake
         self._open_log = open_log
@@ -82,7 +83,7 @@ class WorkQueues:
         self._workers: list[Worker] = []
         if exists(self._letters_topic):
             self.letters()
-        if exists(PROGRESS) and not partitions[0].waits_for_sync:
+        if exists(PROGRESS) and not lanes.partitions[0].waits_for_sync:
             with suppress(CorruptBatch):  # `worker` raises it
                 self._cut_back()
 
@@ -92,11 +93,11 @@ class WorkQueues:
         """
         log = self._progress()
         for group in log.groups():
-            ends = [partition.bounds()[1] for partition in self._partitions]
+            ends = {place: partition.bounds()[1] for place, partition in self._lanes.messages.items()}
             log.ask(
                 [
                     LoadProgress((group, self._topic_id, number), ((0, 0),), end)
-                    for number, end in enumerate(ends)
+                    for number, end in ends.items()
                 ]
             )
 
@@ -110,6 +111,19 @@ class WorkQueues:
             options = LogOptions(segment_bytes=_PROGRESS_SEGMENT_BYTES, segment_ms=None)
             self._stored = self._open_log(PROGRESS, options)
         return self._stored
+
+    def heads(self, place: int) -> dict[str, int]:
+        """The first message of a place that each group has not finished. If that cannot be read, none is."""
+        with self._lock:
+            if not (self._stored or self._exists(PROGRESS)):
+                return {}
+            try:
+                log = self._progress()
+                groups = log.groups()
+                found = log.ask([ReadProgress((group, self._topic_id, place)) for group in groups])
+            except (MillpondError, OSError):  # `worker` raises it
+                return {"(unknown)": 0}
+            return {group: each.progress.head for group, each in zip(groups, found, strict=True)}
 
     def logs(self) -> tuple[list[Partition], list[Partition]]:
         """The log of what became of messages, and that of dead letters, if there are any."""
@@ -130,13 +144,19 @@ class WorkQueues:
         return self._letters.read(max(offset, self._letters.bounds()[0]), _READ_BYTES)
 
     def worker(
-        self, name: str, *, concurrency: int, retries: Sequence[float] | None, time_limit: float | None
+        self,
+        name: str,
+        *,
+        concurrency: int,
+        retries: Sequence[float] | None,
+        time_limit: float | None,
+        weights: Mapping[str, float],
     ) -> Worker:
         """Return a new worker of a group."""
         with self._lock:
             if not self._is_compacted:
                 note_workers(self._files, self._path, self._settings)
-            elif self._partitions[0].log.options.compaction is not None:
+            elif self._lanes.partitions[0].log.options.compaction is not None:
                 reason = f"a compacted queue has no workers: {_WHY_NOT_BOTH}"
                 raise InvalidConfig(key="cleanup_policy", reason=reason)
             if (group := self._groups.get(name)) is None:
@@ -144,14 +164,16 @@ class WorkQueues:
                     self._files,
                     self._path,
                     self._topic_id,
-                    self._partitions,
+                    self._lanes,
                     self._commits,
                     self._intake,
                     self._progress(),
                     self.letters,
                 )
                 group = self._groups[name] = Group(home, name, Terms(concurrency, retries))
-            worker = Worker(group, concurrency=concurrency, retries=retries, time_limit=time_limit)
+            worker = Worker(
+                group, concurrency=concurrency, retries=retries, time_limit=time_limit, weights=weights
+            )
             self._workers = [*(each for each in self._workers if not each.has_left), worker]
             return worker
 

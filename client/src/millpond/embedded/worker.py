@@ -7,14 +7,14 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from contextvars import copy_context
-from datetime import timedelta
 from functools import partial
 from types import TracebackType
 from typing import Any, Final, Self, Unpack
 
+from millpond._core.durations import Duration, in_seconds
 from millpond._core.timestamps import seconds
 from millpond._core.worker.messages import Message, reason_of
 from millpond._transport.own_loop import run_to_end
@@ -22,6 +22,7 @@ from millpond._transport.runner.running import RunOptions, work_of
 from millpond._transport.runner.termination import on_sigterm
 from millpond.embedded.handling import Handling
 from millpond.embedded.running import Begun
+from millpond.embedded.sending import has_expired
 from millpond.embedded.work import READY_MAX, Group, Job, Taker, wait_for
 from millpond.wire.errors import ClientClosed, InvalidConfig, OperationTimeout
 from millpond_broker.core.queues.leases import Terms
@@ -45,12 +46,18 @@ class Worker:
     """
 
     def __init__(
-        self, group: Group, *, concurrency: int, retries: Sequence[float] | None, time_limit: float | None
+        self,
+        group: Group,
+        *,
+        concurrency: int,
+        retries: Sequence[float] | None,
+        time_limit: float | None,
+        weights: Mapping[str, float],
     ) -> None:
         self._group = group
         self._concurrency = concurrency
         self._time_limit = time_limit
-        self._taker = Taker(Terms(concurrency, retries))
+        self._taker = Taker(Terms(concurrency, retries), weights)
         if time_limit is not None:
             self._taker.watch = self._watch
         self._handlings: list[Handling] = []
@@ -58,9 +65,7 @@ class Worker:
 
     # --- messages -------------------------------------------------------------------------------------
 
-    def run(
-        self, handler: Handler, grace: float | timedelta = CLOSE_S, **options: Unpack[RunOptions]
-    ) -> None:
+    def run(self, handler: Handler, grace: Duration = CLOSE_S, **options: Unpack[RunOptions]) -> None:
         """Call `handler` with each message, `concurrency` at a time, until the worker is closed or this call
         is interrupted, as by Ctrl-C or SIGTERM. Handlers and options are those of `millpond.Worker.run`. An
         `async` handler runs on an event loop in a thread of its own.
@@ -93,7 +98,7 @@ class Worker:
             raise failures[0]
 
     async def run_async(
-        self, handler: Handler, grace: float | timedelta = CLOSE_S, **options: Unpack[RunOptions]
+        self, handler: Handler, grace: Duration = CLOSE_S, **options: Unpack[RunOptions]
     ) -> None:
         """As `run`, on the caller's event loop. Cancelling it ends the worker."""
         _, running = self._handling(handler, grace, options)
@@ -101,7 +106,7 @@ class Worker:
             await running()
 
     def _handling(
-        self, handler: Handler, grace: float | timedelta, options: RunOptions
+        self, handler: Handler, grace: Duration, options: RunOptions
     ) -> tuple[Handling, Callable[[], Coroutine[Any, Any, None]]]:
         work = work_of(handler, self._concurrency, self._time_limit, None, **options)
         handling = Handling(self._group, self._taker, partial(self._take, is_watched=False))
@@ -131,7 +136,7 @@ class Worker:
         raise StopIteration
 
     def poll(
-        self, max_messages: int = 100, timeout: float = 1.0
+        self, max_messages: int = 100, timeout: Duration = 1.0
     ) -> list[Message[bytes | None, bytes | None]]:
         """Return up to this many messages, at least one unless `timeout` seconds pass without any."""
         if self._taker.is_ending:
@@ -140,20 +145,25 @@ class Worker:
         taker.wanted = max(self._concurrency, min(max_messages, READY_MAX))
         if not taker.ready:
             group.look()
-        wait_until(taker, lambda: taker.ready or taker.is_ending or group.failure, timeout)
-        group.check()
+        deadline = time.monotonic() + in_seconds(timeout)
         found: list[Message[bytes | None, bytes | None]] = []
-        while len(found) < max_messages and (job := self._take()) is not None:
-            found.append(job)
-        return found
+        while True:  # what is ready may have expired
+            left_s = deadline - time.monotonic()
+            wait_until(taker, lambda: taker.ready or taker.is_ending or group.failure, left_s)
+            group.check()
+            while len(found) < max_messages and (job := self._take()) is not None:
+                found.append(job)
+            if len(found) >= min(1, max_messages) or taker.is_ending or time.monotonic() >= deadline:
+                return found
 
     def _take(self, *, is_watched: bool = True) -> Job | None:
         """A message that is ready. Its handler can have begun from now on. `run` watches the time itself."""
         try:
-            job = self._taker.ready.popleft()
+            while (job := self._taker.ready.popleft()).headers and has_expired(job.headers):
+                job.expire()
         except IndexError:
             return None
-        job.slot = self._group.running.begin(Begun(job.partition, job.offset, job.lease.failures))
+        job.slot = self._group.running.begin(Begun(job.lease.place, job.offset, job.lease.failures))
         self._taker.taken_at = now = time.monotonic()
         self._taker.begun[job.slot] = job, now if is_watched else math.inf, threading.current_thread().name
         if not self._taker.ready:
@@ -191,12 +201,12 @@ class Worker:
                 _logger.warning("%s is still at message %s, which is given back", thread, job.id)
                 job.release()
 
-    def close(self, timeout: float | None = None) -> None:
+    def close(self, timeout: Duration | None = None) -> None:
         """Take no more messages, give back what has not begun, and wait for handlers that are at work, and
         until all outcomes are durable. What is not settled after `timeout` seconds, by default 25, goes back
         to the queue. Closing again does nothing. If a handler calls this, it only lets `run` end.
         """
-        deadline = time.monotonic() + (CLOSE_S if timeout is None else timeout)
+        deadline = time.monotonic() + (CLOSE_S if timeout is None else in_seconds(timeout))
         self._taker.end()
         task = None if asyncio._get_running_loop() is None else asyncio.current_task()  # noqa: SLF001 - documented, and raises nothing
         if any(each.has_caller(task, threading.get_ident()) for each in self._handlings):
@@ -224,13 +234,11 @@ class Worker:
         self.close()
 
 
-def check_options(concurrency: int, retries: Sequence[float] | None, time_limit: float | None) -> None:
+def check_options(concurrency: int, time_limit: float | None) -> None:
     """Raise InvalidConfig for options that a worker cannot have."""
     if not 1 <= concurrency <= CONCURRENCY_MAX:
         reason = f"{concurrency} is not between 1 and {CONCURRENCY_MAX}"
         raise InvalidConfig(key="concurrency", reason=reason)
-    if retries is not None and not all(delay >= 0 for delay in retries):
-        raise InvalidConfig(key="retries", reason="must be numbers of seconds that are at least 0")
     if time_limit is not None and not time_limit > 0:
         raise InvalidConfig(key="time_limit", reason=f"must be greater than 0, not {time_limit}")
 

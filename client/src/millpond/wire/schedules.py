@@ -9,6 +9,9 @@ from millpond.wire.partitioner import partition_for
 
 SCHEDULED_TOPIC: Final = "__scheduled"
 PARTITIONS: Final = 16
+YEAR_MS: Final = 366 * 24 * 3600 * 1000
+AHEAD_MS_MAX: Final = 10 * YEAR_MS
+"""A later time is a mistake, such as one in microseconds."""
 
 _MADE: Final = re.compile(r"([0-9]{1,2})-([0-9]{1,19})-([0-9]{1,14})")
 

@@ -6,15 +6,12 @@ from typing import Final, NamedTuple
 
 from millpond.wire.companions import PRIORITIES
 from millpond.wire.errors import InvalidRequest, RecordTooLarge
-from millpond.wire.schedules import made_id
+from millpond.wire.schedules import AHEAD_MS_MAX, made_id
 from millpond_broker.core.metadata.image import TopicImage
 from millpond_broker.core.schedules.cron import next_run
 from millpond_broker.core.schedules.messages import NORMAL, Message
 from millpond_broker.core.storage.batch_changes import BatchSettings, lacks_key
 
-YEAR_MS: Final = 366 * 24 * 3600 * 1000
-AHEAD_MS_MAX: Final = 10 * YEAR_MS
-"""A later time is a mistake, such as one in microseconds."""
 MILLISECONDS_FROM: Final = 10**11
 """The spring of 1973. An earlier time is one in seconds."""
 ID_BYTES_MAX: Final = 200

@@ -1,0 +1,66 @@
+"""Durations, which the public API takes as seconds or as a timedelta. Behind it they are seconds."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from datetime import timedelta
+from typing import Final, TypeAlias, overload
+
+from millpond._core.timestamps import check_number
+from millpond.wire.errors import InvalidConfig
+
+Duration: TypeAlias = float | timedelta
+"""Seconds, or a timedelta."""
+Retries: TypeAlias = int | Sequence[Duration]
+"""How often a message is tried again, after the default waits; or the wait before each further attempt."""
+
+RETRIES_MAX: Final = 200
+"""Of one message, as brokers allow."""
+TTL_SECONDS_MAX: Final = 100 * 366 * 24 * 3600.0
+"""A hundred years. More is a mistake, such as a point in time."""
+_WAITS_S: Final = (5.0, 15.0, 60.0, 300.0, 900.0, 3600.0)
+"""Those of a queue without settings. The last one repeats."""
+
+
+@overload
+def in_seconds(duration: Duration) -> float: ...
+@overload
+def in_seconds(duration: Duration | None) -> float | None: ...
+def in_seconds(duration: Duration | None) -> float | None:
+    """The seconds of a timedelta. Anything else stays as it is, for the caller's own checks."""
+    return duration.total_seconds() if isinstance(duration, timedelta) else duration
+
+
+def waits_of(retries: Retries | None) -> tuple[float, ...] | None:
+    """The seconds before each further attempt; None: as the queue says. Raises InvalidConfig."""
+    if retries is None:
+        return None
+    if isinstance(retries, int) and not isinstance(retries, bool):
+        if not 0 <= retries <= RETRIES_MAX:
+            raise InvalidConfig(key="retries", reason=f"{retries} is not between 0 and {RETRIES_MAX}")
+        return (*_WAITS_S, *_WAITS_S[-1:] * retries)[:retries]
+    if isinstance(retries, str | bytes) or not isinstance(retries, Iterable):
+        raise InvalidConfig(key="retries", reason=f"{retries!r} is not a list of seconds, nor a count")
+    waits = tuple(in_seconds(wait) for wait in retries)
+    if not all(isinstance(wait, int | float) and wait >= 0 for wait in waits):
+        raise InvalidConfig(key="retries", reason="must be numbers of seconds that are at least 0")
+    return waits
+
+
+def delay_ms(delay: Duration) -> int:
+    """How long a scheduled message waits. Raises TypeError and ValueError."""
+    delay_s = in_seconds(delay)
+    check_number(delay_s, "delay")
+    if not 0 <= delay_s < math.inf:
+        raise ValueError(f"delay must be a number of seconds that is at least 0, not {delay}")
+    return math.ceil(delay_s * 1000)
+
+
+def ttl_ms(ttl: Duration) -> int:
+    """How long a message lives. Raises TypeError and ValueError."""
+    ttl_s = in_seconds(ttl)
+    check_number(ttl_s, "ttl")
+    if not 0 < ttl_s <= TTL_SECONDS_MAX:
+        raise ValueError(f"ttl must be a number of seconds greater than 0, up to a hundred years, not {ttl}")
+    return math.ceil(ttl_s * 1000)

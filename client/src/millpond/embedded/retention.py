@@ -1,0 +1,50 @@
+"""What retention has to leave for workers, and what it has to say when it does not (rule Q12)."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+
+from millpond.embedded.offsets import GroupOffsets
+from millpond.embedded.work_queues import WorkQueues
+
+_logger = logging.getLogger("millpond.embedded")
+
+
+class Needs:
+    """Who needs the records of one log. Made before the log is locked, since it takes other locks."""
+
+    def __init__(self, heads: Mapping[str, int], read_to: int) -> None:
+        """`heads`: the first message that each group of workers has not finished. `read_to`: the furthest
+        offset that a group of consumers has committed.
+        """
+        self._heads = heads
+        self._read_to = read_to
+
+    def is_needed(self, next_offset: int, _is_cut: bool) -> bool:
+        """See `IsNeeded` of the broker's retention."""
+        return any(head < next_offset for head in self._heads.values())
+
+    def removed(self, name: object, start: int, end: int) -> None:
+        """Say so if somebody may miss these records of the log `name`."""
+        for group, head in self._heads.items():
+            if max(head, start) < end:
+                _logger.warning(
+                    "retention_bytes has removed offsets %d to %d of %s, which group %s had not all finished",
+                    *(max(head, start), end - 1, name, group),
+                )
+        if not self._heads and (first := max(self._read_to, start)) < end:
+            _logger.warning(
+                "retention has removed %d records of %s that no consumer had committed and no worker had got",
+                *(end - first, name),
+            )
+
+
+def needs_of(work: WorkQueues, offsets: GroupOffsets) -> Callable[[int], Needs]:
+    """Return a function that tells who needs the records of a place at the time of its call."""
+
+    def needs(place: int) -> Needs:
+        read_to = max((committed.get(place, 0) for committed in offsets.groups().values()), default=0)
+        return Needs(work.heads(place), read_to)
+
+    return needs

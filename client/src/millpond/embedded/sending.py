@@ -1,0 +1,76 @@
+"""What a call asks for beside keys and values: a priority, a time to live, a time. See `lanes` for places."""
+
+from __future__ import annotations
+
+import time
+from datetime import datetime
+from typing import Final, NamedTuple
+
+from millpond._core.durations import Duration, delay_ms, ttl_ms
+from millpond._core.timestamps import milliseconds
+from millpond.embedded.lanes import SCHEDULED, place_of
+from millpond.wire.companions import EXPIRES, companion
+from millpond.wire.record import Headers
+from millpond.wire.schedules import AHEAD_MS_MAX
+
+DUE: Final = "due"
+"""Header of a message that waits: its time in ms since 1970, and its priority, with a space in between."""
+
+
+class Way(NamedTuple):
+    """What the records of one call have in common."""
+
+    place: int | None = None
+    """The log that takes them all; None: each goes to its partition."""
+    headers: Headers | None = None
+    priority: str = "normal"
+
+
+PLAIN: Final = Way()
+
+
+def at_once(priority: str | None, ttl: Duration | None) -> Way:
+    """The way of records that are delivered from now on. Raises TypeError and ValueError."""
+    if priority is None and ttl is None:
+        return PLAIN
+    priority = _checked(priority)
+    return Way(place_of(priority), None if ttl is None else Headers([_expiry(_now_ms(), ttl)]), priority)
+
+
+def later(
+    delay: Duration | None, at: int | datetime | None, priority: str | None, ttl: Duration | None
+) -> Way:
+    """The way of a record that waits for its time. Raises TypeError and ValueError."""
+    now_ms = _now_ms()
+    if delay is not None and at is None:
+        due_ms = now_ms + delay_ms(delay)
+    elif at is not None and delay is None:
+        due_ms = max(now_ms, milliseconds(at, "at"))
+    else:
+        raise TypeError("schedule() takes exactly one of delay= and at=")
+    if due_ms > now_ms + AHEAD_MS_MAX:
+        raise ValueError(f"{at if delay is None else delay} is more than ten years ahead")
+    priority = _checked(priority)
+    due = DUE, f"{due_ms} {priority}".encode()
+    return Way(SCHEDULED, Headers([due] if ttl is None else [due, _expiry(due_ms, ttl)]), priority)
+
+
+def has_expired(headers: Headers) -> bool:
+    """Whether a message with these headers is past its time to live."""
+    text = headers.get(EXPIRES)
+    return text is not None and int(text) <= _now_ms()
+
+
+def _checked(priority: str | None) -> str:
+    if priority is None:
+        return "normal"
+    companion("", priority)  # raises ValueError
+    return priority
+
+
+def _expiry(from_ms: int, ttl: Duration) -> tuple[str, bytes]:
+    return EXPIRES, str(from_ms + ttl_ms(ttl)).encode()
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000
