@@ -221,3 +221,12 @@ def answers(message):
     if message.value == b"crash":
         os._exit(9)
     return b"x" * 10_000_000 if message.value == b"much" else message.value.upper()
+
+
+def start_without_a_loop() -> None:
+    asyncio.run(asyncio.sleep(0))
+    TENANT.set("ann")
+
+
+def notes_its_tenant(message) -> None:
+    note(json.loads(message.value), "tenant", TENANT.get())

@@ -139,3 +139,11 @@ def test_a_thread_that_goes_on_after_its_time_limit_is_a_trouble_until_it_ends(p
         misbehaving.LET_GO.set()
         until(lambda: not worker.troubles())
     until(place.dead)
+
+
+@pytest.mark.parametrize("way", ["threads", "processes"])
+def test_on_start_of_a_plain_handler_is_on_no_loop_and_jobs_have_its_variables(place: Place, way) -> None:
+    job, options = place.send("good"), WAYS[way][1] | {"on_start": misbehaving.start_without_a_loop}
+    with place.running(misbehaving.notes_its_tenant, options):
+        until(lambda: place.notes("tenant"))
+    assert place.notes("tenant") == {job: ["ann"]}

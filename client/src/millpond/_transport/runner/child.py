@@ -29,7 +29,7 @@ from millpond._transport.runner import forks, running
 from millpond._transport.runner.failures import described
 from millpond._transport.runner.frames import READ_BYTES, Frames, Setup, frame
 from millpond._transport.runner.handlers import Handlers, Work
-from millpond._transport.runner.job import is_asynchronous
+from millpond._transport.runner.job import finished, is_asynchronous
 from millpond._transport.runner.waiters import Waiters
 from millpond.wire.errors import InvalidRequest
 from millpond.wire.record import NO_HEADERS
@@ -238,8 +238,10 @@ def main(descriptor: int) -> None:
         setup: Setup = found[0][0]
         sys.argv[:] = setup.main.pop("sys_argv")
         try:
-            functions = _Unpickler(setup.functions, setup.main).load()
-            run_to_end(partial(_Child(connection, frames, setup).run, *functions))
+            handler, arounds, on_start = _Unpickler(setup.functions, setup.main).load()
+            if on_start is not None and running.may_block(handler, on_start):
+                on_start = partial(finished, on_start())  # in the main thread, where it can handle signals
+            run_to_end(partial(_Child(connection, frames, setup).run, handler, arounds, on_start))
         except BaseException:  # the worker reports it
             connection.sendall(frame("unable", traceback.format_exc()))
             os._exit(1)

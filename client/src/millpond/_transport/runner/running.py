@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
+import threading
 from collections.abc import Callable
+from concurrent.futures import Future
+from contextvars import copy_context
 from typing import Any, Literal, TypedDict
 
 from millpond._transport.runner.handlers import Handlers, Pool, Reply, Source, Work
@@ -70,6 +74,35 @@ async def made(source: Source, work: Work) -> Handlers:
         from millpond._transport.runner.pool import ProcessHandlers  # noqa: PLC0415 - it loads multiprocessing
 
         return ProcessHandlers(source, work)
+    if work.on_start is not None and may_block(work.handler, work.on_start):
+        context, on_start = copy_context(), work.on_start
+        await finished(await _in_thread(lambda: context.run(on_start)))
+        return context.run(ThreadHandlers, source, work)  # jobs begin with the variables that it has set
     if work.on_start is not None:
         await finished(work.on_start())
     return (TaskHandlers if is_asynchronous(work.handler) else ThreadHandlers)(source, work)
+
+
+def may_block(handler: Handler, on_start: Callable[[], object]) -> bool:
+    """Whether `on_start` belongs to a program without asyncio, and so is not called on an event loop. It may
+    use a synchronous client or `asyncio.run` then, and take its time.
+    """
+    return not (is_asynchronous(handler) or is_asynchronous(on_start))
+
+
+async def _in_thread(function: Callable[[], object]) -> object:
+    """Unlike that of `asyncio.to_thread`, this thread does not keep an interrupted program from ending."""
+    ended: Future[tuple[object, BaseException | None]] = Future()
+    ended.set_running_or_notify_cancel()
+
+    def call() -> None:
+        try:
+            ended.set_result((function(), None))
+        except BaseException as error:  # raised in the task that waits
+            ended.set_result((None, error))
+
+    threading.Thread(target=call, name="millpond-on-start", daemon=True).start()
+    result, failure = await asyncio.wrap_future(ended)
+    if failure is not None:
+        raise failure
+    return result
