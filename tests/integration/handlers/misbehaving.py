@@ -230,3 +230,18 @@ def start_without_a_loop() -> None:
 
 def notes_its_tenant(message) -> None:
     note(json.loads(message.value), "tenant", TENANT.get())
+
+
+def crashes_late(message) -> None:
+    """A job "late" outlasts its time limit, and ends its process when told to. A good one waits there."""
+    job = json.loads(message.value)
+    if job["do"] == "late":
+        STARTED.append(job["id"])
+        note(job, "late")
+        while '"crash now"' not in Path(job["notes"]).read_text():
+            time.sleep(0.01)
+        os._exit(9)
+    if STARTED:
+        note(job, "beside")
+        LET_GO.wait()
+    _good(message, job)

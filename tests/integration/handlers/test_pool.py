@@ -15,6 +15,7 @@ import pytest
 
 from millpond.errors import RequestFailed, TransactionAborted
 from millpond.receipts import Received
+from tests.awake import awake
 from tests.integration.handlers import misbehaving
 from tests.integration.handlers.conftest import Place, until
 
@@ -47,6 +48,21 @@ def test_a_crash_costs_its_job_one_attempt_and_the_others_of_its_process_none(pl
         crash = place.send("crash")
         until(lambda: place.dead() and place.done().keys() == {*others})
     assert place.dead().keys() == {crash}
+
+
+def test_a_job_that_crashes_after_its_time_limit_costs_the_other_of_its_process_nothing(
+    place: Place, tmp_path: Path
+) -> None:
+    late = place.send("late")
+    with place.running(misbehaving.crashes_late, POOL | {"processes": 1}, concurrency=2, time_limit=6):
+        until(lambda: place.notes("late"))
+        half_way = awake() + 3  # so that the time of the other is not over at the crash
+        until(lambda: awake() > half_way)
+        good = place.send("good")
+        until(place.dead)
+        misbehaving.note({"id": late, "notes": tmp_path / "notes"}, "crash now")
+        until(lambda: good in place.done().keys() | place.dead().keys())
+    assert place.dead().keys() == {late}
 
 
 def test_a_handler_in_a_process_has_the_whole_message_and_can_wait_for_its_outcome(place: Place) -> None:

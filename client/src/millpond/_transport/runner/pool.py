@@ -60,6 +60,8 @@ class _Child:
         self.is_retired = False
         """It gets no more jobs, and another has taken its place."""
         self.has_hung_jobs = False
+        self.strays: set[int] = set()
+        """Jobs that have failed at their time limit, and still run while the others end."""
         self.unable = ""
         self.pongs: dict[int, asyncio.Event] = {}
 
@@ -128,13 +130,13 @@ class ProcessHandlers(Handlers):
             message = job.message
             assert message is not None, "a job has one"
             self._leave(job)
-            if len(jobs) > 1:
+            if len(jobs) + len(child.strays) > 1:
                 self._suspects.extend([message] if message.outcome is None else [])
             elif job.overdue is not None:
                 self._fail_soon(message, self._overtime())
             else:
                 self._fail_soon(message, ChildProcessError(f"the handler's process {how}"))
-        if child.is_ready and len(jobs) != 1 and (jobs or not child.is_retired):
+        if child.is_ready and len(jobs) + len(child.strays) != 1 and (jobs or not child.is_retired):
             _log.warning("a process of the pool %s, with %d jobs; another takes its place", how, len(jobs))
         if not child.is_retired:
             self._start_child()
@@ -204,6 +206,7 @@ class ProcessHandlers(Handlers):
                     _settle(job.message, Verdict(verdict), delay, reason)
                     self._end_if_over(child, job)
             case "ended", (number, memory_bytes):
+                child.strays.discard(number)
                 if (job := child.jobs.get(number)) is not None:
                     job.has_ended = True
                     if memory_bytes > (self._pool.memory_bytes_max or math.inf):
@@ -276,6 +279,7 @@ class ProcessHandlers(Handlers):
         self._retire(child)
         if pong.is_set():
             self._fail_soon(message, self._overtime())
+            child.strays.add(job.number)
             self._end(child, job)
         else:
             self._kill(child)
