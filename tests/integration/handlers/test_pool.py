@@ -183,3 +183,30 @@ async def test_an_outcome_that_comes_too_late_is_logged(millpond_cluster, millpo
             again[0].ack()
     (line,) = [each.getMessage() for each in caplog.records if "lease" in each.getMessage()]
     assert f"message {second.id} was lost" in line
+
+
+LEAVES_A_PROCESS = """
+import ctypes, os, subprocess, sys
+from millpond import embedded
+
+def handle(message):
+    subprocess.Popen(["sleep", "100"])
+    os.kill(os.getpid() if sys.argv[1] == "job" else os.getppid(), 9)
+    ctypes.PyDLL(None).sleep(100)
+
+if __name__ == "__main__":
+    with embedded.open("queue") as queue, queue.worker("g", retries=[]) as worker:
+        queue.produce(None, b"")
+        worker.run(handle, run_in="process")
+"""
+
+
+@pytest.mark.parametrize("killed", ["job", "worker"])
+def test_what_a_job_has_started_ends_with_its_process_and_with_the_worker(tmp_path: Path, killed) -> None:
+    (tmp_path / "program.py").write_text(LEAVES_A_PROCESS)
+    words = [sys.executable, "program.py", killed]
+    with subprocess.Popen(words, cwd=tmp_path, stderr=subprocess.PIPE) as program:
+        if killed == "job":
+            assert any(b"SIGKILL" in line for line in program.stderr)
+            program.terminate()
+        program.communicate(timeout=50)  # until no process has the pipe any more

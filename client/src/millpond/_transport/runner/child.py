@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import io
 import multiprocessing.spawn
 import os
@@ -20,7 +19,7 @@ from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from millpond._core.receipts import Receipt
 from millpond._core.worker.messages import Message, reason_of, reply_of
@@ -33,8 +32,6 @@ from millpond._transport.runner.job import finished, is_asynchronous
 from millpond._transport.runner.waiters import Waiters
 from millpond.wire.errors import InvalidRequest
 from millpond.wire.record import NO_HEADERS
-
-_PR_SET_PDEATHSIG: Final = 1
 
 
 class _Message(Message[Any, Any]):
@@ -221,13 +218,20 @@ def _stay(_number: int, _frame: object) -> None:
     """A supervisor may signal all processes of a service. The worker ends this one, after its jobs."""
 
 
-def main(descriptor: int) -> None:
-    """Serve the worker at the other end of this socket."""
+def main(descriptor: int, lifeline: int) -> None:
+    """Serve the worker at the other end of the first socket. While this process has the second one, the
+    worker's death kills it, with what its jobs have started.
+    """
     signal.signal(signal.SIGTERM, _stay)
     signal.signal(signal.SIGINT, _stay)
-    with suppress(OSError, AttributeError):  # on Linux, a job that holds the interpreter ends with the worker
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    with socket.socket(fileno=descriptor) as connection, forks.guarded(), forks.private(connection):
+    os.set_inheritable(lifeline, False)
+    with (
+        socket.socket(fileno=descriptor) as connection,
+        socket.socket(fileno=lifeline) as line,
+        forks.guarded(),
+        forks.private(connection),
+        forks.private(line),
+    ):
         connection.set_inheritable(False)
         connection.setblocking(True)
         frames, found = Frames(), list[tuple[Any, ...]]()

@@ -6,6 +6,7 @@ It is a new interpreter, not a fork: gRPC's threads would be missing in one, and
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import json
 import multiprocessing.spawn
 import os
@@ -15,7 +16,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, suppress
 from typing import Any, Final, Self
 
 from millpond._transport.runner import forks
@@ -30,7 +31,8 @@ REAP_S: Final = 0.005
 
 _PROGRAM: Final = (
     "import json, sys; sys.path[:] = json.loads(sys.argv[2]);"
-    "from millpond._transport.runner.child import main; main(int(sys.argv[1]))"
+    "from millpond._transport.runner.child import main; "
+    "main(int(sys.argv[1]), int(sys.argv[3]))"
 )
 _OF_MAIN: Final = ("sys_argv", "init_main_from_name", "init_main_from_path")
 
@@ -71,16 +73,21 @@ class Process:
     async def started(cls, setup: Setup) -> AsyncIterator[Self]:
         """A process, which is gone after the block. Raises OSError."""
         ours, theirs = socket.socketpair()
-        with ours, forks.private(ours):
+        with ours, forks.private(ours), ExitStack() as stack:
             with theirs:
+                held, lifeline = map(stack.enter_context, socket.socketpair())
+                stack.enter_context(forks.private(held))
+                given = str(theirs.fileno()), json.dumps([*map(str, sys.path)]), str(lifeline.fileno())
                 process = subprocess.Popen(  # noqa: S603, ASYNC220 - this very interpreter; it does not wait
-                    [sys.executable, "-c", _PROGRAM, str(theirs.fileno()), json.dumps([*map(str, sys.path)])],
+                    [sys.executable, "-c", _PROGRAM, *given],
                     stdin=subprocess.DEVNULL,
-                    pass_fds=(theirs.fileno(),),
+                    pass_fds=(theirs.fileno(), lifeline.fileno()),
                     process_group=0,  # Ctrl-C reaches only the worker, and a kill what a job has started
                 )
             writer = None
             try:
+                with lifeline:
+                    _kill_at_close(lifeline, process.pid)
                 reader, writer = await asyncio.open_unix_connection(sock=ours, limit=READ_BYTES)
                 made = cls(process, reader, writer)
                 made.send(setup)
@@ -129,15 +136,28 @@ class Process:
                 while data := await self._reader.read(READ_BYTES):
                     for items in frames.add(data):
                         hear(items)
+            was_told_to_end = self._kill_at is not None
             self.end()
             while (status := self._process.poll()) is None:  # noqa: ASYNC110 - it is ending, or is killed
                 await asyncio.sleep(REAP_S)
         finally:
             looking.cancel()
+        if not was_told_to_end:  # what its jobs have started would go on beside their next attempts
+            _kill(self._process)
         if status >= 0:
             return f"ended with status {status}"
         names = {each.value: each.name for each in signal.Signals}
         return f"was killed by {names.get(-status, f'signal {-status}')}"
+
+
+def _kill_at_close(lifeline: socket.socket, group: int) -> None:
+    """Have Linux kill a group of processes when the other end of this socket is closed, as by the worker's
+    death. That also ends a job that holds the interpreter. Nothing is ever sent through the socket.
+    """
+    with suppress(OSError, AttributeError):
+        fcntl.fcntl(lifeline, fcntl.F_SETSIG, signal.SIGKILL)
+        fcntl.fcntl(lifeline, fcntl.F_SETOWN, -group)
+        fcntl.fcntl(lifeline, fcntl.F_SETFL, fcntl.fcntl(lifeline, fcntl.F_GETFL) | os.O_ASYNC)
 
 
 def _kill(process: subprocess.Popen[bytes]) -> None:
