@@ -74,13 +74,14 @@ def test_failures_are_logged_and_hooks_see_them_but_cannot_hide_them(place: Plac
     assert "misbehaving.py" in caplog.text
 
 
-def test_each_job_can_have_a_line_in_the_log(place: Place, caplog) -> None:
+@pytest.mark.parametrize("way", ["threads", "processes"])
+def test_each_job_can_have_a_line_in_the_log(place: Place, way, caplog) -> None:
     caplog.set_level(logging.INFO, "millpond.jobs")
     for do in ("good", "raise", "twice"):
         place.send(do)
-    with place.running(misbehaving.plain, {"log_jobs": True}):
+    with place.running(misbehaving.plain, WAYS[way][1] | {"log_jobs": True}):
         until(lambda: len(place.dead()) == 2)
-    lines = [each.getMessage() for each in caplog.records if each.name == "millpond.jobs"]
+    lines = sorted(each.getMessage() for each in caplog.records if each.name == "millpond.jobs")
     assert [line.split(" ", 2)[2].partition(" after")[0] for line in lines] == [
         "is done",
         "has failed",

@@ -65,6 +65,8 @@ class Pool:
     """A process is replaced after this many messages."""
     memory_bytes_max: int | None = None
     """And after one with which it has grown beyond this."""
+    logs_jobs: bool = False
+    """The worker writes these lines: it has the program's logging, and outlives a crash."""
 
 
 @dataclass(frozen=True, slots=True)

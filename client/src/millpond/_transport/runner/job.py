@@ -98,15 +98,19 @@ def call_surrounded(call: Handler, arounds: Sequence[Around], message: Message[A
 @contextmanager
 def logged(message: Message[Any, Any]) -> Iterator[None]:
     """A hook that logs a line for each job."""
-    began, what = time.monotonic(), "has failed"
+    began, has_failed = time.monotonic(), True
     try:
         yield
-        what = "is done"
+        has_failed = False
     finally:
-        said = {Verdict.NACK: "has failed", Verdict.REJECT: "was rejected", Verdict.RELEASE: "was released"}
-        what = what if message.outcome is None else said.get(message.outcome, what)
-        seconds = time.monotonic() - began
-        JOBS_LOG.info("message %s %s after %.3f s, at attempt %d", message.id, what, seconds, message.attempt)
+        log_job(message, time.monotonic() - began, has_failed=has_failed)
+
+
+def log_job(message: Message[Any, Any], seconds: float, *, has_failed: bool) -> None:
+    """The line of a job that has ended."""
+    said = {Verdict.NACK: "has failed", Verdict.REJECT: "was rejected", Verdict.RELEASE: "was released"}
+    what = said.get(message.outcome or Verdict.ACK, "has failed" if has_failed else "is done")
+    JOBS_LOG.info("message %s %s after %.3f s, at attempt %d", message.id, what, seconds, message.attempt)
 
 
 def is_from_signal(error: BaseException) -> bool:

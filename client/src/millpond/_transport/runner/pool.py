@@ -19,6 +19,7 @@ from typing import Any, Final
 from millpond._core.worker.messages import Message, RemoteFailure, Verdict
 from millpond._transport.runner.failures import Described, Failures
 from millpond._transport.runner.handlers import Handlers, Slot, Source, Work
+from millpond._transport.runner.job import log_job
 from millpond._transport.runner.spawning import Process, setup_of
 from millpond.wire.errors import InvalidConfig, InvalidRequest, LeaseLost, MillpondError
 
@@ -42,6 +43,8 @@ class _Job(Slot):
     number: int = 0
     has_ended: bool = False
     """Its handler has returned. The outcome follows."""
+    has_failed: bool = False
+    """Whatever its outcome says: a request that has failed is acknowledged with its reply."""
 
 
 class _Child:
@@ -131,11 +134,14 @@ class ProcessHandlers(Handlers):
             assert message is not None, "a job has one"
             self._leave(job)
             if len(jobs) + len(child.strays) > 1:
-                self._suspects.extend([message] if message.outcome is None else [])
+                if message.outcome is None:
+                    self._suspects.append(message)
+                    continue
             elif job.overdue is not None:
                 self._fail_soon(message, self._overtime())
             else:
                 self._fail_soon(message, ChildProcessError(f"the handler's process {how}"))
+            self._log_job(job)
         if child.is_ready and len(jobs) + len(child.strays) != 1 and (jobs or not child.is_retired):
             _log.warning("a process of the pool %s, with %d jobs; another takes its place", how, len(jobs))
         if not child.is_retired:
@@ -236,9 +242,15 @@ class ProcessHandlers(Handlers):
         if len(child.earlier) > min(SETTLED_MAX, 2 * self._each):
             del child.earlier[next(iter(child.earlier))]
         self._leave(job)
+        self._log_job(job)
         if child.is_retired:
             self._retire(child)
         self.progress()
+
+    def _log_job(self, job: _Job) -> None:
+        if self._pool.logs_jobs and (message := job.message) is not None:
+            has_failed = job.has_failed or message.outcome is None
+            log_job(message, self._loop.time() - job.began, has_failed=has_failed)
 
     async def _serve(self, child: _Child, question: int, number: int, reply: list[Any]) -> None:
         """Send a reply for a process, or wait until an outcome is durable."""
@@ -251,6 +263,8 @@ class ProcessHandlers(Handlers):
                 await message.lease.settled(message)
             elif self._work.reply is not None:
                 value, reason = reply
+                if job is not None:
+                    job.has_failed = reason is not None
                 await self._work.reply(message, value, None if reason is None else RemoteFailure(reason))
         except MillpondError as failed:
             error = failed

@@ -63,8 +63,9 @@ def work_of(
             raise InvalidConfig(key=name, reason=f"must be a whole number of at least 1, not {number!r}")
     if processes is not None and processes > concurrency:
         raise InvalidConfig(key="processes", reason=f"is more than the worker's concurrency, {concurrency}")
-    pool = None if run_in is None else Pool(processes or concurrency, max_jobs, max_memory)
-    arounds = (*own_arounds, *([logged] if log_jobs else []), *([] if around is None else [around]))
+    pool = None if run_in is None else Pool(processes or concurrency, max_jobs, max_memory, log_jobs)
+    logs = [logged] if log_jobs and pool is None else []
+    arounds = (*own_arounds, *logs, *([] if around is None else [around]))
     return Work(handler, concurrency, limit_s, reply, arounds, on_start, pool)
 
 
