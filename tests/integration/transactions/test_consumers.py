@@ -434,3 +434,27 @@ async def test_what_on_revoke_writes_of_pending_records_does_not_count_twice(
                 await consumer.close()
         assert await numbers(client, names.target) == (inputs if adds_offsets else [])
         assert await committed(client, names.name) == (4 if adds_offsets else 0)
+
+
+@pytest.mark.parametrize(
+    "read", [lambda source: source.poll(timeout=60), lambda source: next(source.batches())]
+)
+async def test_records_that_an_interrupt_keeps_from_the_program_come_again_without_a_group(
+    millpond_cluster, client, names, monkeypatch, read
+) -> None:
+    await fill(client, names.source, 5)
+    wait = LoopThread.wait
+
+    def too_late(*given) -> None:
+        monkeypatch.setattr(LoopThread, "wait", wait)
+        wait(*given)
+        raise KeyboardInterrupt
+
+    def program() -> int:
+        with millpond_cluster.sync_client() as sync, sync.consumer(names.source, stop="end") as source:
+            monkeypatch.setattr(LoopThread, "wait", too_late)
+            with pytest.raises(KeyboardInterrupt):
+                read(source)
+            return len(list(source))
+
+    assert await asyncio.to_thread(program) == 5

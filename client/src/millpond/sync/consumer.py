@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Coroutine, Iterator, Mapping
+from contextlib import suppress
 from datetime import datetime
 from functools import partial
 from typing import Any, Generic, Literal, Self, TypeVar
@@ -14,7 +15,7 @@ from millpond._transport.consumer.callbacks import CallbacksDue
 from millpond._transport.loop_thread import LoopThread
 from millpond.group_consumer import GroupConsumer
 from millpond.sync.closing import Closing
-from millpond.wire.errors import InvalidRequest
+from millpond.wire.errors import InvalidRequest, MillpondError
 from millpond.wire.record import Record, TopicPartition
 
 K = TypeVar("K")
@@ -57,24 +58,30 @@ class Consumer(Closing, Generic[K, V]):
 
     def _take(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """As `_read`, for a call that returns records. If an interrupt comes too late to cancel it, the
-        program never gets them: a group must not count them as finished.
+        program never gets them: they come again, and a group must not count them as finished.
         """
-        inner, has_records = self._inner, False
+        inner = self._inner
+        taken: Any = None
 
         async def noting() -> T:
-            nonlocal has_records
-            found = await work()
-            has_records = bool(found)
+            nonlocal taken
+            taken = found = await work()
             return found
 
         async def put_back() -> None:
-            if has_records and isinstance(inner, GroupConsumer) and not inner._closed:  # noqa: SLF001 - one consumer with two surfaces
+            if not taken or inner._closed:  # noqa: SLF001 - one consumer with two surfaces
+                return
+            if isinstance(inner, GroupConsumer):
                 inner._put_back()  # noqa: SLF001 - likewise
+                return
+            for (topic, partition), offset in _first_offsets(taken).items():
+                with suppress(MillpondError):  # its topic was deleted, which the next call says
+                    await inner.seek(topic, partition, offset=offset)
 
         try:
             return self._read(noting)
         except BaseException as error:  # whatever a signal handler raises; re-raised
-            if has_records or not isinstance(error, Exception):
+            if taken or not isinstance(error, Exception):
                 self._thread.finish(put_back)
             raise
 
@@ -183,3 +190,9 @@ class Consumer(Closing, Generic[K, V]):
     def close(self, timeout: float | None = None) -> None:
         """End its streams and tasks, within `timeout` seconds if given. Closing again does nothing."""
         self._end(lambda: self._inner.close(timeout))
+
+
+def _first_offsets(taken: list[Record[Any, Any]] | RecordBatch[Any, Any]) -> dict[tuple[str, int], int]:
+    if isinstance(taken, RecordBatch):
+        return {(taken.topic, taken.partition): taken.offsets[0]}
+    return {(each.topic, each.partition): each.offset for each in reversed(taken)}
