@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -59,3 +60,37 @@ async def test_a_transaction_is_whole_in_a_backup_during_which_its_topic_grows(
             await restore(client, store, topics=[topic])
         async with client.consumer(topic, stop="end") as consumer:
             assert sorted([record.value async for record in consumer]) == [b"Ann -5", b"Bob +5"]
+
+
+@pytest.fixture
+def own_cluster() -> Iterator[LocalCluster]:
+    """One without what other tests have left."""
+    with LocalCluster() as cluster:
+        yield cluster
+
+
+@pytest.mark.parametrize("is_all", [True, False])
+async def test_a_transaction_is_whole_in_a_backup_during_which_one_of_its_topics_is_created(
+    own_cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_all: bool
+) -> None:
+    """A backup of some topics gets their new companions."""
+    topic, find_cut = "payments", writing.find_cut
+    async with own_cluster.client() as client:
+        await client.admin.create_topic(topic, partitions=1)
+
+        async def after_creation(*arguments):
+            monkeypatch.setattr(writing, "find_cut", find_cut)
+            await client.admin.create_topic(f"{topic}-new", partitions=1)
+            async with client.producer(transactional_id=topic) as producer, producer.transaction():
+                await producer.send(topic, b"Ann -5")
+                await producer.send(topic, b"Cy +2", priority="high")
+                await producer.send(f"{topic}-new", b"Bob +3")
+            return await find_cut(*arguments)
+
+        monkeypatch.setattr(writing, "find_cut", after_creation)
+        async with opened(str(tmp_path / "backup"), is_new=True) as store:
+            saved = await back_up(client, store, topics=[] if is_all else [topic])
+            snapshot = await writing.read_snapshot(store, saved.id)
+    copied = {name for name, copy in snapshot.topics.items() if any(each.pieces for each in copy.partitions)}
+    assert {topic, f"{topic}.high"} <= copied
+    assert (f"{topic}-new" in copied) == is_all

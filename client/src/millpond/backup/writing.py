@@ -2,15 +2,15 @@
 
 What groups and queues have committed is read first, then where the logs end, and then the records up to
 there. So no position of a snapshot lies past its records. Only what earlier snapshots lack is copied, and a
-run that was interrupted goes on where it was. If compaction passes an end meanwhile, all of this is done
-again, for what has come since (rule 25).
+run that was interrupted goes on where it was. If a topic is created, or compaction passes an end meanwhile,
+all of this is done again, for what has come since (rule 25).
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime
@@ -19,9 +19,8 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from crc32c import crc32c
 
-from millpond._core.backup.planning import durable, lacking, merged, usable
+from millpond._core.backup.planning import durable, lacking, merged, usable, within
 from millpond._core.backup.snapshot import (
-    GroupPosition,
     PartitionCopy,
     Piece,
     QueueProgress,
@@ -224,7 +223,7 @@ class _Run:
         connection = self._connection
         stored = await calls.read_metadata(connection, connection.deadline(None))
         self._topics = self._chosen(stored.topics, topics)
-        new_records = rounds = 0
+        new_records, rounds, has_begun = 0, 0, False
         while True:
             rounds += 1
             # In this order: see the module.
@@ -232,16 +231,22 @@ class _Run:
             queues = await self._read_queues(stored.requests.get("queues", ()))
             scheduled, waiting = ((), 0) if is_dry else await self._read_scheduled()
             cut = await self._cut()
+            if not is_dry and (later := await self._take_new_topics()) is not None:
+                if rounds >= ROUNDS_MAX:
+                    raise BrokerNotReady(reason="topics are created faster than the backup finds their ends")
+                stored = later
+                continue
             wanted = self._plan(cut, before, files)
             new_records += sum(max(0, each.end - each.copy.end) for each in wanted.values())
             if is_dry:
                 break
-            if rounds == 1:
+            if not has_begun:
+                has_begun = True
                 self._progress.begin(new_records)
             await self._copy_all(wanted, cut)
             if not cut.is_spoilt:
                 break
-            if rounds == ROUNDS_MAX:
+            if rounds >= ROUNDS_MAX:
                 await self._save_progress()
                 raise BrokerNotReady(
                     reason="topics are compacted or trimmed faster than the backup reads them"
@@ -255,7 +260,7 @@ class _Run:
         ends = {key: each.end for key, each in wanted.items()}
         snapshot = replace(
             self._snapshot(stored.cluster, self._copies),
-            groups=dict(self._within(positions, ends)),
+            groups=dict(within(positions, ends, self._notes.append)),
             queues=tuple(each for each in queues if each.topic in self._topics),
             scheduled=scheduled,
             requests=requests,
@@ -313,9 +318,24 @@ class _Run:
             together = {one for name in names for one in (*lanes(name, known), *dead_letters(name, known))}
             chosen = {name: topic for name, topic in found.items() if name in together}
         restoring = [name for name, topic in chosen.items() if "restoring" in topic.request.get("config", {})]
-        if restoring:
-            self._notes.append(f"left out, because they are being restored: {', '.join(restoring)}")
+        note = f"left out, because they are being restored: {', '.join(restoring)}"
+        if restoring and note not in self._notes:
+            self._notes.append(note)
         return {name: topic for name, topic in chosen.items() if name in known and name not in restoring}
+
+    async def _take_new_topics(self) -> calls.Stored | None:
+        """Add the topics that were created meanwhile, since a transaction before the cut may have written to
+        them. If there are any, return the metadata that has them.
+        """
+        now = await calls.read_metadata(self._connection, self._connection.deadline(None))
+        self._leave_out_deleted()
+        names = [name for name in self._choice if name in self._topics and name in now.topics]
+        chosen = self._chosen(now.topics, names) if names or not self._choice else {}
+        if not (new := {name: topic for name, topic in chosen.items() if name not in self._topics}):
+            return None
+        self._copies = {key: copy for key, copy in self._copies.items() if key.topic not in new}
+        self._topics = {**self._topics, **new}
+        return now
 
     def _leave_out_deleted(self) -> bool:
         """Leave out the topics that were deleted since this run began. Return whether there are any."""
@@ -412,22 +432,6 @@ class _Run:
             )
             wanted[key] = _Wanted(copy, answer.high_watermark)
         return wanted
-
-    def _within(
-        self, groups: Mapping[str, Sequence[GroupPosition]], ends: Mapping[TopicPartition, int]
-    ) -> Iterator[tuple[str, tuple[GroupPosition, ...]]]:
-        """Leave out positions in other topics. After an unclean election, one may lie past the records."""
-        for group, positions in groups.items():
-            found = [each for each in positions if (each.topic, each.partition) in ends]
-            for at, position in enumerate(found):
-                end = ends[TopicPartition(position.topic, position.partition)]
-                if position.next_offset > end:
-                    self._notes.append(
-                        f"{position.topic}-{position.partition} has lost records that {group} had read"
-                    )
-                    found[at] = position._replace(next_offset=end)
-            if found:
-                yield group, tuple(found)
 
     # --- copying --------------------------------------------------------------------------------------
 

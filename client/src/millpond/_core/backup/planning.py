@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import takewhile
 
-from millpond._core.backup.snapshot import PartitionCopy, Snapshot, TopicCopy
+from millpond._core.backup.snapshot import GroupPosition, PartitionCopy, Snapshot, TopicCopy
+from millpond.wire.record import TopicPartition
 
 
 def usable(
@@ -67,3 +68,20 @@ def merged(found: Iterable[Snapshot]) -> dict[str, TopicCopy]:
                 topic = TopicCopy(id=topic.id, request=topic.request, partitions=(*longer, *rest))  # noqa: PLW2901 - of both
             copies[topic.id] = topic
     return copies
+
+
+def within(
+    groups: Mapping[str, Sequence[GroupPosition]],
+    ends: Mapping[TopicPartition, int],
+    note: Callable[[str], None],
+) -> Iterator[tuple[str, tuple[GroupPosition, ...]]]:
+    """Leave out positions in other topics. After an unclean election, one may lie past the records."""
+    for group, positions in groups.items():
+        found = [each for each in positions if (each.topic, each.partition) in ends]
+        for at, position in enumerate(found):
+            end = ends[TopicPartition(position.topic, position.partition)]
+            if position.next_offset > end:
+                note(f"{position.topic}-{position.partition} has lost records that {group} had read")
+                found[at] = position._replace(next_offset=end)
+        if found:
+            yield group, tuple(found)
