@@ -18,6 +18,7 @@ PUBLIC = [
     "Client",
     "Consumer",
     "Delivery",
+    "Duration",
     "Headers",
     "Message",
     "Producer",

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from millpond import errors as errors
     from millpond import sync as sync
     from millpond._core.consumer.record_batch import RecordBatch
+    from millpond._core.durations import Duration
     from millpond._core.serdes import Serde, SerdeContext
     from millpond.changes import Changes
     from millpond.client import Client, connect
@@ -33,6 +34,7 @@ __all__ = [
     "Client",
     "Consumer",
     "Delivery",
+    "Duration",
     "Headers",
     "Message",
     "Producer",
@@ -57,6 +59,7 @@ _AT_FIRST_USE = {
     "Client": "millpond.client",
     "Consumer": "millpond.consumer",
     "Delivery": "millpond.producer",
+    "Duration": "millpond._core.durations",
     "Message": "millpond.worker",
     "Producer": "millpond.producer",
     "RecordBatch": "millpond._core.consumer.record_batch",

@@ -7,6 +7,7 @@ from dataclasses import asdict, dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
+from millpond._core.durations import Duration, in_seconds
 from millpond._transport.admin import access as calls
 from millpond._transport.connection import Connection
 from millpond.wire.credentials import (
@@ -67,13 +68,13 @@ class AccessAdmin:
 
     _connection: Connection
 
-    async def identify(self, *, timeout: float | None = None) -> Identity:
+    async def identify(self, *, timeout: Duration | None = None) -> Identity:
         """Return who the brokers take this client for."""
         found = await calls.identify(self._connection, self._connection.deadline(timeout))
         return Identity(name=found.name, kind=found.kind, roles=tuple(found.roles), tenant=found.tenant)
 
     async def create_token(
-        self, name: str, *, expires_in: float | None = None, timeout: float | None = None
+        self, name: str, *, expires_in: Duration | None = None, timeout: Duration | None = None
     ) -> str:
         """Make a token for the program or person `name`, and return it. Nobody can see it again: brokers keep
         only a hash.
@@ -82,6 +83,7 @@ class AccessAdmin:
         another. Raises InvalidRequest for a name that is not 1 to 100 of the characters a-z A-Z 0-9 @ . _ +
         -.
         """
+        expires_in = in_seconds(expires_in)
         if expires_in is not None and not 0 < expires_in <= LIFETIME_S_MAX:
             raise InvalidRequest(
                 reason=f"expires_in must be more than 0 and at most {LIFETIME_S_MAX} seconds"
@@ -95,7 +97,7 @@ class AccessAdmin:
         )
         return token
 
-    async def list_tokens(self, *, timeout: float | None = None) -> list[TokenListing]:
+    async def list_tokens(self, *, timeout: Duration | None = None) -> list[TokenListing]:
         """List all tokens by name, also those that have expired in the last 30 days."""
         found = await calls.list_tokens(self._connection, self._connection.deadline(timeout))
         tokens = [
@@ -109,34 +111,34 @@ class AccessAdmin:
         ]
         return sorted(tokens, key=lambda token: (token.name, token.created))
 
-    async def revoke_token(self, token: str, *, timeout: float | None = None) -> None:
+    async def revoke_token(self, token: str, *, timeout: Duration | None = None) -> None:
         """Revoke a token, given as a whole or by its id. Within three seconds every broker refuses it, and
         has ended what it had opened. Raises InvalidRequest if there is none.
         """
         token_id = token_id_of(token) or token
         await calls.revoke_token(self._connection, token_id, self._connection.deadline(timeout))
 
-    async def create_user(self, name: str, password: str, *, timeout: float | None = None) -> None:
+    async def create_user(self, name: str, password: str, *, timeout: Duration | None = None) -> None:
         """Add a user who signs in with a password. Brokers get only what they need to verify it.
 
         Raises InvalidRequest if there is a user of that name, or the name or password is not allowed.
         """
         await self._set_user(name, password, timeout, exists=False)
 
-    async def set_password(self, name: str, password: str, *, timeout: float | None = None) -> None:
+    async def set_password(self, name: str, password: str, *, timeout: Duration | None = None) -> None:
         """Change the password of a user. What was opened with the old one ends. Raises InvalidRequest."""
         await self._set_user(name, password, timeout, exists=True)
 
-    async def _set_user(self, name: str, password: str, timeout: float | None, *, exists: bool) -> None:
+    async def _set_user(self, name: str, password: str, timeout: Duration | None, *, exists: bool) -> None:
         deadline = self._connection.deadline(timeout)
         verifier = verifier_of(password, secrets.token_bytes(SALT_BYTES))
         await calls.set_user(self._connection, name, verifier, deadline, exists=exists)
 
-    async def list_users(self, *, timeout: float | None = None) -> list[str]:
+    async def list_users(self, *, timeout: Duration | None = None) -> list[str]:
         """List the names of all users with passwords."""
         return await calls.list_users(self._connection, self._connection.deadline(timeout))
 
-    async def delete_user(self, name: str, *, timeout: float | None = None) -> None:
+    async def delete_user(self, name: str, *, timeout: Duration | None = None) -> None:
         """Remove a user. What they had opened ends. Raises InvalidRequest if there is none."""
         await calls.delete_user(self._connection, name, self._connection.deadline(timeout))
 

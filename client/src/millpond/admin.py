@@ -13,6 +13,7 @@ from datetime import datetime
 from typing import Any, Final, Literal
 
 from millpond._core.cluster_view import BrokerView, PartitionView, TopicView
+from millpond._core.durations import Duration
 from millpond._core.retry import Deadline
 from millpond._core.timestamps import milliseconds
 from millpond._transport.admin import status as surveys
@@ -172,7 +173,7 @@ class Admin(
         min_insync: int | None = None,
         config: Mapping[str, Any] | None = None,
         exist_ok: bool = False,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> TopicDescription:
         """Create a topic. This client can produce to it as soon as the call returns.
 
@@ -207,16 +208,16 @@ class Admin(
             return await self._describe(name, deadline)
         return _description(topic)
 
-    async def delete_topic(self, name: str, *, timeout: float | None = None) -> None:
+    async def delete_topic(self, name: str, *, timeout: Duration | None = None) -> None:
         """Delete a topic and all its records. Raises UnknownTopic."""
         await calls.delete_topic(self._connection, name, self._connection.deadline(timeout))
 
-    async def describe_topic(self, name: str, *, timeout: float | None = None) -> TopicDescription:
+    async def describe_topic(self, name: str, *, timeout: Duration | None = None) -> TopicDescription:
         """Describe one topic, with the log offsets that the partition leaders report. Raises UnknownTopic."""
         return await self._describe(name, self._connection.deadline(timeout))
 
     async def list_topics(
-        self, *, internal: bool = False, timeout: float | None = None
+        self, *, internal: bool = False, timeout: Duration | None = None
     ) -> list[TopicDescription]:
         """Describe all topics, sorted by name, without log offsets. `internal` includes internal topics."""
         topics = await calls.describe(self._connection, (), self._connection.deadline(timeout))
@@ -230,7 +231,7 @@ class Admin(
         config: Mapping[str, Any] | None = None,
         unset: Iterable[str] = (),
         min_insync: int | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> TopicDescription:
         """Add partitions, change settings, and reset the settings in `unset` to their defaults.
 
@@ -260,7 +261,7 @@ class Admin(
         *,
         before: int | datetime | Literal["end"],
         partition: int | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> dict[int, int]:
         """Delete the records before an offset, a time or the end, in one partition or in all.
 
@@ -285,7 +286,7 @@ class Admin(
         *,
         dry_run: bool = False,
         partition: int | None = None,
-        timeout: float = COMPACTION_S_MAX,
+        timeout: Duration = COMPACTION_S_MAX,
     ) -> dict[int, CompactedPartition]:
         """Compact a topic now, in one partition or in all, and return what was removed from each.
 
@@ -305,7 +306,7 @@ class Admin(
         replicas: Mapping[int, Sequence[int]],
         *,
         wait: bool = False,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> TopicDescription:
         """Move partitions to other brokers.
 
@@ -329,7 +330,7 @@ class Admin(
         *,
         partitions: Sequence[int] | None = None,
         unclean: bool = False,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> dict[TopicPartition, int]:
         """Return partitions of one topic, or of all, to their preferred leaders.
 
@@ -351,7 +352,7 @@ class Admin(
         )
 
     async def drain(
-        self, broker: int, *, timeout: float | None = None
+        self, broker: int, *, timeout: Duration | None = None
     ) -> tuple[dict[TopicPartition, int], dict[TopicPartition, int]]:
         """Move partition leadership away from a broker before maintenance. The broker remains a follower.
 
@@ -361,7 +362,7 @@ class Admin(
         """
         return await calls.drain(self._connection, broker, self._connection.deadline(timeout))
 
-    async def add_voter(self, broker: int, *, timeout: float | None = None) -> tuple[int, ...]:
+    async def add_voter(self, broker: int, *, timeout: Duration | None = None) -> tuple[int, ...]:
         """Make a member of the cluster a voter on its metadata, and return the ids of all voters.
 
         Voters are added one at a time. Adding a voter again changes nothing. Raises InvalidRequest if the
@@ -371,7 +372,7 @@ class Admin(
             self._connection, "AddVoter", broker, self._connection.deadline(timeout)
         )
 
-    async def remove_voter(self, broker: int, *, timeout: float | None = None) -> tuple[int, ...]:
+    async def remove_voter(self, broker: int, *, timeout: Duration | None = None) -> tuple[int, ...]:
         """Remove a voter, running or not, and return the ids of the remaining voters.
 
         The broker can remain in the cluster, but can never become a voter again. Raises InvalidRequest if too
@@ -381,7 +382,7 @@ class Admin(
             self._connection, "RemoveVoter", broker, self._connection.deadline(timeout)
         )
 
-    async def brokers(self, *, timeout: float | None = None) -> list[BrokerDescription]:
+    async def brokers(self, *, timeout: Duration | None = None) -> list[BrokerDescription]:
         """Describe all brokers, sorted by id, as known to the broker that answers.
 
         `status` also tells how old that knowledge is. If all reachable brokers are behind what this client
@@ -390,7 +391,7 @@ class Admin(
         brokers, controller = await calls.brokers(self._connection, self._connection.deadline(timeout))
         return [_broker_description(broker, controller) for broker in brokers]
 
-    async def status(self, *, brief: bool = False, timeout: float | None = None) -> ClusterStatus:
+    async def status(self, *, brief: bool = False, timeout: Duration | None = None) -> ClusterStatus:
         """Describe the brokers and topics, how old that information is, and which brokers answer.
 
         Every broker is asked, and has two seconds to answer. With `brief`, topics are left out, and the other
@@ -421,7 +422,7 @@ class Admin(
         *,
         at: int | datetime | Literal["beginning", "end"] = "beginning",
         partitions: Sequence[int] | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> dict[TopicPartition, int]:
         """Return the offset of each partition at its beginning, its end, or a time (ms UTC or a datetime).
 

@@ -8,6 +8,7 @@ from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from millpond._core.durations import Duration
 from millpond._core.producer.accumulator import headers_of
 from millpond._core.producer.draft import Draft, copied
 from millpond._core.retry import Deadline
@@ -67,7 +68,7 @@ class Changes:
         partition: Where | None = None,
         timestamp: int | datetime | None = None,
         priority: Priority | None = None,
-        ttl: float | None = None,
+        ttl: Duration | None = None,
     ) -> None:
         """Send a record with the transaction. The arguments are those of `Producer.send`."""
         self._note()

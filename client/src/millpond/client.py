@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, Final, TypeVar, Unpack, overload
 
 from millpond._core.counters import received
+from millpond._core.durations import Duration, in_seconds
 from millpond._core.serdes import Deserializer, Serializer
 from millpond._core.timestamps import check_number
 from millpond._transport import at_exit
@@ -189,13 +190,14 @@ class Client(Delivering):
         """
         return stats_of(self.connection.telemetry.counters, self._client_id)
 
-    async def close(self, timeout: float | None = None) -> None:
+    async def close(self, timeout: Duration | None = None) -> None:
         """Close all producers and consumers of this client, then its connections.
 
         Producers first deliver their buffered records. Records that are not acknowledged within `timeout`
         seconds, by default the client's own timeout, fail. Closing a closed client does nothing.
         Raises DeliveryFailed if sends failed whose results were never awaited.
         """
+        timeout = in_seconds(timeout)
         if self._connection is not None:
             await self._connection.close(timeout)
 
@@ -208,7 +210,7 @@ def connect(
     bootstrap: str | None = None,
     *,
     client_id: str = "millpond-python",
-    timeout: float = 30.0,
+    timeout: Duration = 30.0,
     token: str | None = None,
     user: tuple[str, str] | None = None,
     tls: bool | None = None,
@@ -217,7 +219,7 @@ def connect(
     key: FilePath | None = None,
     tracing: Tracing | bool | None = None,
     on_stats: Callable[[ClientStats], object] | None = None,
-    stats_interval: float = 10.0,
+    stats_interval: Duration = 10.0,
 ) -> Client:
     """Return a client of the cluster at `bootstrap`; await it or enter it with `async with` to connect.
 
@@ -244,6 +246,8 @@ def connect(
     Connecting raises ClusterUnavailable, which lists each address that was tried, Unauthenticated if the
     brokers do not know the caller, and InvalidConfig for a file that cannot be used.
     """
+    timeout = in_seconds(timeout)
+    stats_interval = in_seconds(stats_interval)
     if bootstrap is not None and not isinstance(bootstrap, str):
         raise TypeError(
             f"bootstrap must be a str such as 'host:port,host:port', not {type(bootstrap).__name__}"

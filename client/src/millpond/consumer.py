@@ -24,6 +24,7 @@ from millpond._core.consumer.options import check_choice, check_limits, checked_
 from millpond._core.consumer.reader import RecordReader
 from millpond._core.consumer.record_batch import Reading, RecordBatch
 from millpond._core.consumer.subscription import Start, assign
+from millpond._core.durations import Duration, in_seconds
 from millpond._core.retry import Deadline
 from millpond._core.serdes import Deserializer, decode_with
 from millpond._core.timestamps import milliseconds
@@ -68,8 +69,8 @@ class ConsumerOptions(TypedDict, total=False):
 
     group: str | None
     assignor: Literal["balanced", "range", "round-robin"]
-    session_timeout: float
-    commit_interval: float
+    session_timeout: Duration
+    commit_interval: Duration
     producer: Any
     on_assign: OnRevoke | None
     on_revoke: OnRevoke | None
@@ -83,7 +84,7 @@ class ConsumerOptions(TypedDict, total=False):
     on_gap: Literal["warn", "raise"]
     isolation: Isolation
     buffer_bytes: int
-    trouble_timeout: float
+    trouble_timeout: Duration
     read_from: Literal["leader", "nearest"]
     rack: str | None
 
@@ -130,12 +131,13 @@ class Consumer(Openable, Generic[K, V]):
         on_gap: Literal["warn", "raise"] = "warn",
         isolation: Isolation = "committed",
         buffer_bytes: int = 32 << 20,
-        trouble_timeout: float = 120.0,
+        trouble_timeout: Duration = 120.0,
         read_from: Literal["leader", "nearest"] = "leader",
         rack: str | None = None,
         key_deserializer: Deserializer[K] | None = None,
         value_deserializer: Deserializer[V] | None = None,
     ) -> None:
+        trouble_timeout = in_seconds(trouble_timeout)
         assert group is None, "a GroupConsumer has one"
         check_choice("commit", commit, ("auto", "manual"))
         if commit == "manual":
@@ -245,10 +247,11 @@ class Consumer(Openable, Generic[K, V]):
         assert self._fetching is not None, "it was open"
         self._fetching.moved()
 
-    async def close(self, timeout: float | None = None) -> None:
+    async def close(self, timeout: Duration | None = None) -> None:
         """End its streams and tasks, within `timeout` seconds (about two, unless given). Closing twice is
         closing once.
         """
+        timeout = in_seconds(timeout)
         if self._closed:
             return
         self._closed = True
@@ -320,7 +323,7 @@ class Consumer(Openable, Generic[K, V]):
         """Iterate over columns, the fastest way to read: `async for batch in consumer.batches()`."""
         return Batches(self)
 
-    async def poll(self, max_records: int = 500, timeout: float | None = 1.0) -> list[Record[K, V]]:
+    async def poll(self, max_records: int = 500, timeout: Duration | None = 1.0) -> list[Record[K, V]]:
         """Return up to `max_records` records: those that are ready, or the first ones within `timeout`
         seconds.
 
@@ -357,7 +360,7 @@ class Consumer(Openable, Generic[K, V]):
         self,
         what: Record[Any, Any] | Mapping[TopicPartition, int] | None = None,
         *,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> None:
         """Groups alone have offsets to commit: raises InvalidConfig."""
         raise InvalidConfig(key="group", reason="only a consumer with group= commits, and this one has none")
@@ -381,7 +384,7 @@ class Consumer(Openable, Generic[K, V]):
         offset: int | None = None,
         timestamp: int | datetime | None = None,
         to: Literal["beginning", "end"] | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> None:
         """Continue at an offset, at a time (int milliseconds UTC or an aware datetime), or at an end of the
         partition.

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from millpond._core.cluster_view import ClusterView, PartitionView, TopicView
+from millpond._core.durations import Duration, in_seconds
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, ask_leaders
 from millpond._transport.consumer.delegate import GroupDelegate, GroupOffset
 from millpond._transport.consumer.delegate import committed_offsets as _committed_offsets
@@ -87,16 +88,17 @@ def view_of(client: Client) -> ClusterView:
     return client.connection.view
 
 
-async def find_topic(client: Client, name: str, timeout: float | None = None) -> TopicView:
+async def find_topic(client: Client, name: str, timeout: Duration | None = None) -> TopicView:
     """Return a topic, asking the cluster if the client does not know it yet. Raises UnknownTopic."""
     connection = client.connection
     return await connection.topic(name, connection.deadline(timeout))
 
 
 async def ask_offsets(
-    client: Client, questions: Sequence[Question], timeout: float
+    client: Client, questions: Sequence[Question], timeout: Duration
 ) -> dict[TopicPartition, OffsetAnswer | MillpondError]:
     """Ask the leaders of partitions once where their logs begin and end. What is not known has its error."""
+    timeout = in_seconds(timeout)
     connection = client.connection
     by_topic: dict[str, dict[TopicPartition, OffsetQuestion]] = {}
     for each in questions:
@@ -115,11 +117,12 @@ async def ask_offsets(
 
 
 async def epoch_ends(
-    client: Client, questions: Sequence[EpochQuestion], timeout: float
+    client: Client, questions: Sequence[EpochQuestion], timeout: Duration
 ) -> dict[TopicPartition, int | MillpondError]:
     """For each partition where the records of a leader epoch end in its log, or why that is not known. A
     reader that has read further than that has read records that are lost.
     """
+    timeout = in_seconds(timeout)
     return await _epoch_ends(client.connection, questions, timeout)
 
 
@@ -139,7 +142,7 @@ def group_delegate(
     client: Client,
     group: str,
     *,
-    session_timeout: float = 10.0,
+    session_timeout: Duration = 10.0,
     on_change: Callable[[], None],
     member_id: str = "",
     is_returning: bool = False,
@@ -155,6 +158,7 @@ def group_delegate(
 
     Raises InvalidGroupName.
     """
+    session_timeout = in_seconds(session_timeout)
     return GroupDelegate(
         client.connection,
         group,
@@ -168,11 +172,12 @@ def group_delegate(
 
 
 async def committed_offsets(
-    client: Client, group: str, *, timeout: float | None = None
+    client: Client, group: str, *, timeout: Duration | None = None
 ) -> dict[TopicPartition, GroupOffset] | None:
     """Where a group goes on, in all partitions in which it has committed something. None if there is no such
     group.
     """
+    timeout = in_seconds(timeout)
     return await _committed_offsets(client.connection, group, timeout=timeout)
 
 
@@ -181,12 +186,13 @@ async def set_offsets(
     group: str,
     offsets: Mapping[TopicPartition, GroupOffset],
     *,
-    timeout: float | None = None,
+    timeout: Duration | None = None,
 ) -> None:
     """Set offsets of a group that nobody is a member of. The group is made if there is none.
 
     Raises GroupNotEmpty, UnknownTopic and UnknownPartition. It takes the right to administer the group.
     """
+    timeout = in_seconds(timeout)
     await _set_offsets(client.connection, group, offsets, timeout=timeout)
 
 
@@ -209,6 +215,6 @@ def scram(bootstrap: str | None = None) -> ScramExchange:
     return ScramExchange(bootstrap, "millpond-gateway", None if files is None else ClientTls(files))
 
 
-async def read_to_end(table: Table[Any, Any], *, timeout: float | None = None) -> None:
+async def read_to_end(table: Table[Any, Any], *, timeout: Duration | None = None) -> None:
     """Wait until a table has everything that was written to its topic before this call."""
     await table.catch_up(timeout=timeout)

@@ -9,6 +9,7 @@ from itertools import chain
 from typing import Any, Final, Literal
 
 from millpond._core.cluster_view import TopicView
+from millpond._core.durations import Duration
 from millpond._core.retry import Deadline
 from millpond._core.timestamps import milliseconds
 from millpond._transport.admin import groups as calls
@@ -135,7 +136,7 @@ class GroupAdmin:
 
     _connection: Connection
 
-    async def list_groups(self, *, timeout: float | None = None) -> list[GroupListing]:
+    async def list_groups(self, *, timeout: Duration | None = None) -> list[GroupListing]:
         """List all consumer groups by name."""
         found = await calls.list_groups(self._connection, self._connection.deadline(timeout))
         return [
@@ -144,7 +145,7 @@ class GroupAdmin:
             if each.kind == "consumers"
         ]
 
-    async def describe_group(self, group: str, *, timeout: float | None = None) -> GroupDescription:
+    async def describe_group(self, group: str, *, timeout: Duration | None = None) -> GroupDescription:
         """Describe one group, with its lag. Raises UnknownGroup."""
         deadline = self._connection.deadline(timeout)
         found = await self._ask("Describe", group, deadline)
@@ -188,7 +189,7 @@ class GroupAdmin:
         shift: int | None = None,
         partitions: Sequence[int] | None = None,
         dry_run: bool = False,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> dict[TopicPartition, int]:
         """Let a group without members go on elsewhere: at an offset, a time, the beginning or the end, or
         `shift` records later (earlier, if it is negative). Offsets outside the log become its nearest end.
@@ -247,7 +248,7 @@ class GroupAdmin:
             else:
                 return
 
-    async def delete_group(self, group: str, *, timeout: float | None = None) -> None:
+    async def delete_group(self, group: str, *, timeout: Duration | None = None) -> None:
         """Delete a group without members, and its offsets. Raises UnknownGroup and GroupNotEmpty."""
         await self._ask("Delete", group, self._connection.deadline(timeout))
 

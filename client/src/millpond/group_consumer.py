@@ -27,10 +27,11 @@ from millpond._core.consumer.member import (
     Revoke,
     StartReading,
 )
-from millpond._core.consumer.options import check_group, check_times
+from millpond._core.consumer.options import check_group, checked_times
 from millpond._core.consumer.record_batch import RecordBatch
 from millpond._core.consumer.share import InHand, Share
 from millpond._core.consumer.subscription import assign, subscribed
+from millpond._core.durations import Duration, in_seconds
 from millpond._core.retry import Deadline
 from millpond._transport.admin.offsets import past_the_end
 from millpond._transport.connection import Connection
@@ -120,9 +121,9 @@ class GroupConsumer(Consumer[K, V]):
         *topics: str,
         group: str,
         commit: Literal["auto", "manual"] = "auto",
-        commit_interval: float = 1.0,
+        commit_interval: Duration = 1.0,
         assignor: Literal["balanced", "range", "round-robin"] = "balanced",
-        session_timeout: float = 10.0,
+        session_timeout: Duration = 10.0,
         producer: Producer[Any, Any] | None = None,
         on_assign: OnRevoke | None = None,
         on_revoke: OnRevoke | None = None,
@@ -131,7 +132,7 @@ class GroupConsumer(Consumer[K, V]):
         **options: Any,
     ) -> None:
         check_group(group, commit, assignor, partitions)
-        check_times(session_timeout, commit_interval)
+        session_timeout, commit_interval = checked_times(session_timeout, commit_interval)
         self._callbacks = Callbacks(on_assign, on_revoke, on_lost)
         super().__init__(connection, *topics, **options)
         self._has_group = True
@@ -241,11 +242,12 @@ class GroupConsumer(Consumer[K, V]):
                     self._ready.clear()
                     await self._ready.wait()
 
-    async def close(self, timeout: float | None = None) -> None:
+    async def close(self, timeout: Duration | None = None) -> None:
         """Commit what is finished, leave the group, and end its streams and tasks, within `timeout` seconds
         (about seven, unless given). Leaving an `async with` block without an error also commits what is in
         hand, unless another task has that, or was cancelled with it. Closing twice is closing once.
         """
+        timeout = in_seconds(timeout)
         began = self._now()
         try:
             if not (self._closed or self._giving_up.is_closing):
@@ -377,7 +379,7 @@ class GroupConsumer(Consumer[K, V]):
         self,
         what: Record[Any, Any] | Mapping[TopicPartition, int] | None = None,
         *,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> None:
         """Store where the group goes on, and wait until that is durable: behind everything that was handed
         out, behind one record, or at the next offset of each partition given.
@@ -488,12 +490,12 @@ class GroupConsumer(Consumer[K, V]):
         return await self._ask(super()._next_batch, InHand.ALL)
 
     def poll(
-        self, max_records: int = 500, timeout: float | None = 1.0
+        self, max_records: int = 500, timeout: Duration | None = 1.0
     ) -> Coroutine[Any, Any, list[Record[K, V]]]:
         """Up to `max_records` records: what lies ready, or the first that come within `timeout` seconds."""
         if not self._is_asked:
             self._reader.asks()  # now, since `asyncio.wait_for` may run the rest in a task of its own
-        return self._ask(partial(self._poll, max_records, timeout), InHand.ALL, is_claimed=True)
+        return self._ask(partial(self._poll, max_records, in_seconds(timeout)), InHand.ALL, is_claimed=True)
 
     async def _poll(self, max_records: int, timeout: float | None) -> list[Record[K, V]]:
         deadline = self._connection.deadline(timeout)

@@ -13,6 +13,7 @@ from datetime import UTC, datetime
 from typing import Any, Final, Literal, NamedTuple
 
 from millpond._core.cluster_view import PartitionView, TopicView
+from millpond._core.durations import Duration
 from millpond._core.queue_lanes import dead_letter, dead_letters, lanes, owner_of, place_of
 from millpond._core.retry import Deadline
 from millpond._transport.admin import groups as group_calls
@@ -159,7 +160,7 @@ class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
         *,
         key: bytes | str | None = None,
         id: str | None = None,  # noqa: A002 - as messages call it
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> MessageTrace:
         """Say where a message is now: replicated or not, and for each consumer group and work queue whether
         it was delivered, settled or has died, and otherwise what it waits for.

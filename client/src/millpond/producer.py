@@ -11,11 +11,12 @@ import os
 import weakref
 from collections.abc import Iterable
 from contextlib import suppress
-from datetime import datetime
+from datetime import datetime, tzinfo
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypedDict, TypeVar
 
 from millpond._core.cluster_view import ClusterView
+from millpond._core.durations import Duration, in_seconds
 from millpond._core.producer.accumulator import AccumulatorOptions, Partitioner
 from millpond._core.producer.batch import Ack
 from millpond._core.producer.partition_queue import IN_FLIGHT_MAX
@@ -78,14 +79,14 @@ class ProducerOptions(TypedDict, total=False):
 
     acks: Literal["all", "leader", "none"]
     compression: str | None
-    linger: float | None
+    linger: Duration | None
     batch_bytes: int
     buffer_bytes: int
-    delivery_timeout: float
+    delivery_timeout: Duration
     max_in_flight: int
     partitioner: Partitioner | None
     transactional_id: str | None
-    transaction_timeout: float
+    transaction_timeout: Duration
 
 
 class Producer(Delivering, Generic[K, V]):
@@ -118,17 +119,20 @@ class Producer(Delivering, Generic[K, V]):
         *,
         acks: Literal["all", "leader", "none"] = "all",
         compression: str | None = None,
-        linger: float | None = None,
+        linger: Duration | None = None,
         batch_bytes: int = 262_144,
         buffer_bytes: int = 32 << 20,
-        delivery_timeout: float = 120.0,
+        delivery_timeout: Duration = 120.0,
         max_in_flight: int = IN_FLIGHT_MAX,
         partitioner: Partitioner | None = None,
         transactional_id: str | None = None,
-        transaction_timeout: float = 60.0,
+        transaction_timeout: Duration = 60.0,
         key_serializer: Serializer[K] | None = None,
         value_serializer: Serializer[V] | None = None,
     ) -> None:
+        linger = in_seconds(linger)
+        delivery_timeout = in_seconds(delivery_timeout)
+        transaction_timeout = in_seconds(transaction_timeout)
         if acks not in ("all", "leader", "none"):
             raise ValueError(f"acks must be 'all', 'leader' or 'none', not {acks!r}")
         codec = codec_named(compression)
@@ -189,12 +193,13 @@ class Producer(Delivering, Generic[K, V]):
         if self._transactional is not None:
             await self._transactional.take(self._connection.deadline(None))
 
-    async def close(self, timeout: float | None = None) -> None:
+    async def close(self, timeout: Duration | None = None) -> None:
         """Deliver all buffered records, then close the producer. Closing a closed producer does nothing.
 
         Records that are not acknowledged within `timeout` seconds, if given, fail with ClientClosed.
         Raises DeliveryFailed if sends failed whose results were never awaited.
         """
+        timeout = in_seconds(timeout)
         pipeline = self._pipeline
         if pipeline.closed:
             if self._closing is not None:
@@ -287,8 +292,8 @@ class Producer(Delivering, Generic[K, V]):
         partition: Where | None = None,
         timestamp: int | datetime | None = None,
         priority: Priority | None = None,
-        ttl: float | None = None,
-        timeout: float | None = None,
+        ttl: Duration | None = None,
+        timeout: Duration | None = None,
     ) -> Ack:
         """Send one record and wait until it is acknowledged; see `BoundTopic.send` for the other arguments.
 
@@ -313,8 +318,8 @@ class Producer(Delivering, Generic[K, V]):
         partition: Where | None = None,
         timestamp: int | datetime | None = None,
         priority: Priority | None = None,
-        ttl: float | None = None,
-        timeout: float | None = None,
+        ttl: Duration | None = None,
+        timeout: Duration | None = None,
     ) -> Delivery:
         """Send one record, waiting only for room in the buffer; see `BoundTopic.enqueue` and `send`."""
         if ttl is not None:
@@ -342,7 +347,7 @@ class Producer(Delivering, Generic[K, V]):
         partition: Where | None = None,
         timestamp: int | datetime | None = None,
         priority: Priority | None = None,
-        ttl: float | None = None,
+        ttl: Duration | None = None,
     ) -> Delivery:
         """Send one record without waiting; see `BoundTopic.send_nowait` and `send`. The first message of a
         priority needs `send` or `enqueue`, which can create the topic for it.
@@ -364,9 +369,9 @@ class Producer(Delivering, Generic[K, V]):
         timestamps: Iterable[int | datetime] | int | datetime | None = None,
         partition: Where | None = None,
         priority: Priority | None = None,
-        ttl: float | None = None,
+        ttl: Duration | None = None,
         idempotency_key: str | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> SendResult:
         """Send columns of records and wait until all are acknowledged; see `BoundTopic.send_many`. All have
         the same `priority` and `ttl`; see `send`.
@@ -391,7 +396,7 @@ class Producer(Delivering, Generic[K, V]):
         *,
         key: K | None = None,
         headers: HeadersLike | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> bytes | None:
         """Send a message that a worker answers, and return what its handler returned.
 
@@ -405,7 +410,7 @@ class Producer(Delivering, Generic[K, V]):
             await self.topic(topic).send(value, key=key, headers=request.headers, timeout=left_s)
         return await self._requests.reply(request)
 
-    async def _begin_request(self, topic: str, headers: HeadersLike | None, timeout: float | None) -> Any:
+    async def _begin_request(self, topic: str, headers: HeadersLike | None, timeout: Duration | None) -> Any:
         if self._transactional is not None:
             reason = f"no worker would see a request of {self._transactional.id!r} before its commit"
             raise InvalidRequest(reason=f"{reason}; use a producer without a transactional_id")
@@ -416,22 +421,28 @@ class Producer(Delivering, Generic[K, V]):
         topic: str,
         value: V | None,
         *,
-        delay: float | None = None,
+        delay: Duration | None = None,
         at: int | datetime | None = None,
         cron: str | None = None,
-        timezone: str = "UTC",
+        every: Duration | None = None,
+        timezone: str | tzinfo = "UTC",
+        ttl: Duration | None = None,
         id: str | None = None,  # noqa: A002 - the name that the message gets
         key: K | None = None,
         headers: HeadersLike | None = None,
         priority: Priority | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> Scheduled:
         """Let a message enter its topic later, exactly once. Returns when it is durable.
 
         delay: seconds from now.
         at: a time, as an aware datetime or in ms since 1970; one that has passed is now.
-        cron: a cron expression of five fields, in `timezone`; it needs an `id`, and goes on until it is
-            cancelled. Runs that were missed are made up for once. Give one of `delay`, `at` and `cron`.
+        cron: a cron expression of five fields, or a name such as "@daily"; it needs an `id`, and goes on
+            until it is cancelled. Runs that were missed are made up for once.
+        every: as `cron`, at each multiple of this many seconds since 1970; at least one. Give one of `delay`,
+            `at`, `cron` and `every`.
+        timezone: of `cron`, as a name or a ZoneInfo.
+        ttl: seconds from when the message, or a run, is due until workers no longer handle it.
         id: a name for the message, by which it is replaced and cancelled. Without it, the broker makes one.
 
         Inside a transaction, the message counts only if that commits, and replaces another one only then.
@@ -445,7 +456,9 @@ class Producer(Delivering, Generic[K, V]):
             delay=delay,
             at=at,
             cron=cron,
+            every=every,
             timezone=timezone,
+            ttl=ttl,
             id=id,
             key=key,
             headers=headers,
@@ -453,14 +466,14 @@ class Producer(Delivering, Generic[K, V]):
             timeout=timeout,
         )
 
-    async def cancel(self, topic: str, id: str, *, timeout: float | None = None) -> bool:  # noqa: A002 - as above
+    async def cancel(self, topic: str, id: str, *, timeout: Duration | None = None) -> bool:  # noqa: A002 - as above
         """Take back a scheduled message. Returns False if there is none with this id, or it has been sent.
 
         Inside a transaction this happens at the commit. A message that is due before is sent all the same.
         """
         return await self._schedules.cancel(topic, id, timeout)
 
-    def transaction(self, *, timeout: float | None = None) -> Transaction:
+    def transaction(self, *, timeout: Duration | None = None) -> Transaction:
         """Return a transaction, for a producer with a `transactional_id`. What the producer sends in its
         `async with` block counts together, or not at all.
 
@@ -502,7 +515,7 @@ class Producer(Delivering, Generic[K, V]):
         else:
             await process_messages(self, source, handler)
 
-    async def room(self, timeout: float | None = None) -> None:
+    async def room(self, timeout: Duration | None = None) -> None:
         """Wait until there is room for the record that last raised BufferFull. Raises OperationTimeout."""
         pipeline = self._pipeline
         pipeline.check()
@@ -513,12 +526,13 @@ class Producer(Delivering, Generic[K, V]):
             )
             raise caused(late, pipeline.accumulator.full())
 
-    async def flush(self, timeout: float | None = None) -> None:
+    async def flush(self, timeout: Duration | None = None) -> None:
         """Send all buffered records now, and wait until each is acknowledged or has failed.
 
         This takes at most `delivery_timeout`. Raises DeliveryFailed if sends failed whose results were never
         awaited, and OperationTimeout after `timeout` seconds.
         """
+        timeout = in_seconds(timeout)
         self._pipeline.check()
         await self._pipeline.flush(timeout)
         self._pipeline.raise_unawaited()

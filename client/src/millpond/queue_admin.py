@@ -8,8 +8,9 @@ import secrets
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from types import EllipsisType
-from typing import Any, Final, Literal, Self
+from typing import Any, Literal, Self
 
+from millpond._core.durations import RETRIES_MAX, Duration, Retries, in_seconds, waits_of
 from millpond._transport.admin import queues as calls
 from millpond._transport.connection import Connection
 from millpond.wire.companions import DEAD_LETTERS, PRIORITIES
@@ -17,8 +18,6 @@ from millpond.wire.errors import InvalidConfig
 from millpond.wire.names import check_group_name
 
 Order = Literal["none", "key", "strict"]
-RETRIES_MAX: Final = 200
-"""Of one message, as brokers allow."""
 
 
 class Backoff(tuple[float, ...]):
@@ -29,9 +28,15 @@ class Backoff(tuple[float, ...]):
     __slots__ = ()
 
     def __new__(
-        cls, first: float = 5.0, *, factor: float = 2.0, maximum: float = 3600.0, total: float = 43_200.0
+        cls,
+        first: Duration = 5.0,
+        *,
+        factor: float = 2.0,
+        maximum: Duration = 3600.0,
+        total: Duration = 43_200.0,
     ) -> Self:
         """Raises InvalidConfig, which names the argument."""
+        first, maximum, total = in_seconds(first), in_seconds(maximum), in_seconds(total)
         for key, value, least in (
             ("first", first, 0.001),
             ("factor", factor, 1.0),
@@ -102,7 +107,7 @@ class QueueAdmin:
     _connection: Connection
 
     async def list_queues(
-        self, topic: str | None = None, *, timeout: float | None = None
+        self, topic: str | None = None, *, timeout: Duration | None = None
     ) -> list[QueueListing]:
         """List the queues of one topic, or of all, by topic and group. A queue is there from when its first
         worker has come. Raises UnknownTopic.
@@ -124,21 +129,22 @@ class QueueAdmin:
         topic: str,
         group: str,
         *,
-        retries: Sequence[float] | EllipsisType | None = ...,
+        retries: Retries | EllipsisType | None = ...,
         rate: float | EllipsisType | None = ...,
-        lease: float | EllipsisType | None = ...,
-        ttl: float | EllipsisType | None = ...,
+        lease: Duration | EllipsisType | None = ...,
+        ttl: Duration | EllipsisType | None = ...,
         depth: int | EllipsisType | None = ...,
         dead_letter: bool | EllipsisType | None = ...,
         order: Order | EllipsisType | None = ...,
         webhook: str | EllipsisType | None = ...,
         webhook_secret: str | EllipsisType | None = ...,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> QueueListing:
         """Change settings of a queue: see `QueueSettings`. What is not named stays, and None brings back the
         default. Workers that run follow within a moment.
 
-        `retries` has the seconds before each further attempt: a list, or a `Backoff`. A queue that is not
+        `retries` has the seconds before each further attempt: a list, or a `Backoff`; a number, such as 3,
+        takes that many of the default ones. A queue that is not
         there is made, so that it can be set up before its first worker comes. A `webhook` needs a
         `webhook_secret`, by which it knows who tells it: `new_webhook_secret` makes one. Raises UnknownTopic,
         InvalidConfig, which names the setting, and InvalidRequest if the name belongs to a group of
@@ -162,7 +168,7 @@ class QueueAdmin:
         )
         return _listing(changed)
 
-    async def queue_defaults(self, *, timeout: float | None = None) -> dict[str, QueueSettings]:
+    async def queue_defaults(self, *, timeout: Duration | None = None) -> dict[str, QueueSettings]:
         """Return the settings with which new queues begin, by pattern of topic names."""
         found = await calls.list_queues(self._connection, self._connection.deadline(timeout))
         return {pattern: _settings(texts) for pattern, texts in found.defaults.items()}
@@ -171,16 +177,16 @@ class QueueAdmin:
         self,
         pattern: str,
         *,
-        retries: Sequence[float] | None = None,
+        retries: Retries | None = None,
         rate: float | None = None,
-        lease: float | None = None,
-        ttl: float | None = None,
+        lease: Duration | None = None,
+        ttl: Duration | None = None,
         depth: int | None = None,
         dead_letter: bool | None = None,
         order: Order | None = None,
         webhook: str | None = None,
         webhook_secret: str | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> None:
         """Set with which settings queues begin on topics whose names match a pattern. In it, `*` stands for
         any text; of several patterns that match, the longest counts. Queues that are there stay as they are.
@@ -201,17 +207,19 @@ class QueueAdmin:
         )
         await calls.set_defaults(self._connection, pattern, config, self._connection.deadline(timeout))
 
-    async def pause_queue(self, topic: str, group: str, *, timeout: float | None = None) -> None:
+    async def pause_queue(self, topic: str, group: str, *, timeout: Duration | None = None) -> None:
         """Hand out no more messages, until `resume_queue`. Workers finish what they have. Raises UnknownTopic
         and UnknownGroup.
         """
         await self._pause(topic, group, {"paused": "true"}, timeout)
 
-    async def resume_queue(self, topic: str, group: str, *, timeout: float | None = None) -> None:
+    async def resume_queue(self, topic: str, group: str, *, timeout: Duration | None = None) -> None:
         """Hand out messages again. Raises UnknownTopic and UnknownGroup."""
         await self._pause(topic, group, {"paused": "false"}, timeout)
 
-    async def _pause(self, topic: str, group: str, config: Mapping[str, str], timeout: float | None) -> None:
+    async def _pause(
+        self, topic: str, group: str, config: Mapping[str, str], timeout: Duration | None
+    ) -> None:
         check_group_name(group)
         deadline = self._connection.deadline(timeout)
         await calls.alter_queue(self._connection, topic, group, deadline, config=config)
@@ -269,6 +277,8 @@ def _texts(**values: Any) -> tuple[dict[str, str], list[str]]:
 def _text(key: str, value: Any) -> str:
     """A setting as text. Brokers check its bounds. Raises InvalidConfig."""
     if key == "retries":
+        if type(value) is int:
+            value = waits_of(value)
         if isinstance(value, str) or not isinstance(value, Sequence):
             raise InvalidConfig(key=key, reason=f"{value!r} is not a list of seconds")
         return ",".join(_milliseconds(key, delay) for delay in value)
@@ -285,10 +295,11 @@ def _text(key: str, value: Any) -> str:
     return str(int(value)) if key == "depth" else repr(float(value))
 
 
-def _milliseconds(key: str, seconds: object) -> str:
-    if not _is_number(seconds) or seconds < 0:  # type: ignore[operator] # it is a number
+def _milliseconds(key: str, duration: Duration) -> str:
+    seconds = in_seconds(duration)
+    if not _is_number(seconds) or seconds < 0:
         raise InvalidConfig(key=key, reason=f"{seconds!r} is not a number of seconds")
-    return str(round(1000 * seconds))  # type: ignore[operator] # likewise
+    return str(round(1000 * seconds))
 
 
 def _is_number(value: object) -> bool:

@@ -11,6 +11,7 @@ from itertools import zip_longest
 from types import MappingProxyType
 from typing import Any, Final, Literal, NamedTuple
 
+from millpond._core.durations import Duration, in_seconds
 from millpond._core.queue_lanes import dead_letter, dead_letters, lanes, place_of
 from millpond._core.retry import Deadline
 from millpond._core.timestamps import milliseconds
@@ -132,7 +133,7 @@ class QueueContents(QueueAdmin):
     """Shows, settles and hands out again the messages of work queues."""
 
     async def describe_queue(
-        self, topic: str, group: str, *, timeout: float | None = None
+        self, topic: str, group: str, *, timeout: Duration | None = None
     ) -> QueueDescription:
         """Count the messages of a queue, and list its workers. Raises UnknownTopic and UnknownGroup."""
         deadline = self._connection.deadline(timeout)
@@ -172,7 +173,7 @@ class QueueContents(QueueAdmin):
             full=sum(answer.full for answer in found.values()),
         )
 
-    async def delete_queue(self, topic: str, group: str, *, timeout: float | None = None) -> None:
+    async def delete_queue(self, topic: str, group: str, *, timeout: Duration | None = None) -> None:
         """Delete a queue that has no workers: its settings, and the record of which messages are settled. A
         later worker starts from scratch. Messages and dead letters stay in their topics. Raises UnknownTopic,
         UnknownGroup, and GroupNotEmpty, which names workers that have to be stopped first.
@@ -199,12 +200,13 @@ class QueueContents(QueueAdmin):
         reason: str | None = None,
         limit: int = 100,
         after: Mapping[TopicPartition, int] | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> list[QueueMessage]:
         """Look at messages without taking them: those in one state, written (or dead) since a time, with this
         text in the reason of their latest failure. The first ones of each partition come, by time; to go on,
         say the next offset of each partition in `after`. Raises UnknownTopic and UnknownGroup.
         """
+        timeout = in_seconds(timeout)
         wanted = self._wanted(group, since, reason, None, limit=limit, timeout=timeout)
         wanted = wanted._replace(after=after or {})
         found = await self._find(topic, (_checked(state),), wanted)
@@ -228,7 +230,7 @@ class QueueContents(QueueAdmin):
         limit: int | None = None,
         id: str | None = None,  # noqa: A002 - as messages call it
         dry_run: bool = False,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> int:
         """Hand dead letters to the workers of the group again: all, or those that died since a time, with
         this text in their reason, or with this id. Nobody else gets them, and nothing is copied. One that
@@ -236,6 +238,7 @@ class QueueContents(QueueAdmin):
 
         Returns how many; with `dry_run` nothing is changed. Raises UnknownTopic and UnknownGroup.
         """
+        timeout = in_seconds(timeout)
         wanted = self._wanted(group, since, reason, id, limit=limit, timeout=timeout)
         found = await self._find(topic, ("dead",), wanted)
         return await self._change(found, wanted, reopen=True, dry_run=dry_run)
@@ -251,13 +254,14 @@ class QueueContents(QueueAdmin):
         limit: int | None = None,
         id: str | None = None,  # noqa: A002 - as messages call it
         dry_run: bool = False,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> int:
         """Settle messages that nobody is to work on: all but the dead letters, or those in one state. The
         other arguments narrow that down, as for `redrive`. Other groups still get the messages.
 
         Returns how many; with `dry_run` nothing is changed. Raises UnknownTopic and UnknownGroup.
         """
+        timeout = in_seconds(timeout)
         wanted = self._wanted(group, since, reason, id, limit=limit, timeout=timeout)
         if state is None and (reason, id, limit) == (None, None, None):
             return await self._purge_all(topic, wanted, dry_run=dry_run)

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from millpond._core.cluster_view import TopicView
+from millpond._core.durations import Duration
 from millpond._core.rebalance import Move, is_left, limit, plan
 from millpond._core.retry import Deadline
 from millpond._transport.admin import topics as calls
@@ -60,7 +61,7 @@ class RebalanceAdmin:
         at_once: int = 10,
         dry_run: bool = False,
         on_progress: Callable[[RebalanceProgress], None] | None = None,
-        timeout: float = math.inf,
+        timeout: Duration = math.inf,
     ) -> list[Move]:
         """Spread the replicas of all partitions evenly over the running brokers, and return the moves.
 
@@ -221,7 +222,7 @@ class RebalanceAdmin:
                     replicas=replicas,
                 )
 
-    async def cancel_moves(self, *, timeout: float | None = None) -> list[TopicPartition]:
+    async def cancel_moves(self, *, timeout: Duration | None = None) -> list[TopicPartition]:
         """Let all partitions that are being moved keep the replicas that they had, and return them."""
         deadline = self._connection.deadline(timeout)
         cancelled, topics = [], await calls.describe(self._connection, (), deadline)

@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import Final, Literal, NamedTuple, TypeVar
 
 from millpond._core.cluster_view import TopicView
+from millpond._core.durations import Duration, in_seconds
 from millpond._core.queue_lanes import dead_letters_of, lanes
 from millpond._core.receipts import Receipt
 from millpond._core.retry import Deadline
@@ -51,7 +52,7 @@ class Outcome(NamedTuple):
 
     receipt: str
     outcome: Literal["ack", "nack", "reject", "release"] = "ack"
-    delay: float | None = None
+    delay: Duration | None = None
     reason: str = ""
 
 
@@ -75,16 +76,18 @@ class Receipts:
         topic: str,
         group: str,
         max_messages: int = 1,
-        wait: float = 0.0,
-        lease: float | None = None,
+        wait: Duration = 0.0,
+        lease: Duration | None = None,
         *,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> list[Received]:
         """Take up to this many messages. Wait for the first one for up to `wait`.
 
         Each is the caller's for `lease`, by default as long as the queue says. If it is not settled by then,
         it has failed, and comes again. Raises UnknownTopic.
         """
+        wait = in_seconds(wait)
+        lease = in_seconds(lease)
         check_group_name(group)
         if not 1 <= max_messages <= MESSAGES_MAX:
             raise InvalidRequest(reason=f"max_messages must be from 1 to {MESSAGES_MAX}, not {max_messages}")
@@ -155,7 +158,7 @@ class Receipts:
         return places
 
     async def settle(
-        self, outcomes: Iterable[Outcome], *, timeout: float | None = None
+        self, outcomes: Iterable[Outcome], *, timeout: Duration | None = None
     ) -> list[MillpondError | None]:
         """Settle messages, regardless of which client received them. Returns, for each, None if its outcome
         is durable, or else the error: LeaseLost if the message was no longer the caller's. Raises
@@ -188,9 +191,10 @@ class Receipts:
         return [results[number] for number in range(len(parsed))]
 
     async def extend(
-        self, receipts: Iterable[str], lease: float, *, timeout: float | None = None
+        self, receipts: Iterable[str], lease: Duration, *, timeout: Duration | None = None
     ) -> list[MillpondError | None]:
         """Keep messages for `lease` from now on. Returns as `settle` does."""
+        lease = in_seconds(lease)
         if lease <= 0:
             raise InvalidRequest(reason=f"lease must be greater than 0, not {lease}")
         parsed = list(map(Receipt.parse, receipts))

@@ -19,6 +19,7 @@ from typing import Final
 from weakref import WeakValueDictionary
 
 from millpond._core.cluster_view import TopicView
+from millpond._core.durations import Duration
 from millpond._core.retry import Deadline
 from millpond._transport.admin.topics import create_topic
 from millpond._transport.connection import Connection
@@ -97,7 +98,7 @@ class Requests:
         self._asker = secrets.token_hex(8)
         self._numbers = count()
 
-    async def begin(self, topic: str, headers: object, timeout: float | None) -> Request:
+    async def begin(self, topic: str, headers: object, timeout: Duration | None) -> Request:
         """Return a request with the headers to send it with. Its reply will not be missed."""
         deadline = self._connection.deadline(timeout)
         with _timed(topic, deadline):

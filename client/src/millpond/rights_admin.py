@@ -6,6 +6,7 @@ from dataclasses import asdict, dataclass
 from types import EllipsisType
 from typing import Any, Literal
 
+from millpond._core.durations import Duration
 from millpond._transport.admin import rights as calls
 from millpond._transport.connection import Connection
 from millpond.wire.errors import InvalidConfig, InvalidRequest
@@ -75,7 +76,7 @@ class RightsAdmin:
     _connection: Connection
 
     async def add_rule(
-        self, subject: str, operation: Granted, resource: str, *, timeout: float | None = None
+        self, subject: str, operation: Granted, resource: str, *, timeout: Duration | None = None
     ) -> None:
         """Allow something: see `AccessRule`. It counts on every running broker when this returns. Adding a
         rule again changes nothing. Raises InvalidRequest.
@@ -84,7 +85,7 @@ class RightsAdmin:
         await calls.change_rules(self._connection, self._connection.deadline(timeout), added=[rule])
 
     async def remove_rule(
-        self, subject: str, operation: Granted, resource: str, *, timeout: float | None = None
+        self, subject: str, operation: Granted, resource: str, *, timeout: Duration | None = None
     ) -> None:
         """Remove a rule. Who has lost a right by that is refused from then on, also on open streams. Raises
         InvalidRequest if there is no such rule.
@@ -92,7 +93,7 @@ class RightsAdmin:
         rule = _rule(subject, operation, resource)
         await calls.change_rules(self._connection, self._connection.deadline(timeout), removed=[rule])
 
-    async def list_rules(self, *, timeout: float | None = None) -> list[AccessRule]:
+    async def list_rules(self, *, timeout: Duration | None = None) -> list[AccessRule]:
         """List all rules, by subject."""
         found = await calls.list_rules(self._connection, self._connection.deadline(timeout))
         return list(map(_shown, found.rules))
@@ -103,7 +104,7 @@ class RightsAdmin:
         operation: Granted | Literal["describe"],
         resource: str,
         *,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> AccessDecision:
         """Tell whether a principal may do something, and by which rule, without doing it."""
         asked = _rule(principal, operation, resource)
@@ -114,21 +115,21 @@ class RightsAdmin:
             reason=found.reason,
         )
 
-    async def add_members(self, party: str, *principals: str, timeout: float | None = None) -> None:
+    async def add_members(self, party: str, *principals: str, timeout: Duration | None = None) -> None:
         """Add principals to `role:NAME` or `tenant:NAME`, which need not exist yet. A principal belongs to
         one tenant at most. Raises InvalidRequest.
         """
         deadline = self._connection.deadline(timeout)
         await calls.change_members(self._connection, party, deadline, added=principals)
 
-    async def remove_members(self, party: str, *principals: str, timeout: float | None = None) -> None:
+    async def remove_members(self, party: str, *principals: str, timeout: Duration | None = None) -> None:
         """Remove principals from a role or tenant, which ends with its last member. What a tenant has stored
         stays. Raises InvalidRequest.
         """
         deadline = self._connection.deadline(timeout)
         await calls.change_members(self._connection, party, deadline, removed=principals)
 
-    async def list_members(self, *, timeout: float | None = None) -> dict[str, tuple[str, ...]]:
+    async def list_members(self, *, timeout: Duration | None = None) -> dict[str, tuple[str, ...]]:
         """Return the principals of each role and tenant, by `role:NAME` and `tenant:NAME`."""
         found = await calls.list_rules(self._connection, self._connection.deadline(timeout))
         return dict(found.members)
@@ -144,7 +145,7 @@ class RightsAdmin:
         topics: int | EllipsisType | None = ...,
         partitions: int | EllipsisType | None = ...,
         groups: int | EllipsisType | None = ...,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> None:
         """Limit what a principal or `tenant:NAME` uses. What is not named stays; None removes a limit.
 
@@ -167,7 +168,7 @@ class RightsAdmin:
         deadline = self._connection.deadline(timeout)
         await calls.change_quota(self._connection, subject, deadline, limits=limits, unset=unset)
 
-    async def describe_quotas(self, *, timeout: float | None = None) -> list[QuotaUsage]:
+    async def describe_quotas(self, *, timeout: Duration | None = None) -> list[QuotaUsage]:
         """Return how much is used of every limit, by subject."""
         answers = await calls.describe_quotas(self._connection, self._connection.deadline(timeout))
         newest = max((answer.version for answer in answers), default=0)

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-import math
+import time
 from contextlib import nullcontext
 from dataclasses import asdict, dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, tzinfo
 from typing import TYPE_CHECKING, Any, Final
 
+from millpond._core.durations import Duration
 from millpond._core.retry import Deadline
-from millpond._core.timestamps import check_number, milliseconds
+from millpond._core.schedule_times import when_of
 from millpond._transport.connection import Connection
 from millpond._transport.producer import scheduling
+from millpond._transport.producer.expiry import expiring_at
 from millpond._transport.producer.staging import Staging
 from millpond._transport.producer.topic import HeadersLike
 from millpond._transport.producer.transactional import Transactional
@@ -45,7 +47,9 @@ class Scheduled:
 
 @dataclass(frozen=True, kw_only=True)
 class ScheduledMessage:
-    """A message that waits until it is due. `cron` and `timezone` are empty if it is sent only once."""
+    """A message that waits until it is due. `cron` and `timezone` are empty if it is sent only once. An
+    interval is shown as a `cron` such as `@every 10s`.
+    """
 
     topic: str
     id: str
@@ -70,7 +74,7 @@ class ScheduleAdmin:
     _connection: Connection
 
     async def list_scheduled(
-        self, topic: str, *, limit: int = 100, timeout: float | None = None
+        self, topic: str, *, limit: int = 100, timeout: Duration | None = None
     ) -> list[ScheduledMessage]:
         """List the messages that wait for a topic, in all priorities, those that are due first. There are up
         to `limit`, which may be 10,000. Messages that are being sent are not among them.
@@ -118,22 +122,27 @@ class Schedules:
         topic: str,
         value: Any,
         *,
-        delay: float | None = None,
+        delay: Duration | None = None,
         at: int | datetime | None = None,
         cron: str | None = None,
-        timezone: str = "UTC",
+        every: Duration | None = None,
+        timezone: str | tzinfo = "UTC",
+        ttl: Duration | None = None,
         id: str | None = None,  # noqa: A002 - as in the public method
         key: Any = None,
         headers: HeadersLike | None = None,
         priority: Priority | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> Scheduled:
         """See `Producer.schedule`."""
-        when = _when(delay, at, cron, timezone)
+        when = when_of(delay=delay, at=at, cron=cron, every=every, timezone=timezone, ttl=ttl)
         if id is not None and (not isinstance(id, str) or not id):
             raise ValueError(f"id must be a str that is not empty, not {id!r}")
-        if cron is not None and id is None:
-            raise TypeError("cron= needs an id=, so that declaring a schedule again replaces it")
+        if when.cron and id is None:
+            given = "every" if cron is None else "cron"
+            raise TypeError(f"{given}= needs an id=, so that declaring a schedule again replaces it")
+        if (expires_ms := when.expires_ms(time.time_ns() // 1_000_000)) is not None:
+            headers = expiring_at(headers, expires_ms)
         deadline = self._connection.deadline(timeout)
         bound = self._producer.topic(topic, priority=priority)
         bound.pipeline.check()
@@ -151,7 +160,7 @@ class Schedules:
             span.end(topic=bound.name, scheduled_id=found.id)
         return Scheduled(topic=topic, id=found.id, at=_time(found.due_ms), replaced=found.replaced)
 
-    async def cancel(self, topic: str, message_id: str, timeout: float | None = None) -> bool:
+    async def cancel(self, topic: str, message_id: str, timeout: Duration | None = None) -> bool:
         """See `Producer.cancel`."""
         if not isinstance(message_id, str):
             raise TypeError(f"id must be a str, such as that of a Scheduled, not {type(message_id).__name__}")
@@ -163,17 +172,3 @@ class Schedules:
                 return (await staging.schedule(topic, message, deadline)).replaced
         view = await self._connection.topic(topic, deadline)
         return await scheduling.cancel(self._connection, topic, view.topic_id, message_id, deadline)
-
-
-def _when(delay: float | None, at: int | datetime | None, cron: str | None, timezone: str) -> scheduling.When:
-    if [delay, at, cron].count(None) != 2:
-        raise TypeError("schedule() takes exactly one of delay=, at= and cron=")
-    if cron is not None:
-        return scheduling.When(cron=cron, timezone=timezone)
-    if at is not None:
-        return scheduling.When(at_ms=milliseconds(at, "at"))
-    check_number(delay, "delay")
-    assert delay is not None, "one of them is there"
-    if not 0 <= delay < math.inf:
-        raise ValueError(f"delay must be a number of seconds that is at least 0, not {delay}")
-    return scheduling.When(delay_ms=math.ceil(delay * 1000))

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from millpond._core.durations import Duration
 from millpond._transport.admin.schemas import ask
 from millpond._transport.connection import Connection
 from millpond.wire.errors import SchemaProtected, UnknownSchema
@@ -83,7 +84,7 @@ class SchemaAdmin:
         normalize: bool = False,
         id: int | None = None,  # noqa: A002 - as the registry calls it
         version: int | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> SchemaVersion:
         """Add a schema as the next version of a subject, and return that. If the subject has it, nothing
         changes.
@@ -107,7 +108,7 @@ class SchemaAdmin:
         *,
         normalize: bool = False,
         deleted: bool = False,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> SchemaVersion:
         """Return the version of a subject that has this schema. Raises UnknownSchema."""
         request = {"subject": subject, "schema": _fields(schema), "normalize": normalize, "deleted": deleted}
@@ -120,7 +121,7 @@ class SchemaAdmin:
         *,
         version: int | None = None,
         normalize: bool = False,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> tuple[str, ...]:
         """Return why a schema could not be the next version of a subject. Nothing: it could.
 
@@ -130,7 +131,7 @@ class SchemaAdmin:
         return tuple((await self._ask_registry("Check", request, timeout)).reasons)
 
     async def get_schema(
-        self, subject: str, version: int = 0, *, deleted: bool = False, timeout: float | None = None
+        self, subject: str, version: int = 0, *, deleted: bool = False, timeout: Duration | None = None
     ) -> SchemaVersion:
         """Return a version of a subject, by default the latest. Raises UnknownSchema."""
         request = {"subject": subject, "version": version, "deleted": deleted}
@@ -140,7 +141,7 @@ class SchemaAdmin:
         self,
         id: int,  # noqa: A002 - as the registry calls it
         *,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> tuple[Schema, list[SchemaVersion]]:
         """Return the schema with this id, and the versions that have it. Raises UnknownSchema."""
         found = await self._ask_registry("GetSchema", {"id": id}, timeout)
@@ -152,7 +153,7 @@ class SchemaAdmin:
         *,
         deleted: bool = False,
         using_version: int | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> list[SchemaVersion]:
         """List the versions of a subject, or of all, without their schemas.
 
@@ -167,7 +168,7 @@ class SchemaAdmin:
         version: int | None = None,
         *,
         permanent: bool = False,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> tuple[int, ...]:
         """Delete a version of a subject, or all, and return their numbers. Version 0 is the latest.
 
@@ -189,7 +190,7 @@ class SchemaAdmin:
         return tuple(answer.versions)
 
     async def schema_settings(
-        self, subject: str | None = None, *, timeout: float | None = None
+        self, subject: str | None = None, *, timeout: Duration | None = None
     ) -> SchemaSettings:
         """Return the settings of a subject, or those of all subjects that have none of their own."""
         request = {"subject": subject or ""}
@@ -202,7 +203,7 @@ class SchemaAdmin:
         compatibility: str | None = None,
         mode: str | None = None,
         force: bool = False,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> SchemaSettings:
         """Change the settings of a subject, or of all that have none of their own, and return them. An empty
         text takes a setting away.
@@ -214,7 +215,11 @@ class SchemaAdmin:
         return _settings(await self._ask_registry("ChangeSettings", request, timeout))
 
     async def _ask_registry(
-        self, method: str, request: dict[str, Any], timeout: float | None, unanswered: list[str] | None = None
+        self,
+        method: str,
+        request: dict[str, Any],
+        timeout: Duration | None,
+        unanswered: list[str] | None = None,
     ) -> Any:
         deadline = self._connection.deadline(timeout)
         return await ask(self._connection, method, request, deadline, unanswered)

@@ -14,6 +14,7 @@ from collections.abc import Coroutine, Mapping
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, Protocol, TypeVar
 from urllib.parse import urljoin
 
+from millpond._core.durations import Duration
 from millpond._core.serdes import SerdeContext
 from millpond._transport.admin.schemas import ask_now
 from millpond._transport.connection import Connection
@@ -46,7 +47,7 @@ class _AtOnce(SchemaAdmin):
         self,
         method: str,
         request: dict[str, Any],
-        timeout: float | None,
+        timeout: Duration | None,
         unanswered: list[str] | None = None,
     ) -> Any:
         del timeout, unanswered

@@ -17,6 +17,7 @@ from typing import Any, Final, Generic, TypeVar
 from millpond._core.cluster_view import ClusterView, TopicView
 from millpond._core.consumer.fetch_buffer import FetchedDivergence
 from millpond._core.consumer.record_batch import Reading, own_batch
+from millpond._core.durations import Duration
 from millpond._core.producer.batch import PendingBatch
 from millpond._core.producer.draft import current_draft, differs
 from millpond._core.retry import Deadline
@@ -182,7 +183,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
             )
         return view
 
-    async def close(self, timeout: float | None = None) -> None:
+    async def close(self, timeout: Duration | None = None) -> None:
         """Stop following the topic, within `timeout` seconds, by default the client's own timeout. The values
         can still be looked up.
         """
@@ -240,7 +241,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
 
     # --- writing ----------------------------------------------------------------------------------------
 
-    async def set(self, key: K, value: V, *, timeout: float | None = None) -> None:
+    async def set(self, key: K, value: V, *, timeout: Duration | None = None) -> None:
         """Store a value. When this returns, it is durable, and this table has it, unless another change came
         later. Only `on_change` does not wait for the table, nor do its tasks while it runs.
 
@@ -250,11 +251,11 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
             raise TypeError("a table cannot store None; use delete()")
         await self._write(key, value, timeout)
 
-    async def delete(self, key: K, *, timeout: float | None = None) -> None:
+    async def delete(self, key: K, *, timeout: Duration | None = None) -> None:
         """Remove a key, whether the table has it or not; otherwise as `set`."""
         await self._write(key, None, timeout)
 
-    async def _write(self, key: K, value: V | None, timeout: float | None) -> None:
+    async def _write(self, key: K, value: V | None, timeout: Duration | None) -> None:
         if key is None:
             raise TypeError("a key of a table cannot be None")
         if self._error is not None:
@@ -272,7 +273,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
             error.outcome = Outcome.UNKNOWN
             raise error from ended
 
-    async def catch_up(self, *, timeout: float | None = None) -> None:
+    async def catch_up(self, *, timeout: Duration | None = None) -> None:
         """Wait until the table has everything that anybody had written to its topic before this call. Open
         transactions are waited for, as by a consumer with `stop="end"`.
 

@@ -10,6 +10,7 @@ from dataclasses import asdict, dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, Literal, NamedTuple
 
+from millpond._core.durations import Duration
 from millpond._core.retry import Deadline
 from millpond._core.timestamps import milliseconds
 from millpond._core.tracing import Span
@@ -124,7 +125,7 @@ class TraceSearch:
         since: int | datetime | None = None,
         until: int | datetime | None = None,
         limit: int = 100,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> list[Trace]:
         """Return recorded traces, the newest ones first: those that concern a topic, a partition of it or a
         group, that began in a time (by default in the last hour), and that went well or failed.
@@ -140,7 +141,7 @@ class TraceSearch:
         found = await self._traces(since, until, self._connection.deadline(timeout))
         return [trace for trace in found if wanted.takes(trace)][:limit]
 
-    async def describe_trace(self, trace_id: str, *, timeout: float | None = None) -> Trace:
+    async def describe_trace(self, trace_id: str, *, timeout: Duration | None = None) -> Trace:
         """Return one recorded trace, by its id of 32 hexadecimal digits. Raises InvalidRequest without it."""
         deadline = self._connection.deadline(timeout)
         spans: list[Span] = []
@@ -157,7 +158,7 @@ class TraceSearch:
         since: int | datetime | None = None,
         until: int | datetime | None = None,
         topic: str | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> TraceStats:
         """Count recorded traces, and tell how long their steps took. The arguments are those of
         `list_traces`.

@@ -8,6 +8,7 @@ from __future__ import annotations
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from millpond._core.durations import Duration, in_seconds
 from millpond._core.producer.draft import current_draft
 from millpond._core.producer.transaction import TransactionWrites
 from millpond._core.receipts import Receipt
@@ -45,9 +46,9 @@ class Transaction(Changes):
     after that. A transaction that is open for longer than the producer's `transaction_timeout` is aborted.
     """
 
-    def __init__(self, producer: Producer[Any, Any], timeout: float | None) -> None:
+    def __init__(self, producer: Producer[Any, Any], timeout: Duration | None) -> None:
         super().__init__(producer)
-        self._timeout = timeout
+        self._timeout = in_seconds(timeout)
         self._writes: TransactionWrites | None = None
         self._is_used = False
         self._is_decided = False

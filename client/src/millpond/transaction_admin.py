@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
+from millpond._core.durations import Duration
 from millpond._transport.admin import transactions as calls
 from millpond._transport.connection import Connection
 from millpond.wire.record import TopicPartition
@@ -77,7 +78,7 @@ class TransactionAdmin:
 
     _connection: Connection
 
-    async def list_transactions(self, *, timeout: float | None = None) -> list[TransactionDescription]:
+    async def list_transactions(self, *, timeout: Duration | None = None) -> list[TransactionDescription]:
         """List all transactional ids, those first whose transaction has been open for longest."""
         answers = await calls.list_transactions(self._connection, self._connection.deadline(timeout))
         names = {topic.topic_id: topic.name for topic in self._connection.view.topics.values()}
@@ -98,7 +99,7 @@ class TransactionAdmin:
         ]
         return sorted(described, key=lambda each: (-each.open_seconds, each.state, each.transactional_id))
 
-    async def abort_transaction(self, transactional_id: str, *, timeout: float | None = None) -> None:
+    async def abort_transaction(self, transactional_id: str, *, timeout: Duration | None = None) -> None:
         """Abort the transaction that is open under this id, so that consumers go on. Its producer gets
         TransactionAborted when it commits, and can begin another one. Raises InvalidRequest if there is no
         such id.

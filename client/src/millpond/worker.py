@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import uuid
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from datetime import timedelta
-from typing import Any, Final, Generic, Literal, TypeVar, Unpack
+from typing import Final, Generic, Literal, TypeVar, Unpack
 
 from millpond._core.consumer.record_batch import Reading
+from millpond._core.durations import Duration, Retries, in_seconds, waits_of
+from millpond._core.priorities import Priorities, weights_of
 from millpond._core.serdes import Deserializer, decode_with
 from millpond._core.timestamps import seconds
 from millpond._core.worker.messages import Message, Settlement
@@ -28,7 +29,6 @@ from millpond._transport.worker.replies import Replies
 from millpond._transport.worker.streams import Options
 from millpond._transport.worker.taking import Taking
 from millpond.producer import Producer
-from millpond.wire.companions import PRIORITIES, WEIGHTS
 from millpond.wire.errors import ClientClosed, InvalidConfig
 from millpond.wire.names import check_group_name
 
@@ -58,7 +58,7 @@ class Worker(Openable, Generic[K, V]):
         name, and not one that works on the topics. What it settles remains a dead letter for the others.
     retries: seconds before each further attempt of a message that failed; after the last it goes to the dead
         letters, `<topic>.dlq`. By default 5 s, 15 s, 1 min, 5 min, 15 min, then hourly, half a day in all.
-        With [], the first failure is the last.
+        A number, such as 3, takes that many of these. With 0 or [], the first failure is the last.
     time_limit: seconds that a handler may take for one message; more is a failure. An asynchronous handler is
         cancelled. The thread of a plain function goes on without its message, and another takes its place.
     rate: messages a second that all workers of the group get together.
@@ -78,23 +78,22 @@ class Worker(Openable, Generic[K, V]):
         order: Literal["none", "key", "strict"] = "none",
         keyless_order: bool = True,
         dead_letters: bool = False,
-        retries: Sequence[float] | None = None,
-        time_limit: float | None = 3600.0,
+        retries: Retries | None = None,
+        time_limit: Duration | None = 3600.0,
         rate: float | None = None,
         start: Literal["beginning", "end"] = "beginning",
         stop: Literal["end"] | None = None,
-        priorities: str | Iterable[str] | Mapping[str, float] | None = None,
+        priorities: Priorities | None = None,
         key_deserializer: Deserializer[K] | None = None,
         value_deserializer: Deserializer[V] | None = None,
     ) -> None:
         check_group_name(group)
+        time_limit = in_seconds(time_limit)
         if not topics:
             raise InvalidConfig(key="topics", reason="a worker needs at least one")
         if not 1 <= concurrency <= CONCURRENCY_MAX:
             reason = f"{concurrency} is not between 1 and {CONCURRENCY_MAX}"
             raise InvalidConfig(key="concurrency", reason=reason)
-        if retries is not None and not all(delay >= 0 for delay in retries):
-            raise InvalidConfig(key="retries", reason="must be numbers of seconds that are at least 0")
         _one_of("order", order, ("none", "key", "strict"))
         _one_of("start", start, ("beginning", "end"))
         _one_of("stop", stop, (None, "end"))
@@ -120,7 +119,7 @@ class Worker(Openable, Generic[K, V]):
             Options(
                 group,
                 uuid.uuid4().hex,
-                retries,
+                waits_of(retries),
                 order,
                 rate,
                 keyless_order=keyless_order,
@@ -150,7 +149,7 @@ class Worker(Openable, Generic[K, V]):
         )
         await self._taking.open(begins_at_end=tells_end, stops_at_end=self._stops_at_end)
 
-    async def close(self, timeout: float | None = None) -> None:
+    async def close(self, timeout: Duration | None = None) -> None:
         """Take no more messages, give back what has not begun, and wait for handlers that are at work, for as
         long as `run` was told, and until all outcomes are durable. Nothing takes longer than `timeout`
         seconds.
@@ -158,6 +157,7 @@ class Worker(Openable, Generic[K, V]):
         What is not settled by then goes back to the queue, without a failure. If a handler calls this, it
         does not wait: the worker is closed when `run` ends.
         """
+        timeout = in_seconds(timeout)
         await self._close(timeout)
 
     async def _close(self, timeout: float | None, thread: int | None = None) -> None:
@@ -197,7 +197,7 @@ class Worker(Openable, Generic[K, V]):
     # --- messages --------------------------------------------------------------------------------------
 
     async def run(
-        self, handler: Handler[K, V], grace: float | timedelta = 25.0, **options: Unpack[RunOptions]
+        self, handler: Handler[K, V], grace: Duration = 25.0, **options: Unpack[RunOptions]
     ) -> None:
         """Call `handler` with each message until the worker is closed or this call is cancelled.
 
@@ -249,35 +249,13 @@ class Worker(Openable, Generic[K, V]):
                 raise StopAsyncIteration
         return message
 
-    async def poll(self, max_messages: int = 100, timeout: float = 1.0) -> list[Message[K, V]]:
+    async def poll(self, max_messages: int = 100, timeout: Duration = 1.0) -> list[Message[K, V]]:
         """Up to this many messages, at least one unless `timeout` seconds pass without any."""
+        timeout = in_seconds(timeout)
         if self._is_closed:
             raise ClientClosed(what="worker")
         await self
         return await self._taking.poll(max_messages, timeout)
-
-
-def weights_of(priorities: str | Iterable[str] | Mapping[str, float] | None) -> dict[str, float]:
-    """The weights of the priorities to take from, the most urgent first. Raises InvalidConfig."""
-    if priorities is None:
-        return dict(WEIGHTS)
-    if isinstance(priorities, Mapping):
-        given: dict[Any, Any] = dict(priorities)
-    else:
-        given = {
-            name: WEIGHTS.get(name, 0)
-            for name in ([priorities] if isinstance(priorities, str) else priorities)
-        }
-    for name, weight in given.items():
-        if name not in PRIORITIES:
-            raise InvalidConfig(key="priorities", reason=f"{name!r} is not one of {', '.join(PRIORITIES)}")
-        if not weight > 0:
-            raise InvalidConfig(
-                key="priorities", reason=f"the weight of {name} must be greater than 0, not {weight}"
-            )
-    if not given:
-        raise InvalidConfig(key="priorities", reason="must not be empty")
-    return {name: given[name] for name in PRIORITIES if name in given}
 
 
 def _one_of(key: str, value: object, choices: tuple[object, ...]) -> None:

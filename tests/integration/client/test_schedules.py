@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections import Counter
 from datetime import UTC, datetime, timedelta
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -134,3 +135,37 @@ def test_a_program_without_asyncio_schedules_too(millpond_cluster: LocalCluster,
         (listed,) = client.admin.list_scheduled(millpond_topic)
         assert (listed.id, listed.at, listed.cron) == ("nightly", named.at, "0 2 * * *")
         assert producer.cancel(millpond_topic, "nightly")
+
+
+async def test_schedules_are_taken_as_people_write_them(client: Client, topic: str):
+    paris = ZoneInfo("Europe/Paris")
+    async with client.producer() as producer:
+        daily = await producer.schedule(topic, b"", cron="@daily", timezone=paris, id="daily")
+        week = await producer.schedule(topic, b"", cron="0 0 * * MON-SUN", timezone=paris, id="week")
+        assert daily.at.astimezone(paris).hour == week.at.astimezone(paris).hour == 0
+        await producer.schedule(topic, b"", cron="0 0 * * sat-sun,wed", timezone=UTC, id="days")
+        for date in ("26-12-2026", "12-12-2026"):
+            assert not (await producer.schedule(topic, b"", delay=timedelta(days=1), id=date)).replaced
+            assert (await producer.schedule(topic, b"", delay=timedelta(days=2), id=date)).replaced
+            assert await producer.cancel(topic, date)
+        with pytest.raises(ValueError, match="at least a second"):
+            await producer.schedule(topic, b"", every=0.5, id="fast")
+
+
+async def test_each_run_of_an_interval_has_its_own_time_to_live(client: Client, topic: str):
+    async with client.producer() as producer:
+        at = datetime.now(UTC).replace(microsecond=0) + timedelta(seconds=2)
+        await producer.schedule(topic, b"once", key=b"k", at=at, ttl=60)
+        first = await producer.schedule(
+            topic, b"tick", key=b"k", every=timedelta(seconds=1), ttl=60, id="tick"
+        )
+    expires: dict[bytes, list[int]] = {b"once": [], b"tick": []}
+    async with asyncio.timeout(WAIT_S), client.consumer(topic, start="beginning") as consumer:
+        async for record in consumer:
+            assert "millpond-run-ttl" not in record.headers
+            expires[record.value].append(int(record.headers["millpond-expires"]))
+            if expires[b"once"] and len(expires[b"tick"]) >= 2:
+                break
+    assert expires[b"once"][0] >= 1000 * (at.timestamp() + 60)
+    assert expires[b"tick"][0] == 1000 * (first.at.timestamp() + 60) < expires[b"tick"][1]
+    assert expires[b"tick"][1] % 1000 == 0

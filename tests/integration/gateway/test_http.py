@@ -316,7 +316,8 @@ def test_messages_can_be_urgent_and_be_sent_later(gateway: Gateway):
         ({"delay": 1, "at": 1}, "delay and at exclude each other"),
         ({"delay": 1, "partition": 0}, "partition and delay exclude each other"),
         ({"cron": "* * * * *"}, "cron needs an id"),
-        ({"id": "x"}, "id needs delay, at or cron"),
+        ({"id": "x"}, "id needs delay, at, cron or every"),
+        ({"every": 10, "ttl": 5}, "every needs an id"),
         ({"cron": "never", "id": "x"}, "cron"),
     ):
         assert reason in gateway.call("POST", to, {"value": "x", **fields}).error["message"]
@@ -324,6 +325,8 @@ def test_messages_can_be_urgent_and_be_sent_later(gateway: Gateway):
 
 def test_queues_are_set_up_and_paused(gateway: Gateway):
     topic = gateway.topic()
+    counted = gateway.ok("POST", "/v1/queues", {"topic": topic, "group": "mailer", "retries": 2})
+    assert counted["retries"] == [5, 15]
     made = gateway.ok("POST", "/v1/queues", {"topic": topic, "group": "mailer", "retries": [1, 5]})
     assert (made["retries"], made["paused"]) == ([1, 5], False)
     assert gateway.ok("PATCH", f"/v1/queues/{topic}", {"lease": 30, "retries": None})["retries"] is None

@@ -8,6 +8,7 @@ import click
 import pytest
 
 from millpond.cli.scheduling import Times, _times_of
+from millpond.cli.values import retries_of
 
 
 @pytest.mark.parametrize(
@@ -42,3 +43,17 @@ def test_what_makes_no_sense_is_refused(options: tuple[str | None, ...], told: s
     with pytest.raises(click.UsageError) as refused:
         _times_of(*options)
     assert told in refused.value.message
+
+
+def test_an_interval_needs_an_id() -> None:
+    assert _times_of(None, None, None, None, "tick", every="10s") == Times(
+        None, None, None, "UTC", "tick", 10
+    )
+    with pytest.raises(click.UsageError, match="--every needs an --id"):
+        _times_of(None, None, None, None, None, every="10s")
+
+
+@pytest.mark.parametrize(("text", "meant"), [("3", [3]), ("3x", 3), ("5, 1m,1h", [5, 60, 3600]), ("", [])])
+def test_retries_are_waits_unless_they_end_in_x(text: str, meant: object) -> None:
+    option = click.Option(["--retries"])
+    assert retries_of(click.Context(click.Command("work")), option, text) == meant

@@ -446,7 +446,7 @@ async def test_messages_that_no_batch_can_have_are_refused_alone():
             await made.schedule(b"a", bytes(2 << 20))
         assert (refused.value.position, type(refused.value.error)) == (1, RecordTooLarge)
         with pytest.raises(RefusedMessage) as refused:
-            await made.schedule(b"a", id="1-2-3")
+            await made.schedule(b"a", id="1-2-1798312000000")
         assert isinstance(refused.value.error, InvalidRequest)
         await made.schedule(b"a")
         await made.until_posted(b"a")
@@ -472,3 +472,17 @@ async def test_the_log_is_at_most_twice_as_large_as_what_waits_in_it(monkeypatch
         entries = host.messages.pending.later.head(1000)
         found = host.records(entry.offset for entry in entries)
         assert sorted(decode_message(data).value for data in found.values()) == sorted(kept)
+
+
+@pytest.mark.parametrize(
+    "new",
+    [
+        {"id": "26-12-2026"},
+        {"delay_ms": None, "cron": "@every 10s", "id": "tick"},
+        {"delay_ms": None, "cron": "* * * * *", "timezone": "UTC", "id": "tick", "ttl_ms": 5},
+    ],
+)
+async def test_what_an_older_broker_would_get_wrong_waits_for_the_feature_level(new):
+    async with schedules() as made:
+        with pytest.raises(RefusedMessage, match="once all brokers have been upgraded"):
+            await made.schedule(b"a", **new)

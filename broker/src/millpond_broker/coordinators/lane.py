@@ -397,7 +397,7 @@ class Lane:
         keys = [message.key for message in messages]
         headers = None
         if any(message.headers for message in messages):
-            headers = [Headers.from_items(message.headers) for message in messages]
+            headers = [Headers.from_items(message.posted_headers) for message in messages]
         encoded = encode_batch(
             [message.value for message in messages],
             opened.posted_ms,

@@ -28,7 +28,7 @@ from millpond_broker.core.schedules.cron import next_run
 from millpond_broker.core.schedules.events import CODEC, Cancelling
 from millpond_broker.core.schedules.machine import Post, Release, Remove, Schedule, ScheduleMachine
 from millpond_broker.core.schedules.messages import NEW, Message, decode_message, encode_message
-from millpond_broker.core.schedules.requests import NewMessage, accepted
+from millpond_broker.core.schedules.requests import NewMessage, accepted, check_known_to_all
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import Gauge
@@ -242,6 +242,7 @@ class ScheduleCoordinator:
                 if new.id and partition_of(topic.name, new.id) != self._number:
                     raise InvalidRequest(reason=f"id {new.id!r} does not belong to this partition")
                 stored.append(accepted(new, topic, now_ms, limits.batch_bytes_max))
+                check_known_to_all(stored[-1], self._metadata.image.feature_level)
             except MillpondError as error:
                 raise RefusedMessage(position, error) from None
         return stored

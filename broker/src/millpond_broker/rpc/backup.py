@@ -118,13 +118,17 @@ def _queues(topics: Iterable[TopicImage]) -> Iterator[AlterQueueRequest]:
 
 def _message(message: Message) -> schedules_pb2.MessageToSchedule:
     cron = schedules_pb2.CronTimes(expression=message.cron, timezone=message.timezone)
+    ttl_ms = message.ttl_ms
     return schedules_pb2.MessageToSchedule(
         topic_id=message.topic_id,
         id=message.id,
         at_ms=None if message.cron else message.due_ms,
-        cron=cron if message.cron else None,
+        cron=cron if message.cron and not ttl_ms else None,
+        expiring_cron=schedules_pb2.ExpiringCronTimes(times=cron, ttl_ms=ttl_ms) if ttl_ms else None,
         key=message.key,
         value=message.value,
-        headers=[schedules_pb2.ScheduledHeader(name=name, value=value) for name, value in message.headers],
+        headers=[
+            schedules_pb2.ScheduledHeader(name=name, value=value) for name, value in message.given_headers
+        ],
         priority=message.priority,
     )

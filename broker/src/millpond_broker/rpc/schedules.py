@@ -96,6 +96,7 @@ def _refused(request: pb.ScheduleRequest) -> pb.ScheduleResponse | None:
 
 def _new_message(message: pb.MessageToSchedule) -> NewMessage:
     when = message.WhichOneof("when")
+    times = message.expiring_cron.times if when == "expiring_cron" else message.cron  # empty if it has none
     return NewMessage(
         message.topic_id,
         message.value if message.HasField("value") else None,
@@ -105,9 +106,10 @@ def _new_message(message: pb.MessageToSchedule) -> NewMessage:
         message.priority if message.HasField("priority") else NORMAL,
         message.at_ms if when == "at_ms" else None,
         message.delay_ms if when == "delay_ms" else None,
-        message.cron.expression if when == "cron" else "",
-        message.cron.timezone if when == "cron" else "",
+        times.expression,
+        times.timezone,
         is_cancellation=when == "cancel",
+        ttl_ms=message.expiring_cron.ttl_ms if when == "expiring_cron" else None,
     )
 
 

@@ -57,7 +57,7 @@ class Produced(msgspec.Struct, kw_only=True):
 class NewMessage(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """A message to produce. Messages with the same key go to the same partition, and stay in order.
 
-    With `delay`, `at` or `cron` it enters its topic later. A message with the same `id` is then replaced.
+    With `delay`, `at`, `cron` or `every` it enters its topic later, and replaces one with the same `id`.
     """
 
     value: Value
@@ -69,7 +69,10 @@ class NewMessage(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     ttl: TimeToLive | None = None
     delay: Seconds | None = None
     at: Timestamp | None = None
-    cron: Annotated[str | None, msgspec.Meta(description="Five fields. It needs an id.")] = None
+    cron: Annotated[str | None, msgspec.Meta(description="Five fields, or @daily etc. It needs an id.")] = (
+        None
+    )
+    every: Annotated[float, msgspec.Meta(ge=1, le=1e9, description="Seconds. It needs an id.")] | None = None
     timezone: str | None = None
     id: str | None = None
 
@@ -174,8 +177,8 @@ async def _send(gateway: Gateway, call: Call, messages: list[NewMessage]) -> Sen
     return sending
 
 
-_FOR_LATER: Final = ("delay", "at", "cron")
-_NOT_FOR_LATER: Final = ("partition", "timestamp", "ttl")
+_FOR_LATER: Final = ("delay", "at", "cron", "every")
+_NOT_FOR_LATER: Final = ("partition", "timestamp")
 
 
 def is_for_later(message: NewMessage) -> bool:
@@ -184,6 +187,7 @@ def is_for_later(message: NewMessage) -> bool:
         message.delay is None
         and message.at is None
         and message.cron is None
+        and message.every is None
         and message.id is None
         and message.timezone is None
     ):
@@ -193,10 +197,14 @@ def is_for_later(message: NewMessage) -> bool:
         raise InvalidRequest(reason=f"{times[0]} and {times[1]} exclude each other")
     for name in _NOT_FOR_LATER if times else ("id", "timezone"):
         if getattr(message, name) is not None:
-            what = f"{name} and {times[0]} exclude each other" if times else f"{name} needs delay, at or cron"
+            what = (
+                f"{name} and {times[0]} exclude each other"
+                if times
+                else f"{name} needs delay, at, cron or every"
+            )
             raise InvalidRequest(reason=what)
-    if message.cron is not None and message.id is None:
-        raise InvalidRequest(reason="cron needs an id, so that sending the schedule again replaces it")
+    if (message.cron is not None or message.every is not None) and message.id is None:
+        raise InvalidRequest(reason=f"{times[0]} needs an id, so that sending the schedule again replaces it")
     return bool(times)
 
 

@@ -37,7 +37,9 @@ from millpond_gateway.http.values import Message, message_of
 class Settings(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """Settings to change. What is left out stays, and null brings back the default. Times are in seconds."""
 
-    retries: list[Seconds] | msgspec.UnsetType | None = msgspec.UNSET
+    retries: list[Seconds] | Annotated[int, msgspec.Meta(ge=0, le=200)] | msgspec.UnsetType | None = (
+        msgspec.UNSET
+    )
     lease: Seconds | msgspec.UnsetType | None = msgspec.UNSET
     ttl: Seconds | msgspec.UnsetType | None = msgspec.UNSET
     depth: Annotated[int, msgspec.Meta(ge=0)] | msgspec.UnsetType | None = msgspec.UNSET

@@ -85,6 +85,8 @@ class Sending:
                 delay=message.delay,
                 at=message.at,
                 cron=message.cron,
+                every=message.every,
+                ttl=message.ttl,
                 timezone=message.timezone or "UTC",
                 id=message.id,
             )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from datetime import timedelta
+from numbers import Real
 from typing import Final, TypeAlias, overload
 
 from millpond._core.timestamps import check_number
@@ -43,7 +44,7 @@ def waits_of(retries: Retries | None) -> tuple[float, ...] | None:
     if isinstance(retries, str | bytes) or not isinstance(retries, Iterable):
         raise InvalidConfig(key="retries", reason=f"{retries!r} is not a list of seconds, nor a count")
     waits = tuple(in_seconds(wait) for wait in retries)
-    if not all(isinstance(wait, int | float) and wait >= 0 for wait in waits):
+    if not all(isinstance(wait, Real) and float(wait) >= 0 for wait in waits):
         raise InvalidConfig(key="retries", reason="must be numbers of seconds that are at least 0")
     return waits
 

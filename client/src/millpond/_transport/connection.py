@@ -20,6 +20,7 @@ from google.protobuf.descriptor import ServiceDescriptor
 from millpond._core.addresses import addresses_of
 from millpond._core.cluster_view import ClusterView, NotReady, TopicView, Unreached, is_final
 from millpond._core.counters import Telemetry
+from millpond._core.durations import Duration, in_seconds
 from millpond._core.retry import Backoff, Deadline
 from millpond._core.watch import IDLE_MS, patience_s
 from millpond._transport import at_exit, process
@@ -308,11 +309,11 @@ class Connection:
 
     # --- time ------------------------------------------------------------------------------------------
 
-    def deadline(self, timeout: float | None) -> Deadline:
+    def deadline(self, timeout: Duration | None) -> Deadline:
         """The deadline of a call that begins now. `timeout` defaults to the client's own."""
         now = self._loop.time()
         process.check_clock(now)
-        return Deadline.after(now, self.timeout if timeout is None else timeout)
+        return Deadline.after(now, self.timeout if timeout is None else in_seconds(timeout))
 
     def left_s(self, deadline: Deadline) -> float:
         """The seconds left until a deadline."""

@@ -1,4 +1,4 @@
-"""`millpond produce --delay`, `--at` and `--cron`: the input becomes scheduled messages."""
+"""`millpond produce --delay`, `--at`, `--cron` and `--every`: the input becomes scheduled messages."""
 
 from __future__ import annotations
 
@@ -30,6 +30,7 @@ class Times(NamedTuple):
     cron: str | None
     timezone: str
     id: str | None
+    every: float | None = None
 
 
 _OPTIONS: Final = (
@@ -38,6 +39,7 @@ _OPTIONS: Final = (
     click.option(
         "--cron", metavar="EXPRESSION", help='Send the record again and again: "0 2 * * *" is at 2:00.'
     ),
+    click.option("--every", metavar="TIME", help="Send the record again and again, such as every 10s or 2h."),
     click.option(
         "--timezone", metavar="NAME", help="The time zone of --cron, such as Europe/Paris.  [default: UTC]"
     ),
@@ -61,9 +63,10 @@ def scheduling(command: Callable[..., None]) -> Callable[..., None]:
         cron: str | None,
         timezone: str | None,
         message_id: str | None,
+        every: str | None,
         **others: Any,
     ) -> None:
-        command(*arguments, times=_times_of(delay, at, cron, timezone, message_id), **others)
+        command(*arguments, times=_times_of(delay, at, cron, timezone, message_id, every=every), **others)
 
     for option in reversed(_OPTIONS):
         run = option(run)
@@ -71,25 +74,37 @@ def scheduling(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def _times_of(
-    delay: str | None, at: str | None, cron: str | None, timezone: str | None, message_id: str | None
+    delay: str | None,
+    at: str | None,
+    cron: str | None,
+    timezone: str | None,
+    message_id: str | None,
+    *,
+    every: str | None = None,
 ) -> Times | None:
     """What the options say; None: send at once. Raises UsageError and BadParameter."""
-    given = [option for option in (delay, at, cron) if option is not None]
+    given = [option for option in (delay, at, cron, every) if option is not None]
     if not given:
         if timezone is not None or message_id is not None:
-            raise click.UsageError("--id and --timezone need --delay, --at or --cron")
+            raise click.UsageError("--id and --timezone need --delay, --at, --cron or --every")
         return None
     if len(given) > 1:
-        raise click.UsageError("--delay, --at and --cron exclude each other")
+        raise click.UsageError("--delay, --at, --cron and --every exclude each other")
     if cron is None and timezone is not None:
         raise click.UsageError("--timezone applies to --cron; for --at, write the zone after the time")
-    if cron is not None and message_id is None:
+    if (cron is not None or every is not None) and message_id is None:
+        option = "--every" if cron is None else "--cron"
         raise click.UsageError(
-            "--cron needs an --id, so that running the command again replaces the schedule"
+            f"{option} needs an --id, so that running the command again replaces the schedule"
         )
+    interval = None if every is None else seconds_of(every, "interval")
+    if interval is not None and interval < 1:
+        raise click.BadParameter(f"--every must be at least a second, not {every}")
     now = datetime.now(UTC)
     seconds = None if delay is None else seconds_of(delay)
-    return Times(seconds, None if at is None else _time(at, now), cron, timezone or "UTC", message_id)
+    return Times(
+        seconds, None if at is None else _time(at, now), cron, timezone or "UTC", message_id, interval
+    )
 
 
 def _time(text: str, now: datetime) -> datetime:
@@ -140,6 +155,7 @@ class ScheduledSender(Sender):
                     key=None if keys is None else keys[index],
                     headers=None if headers is None else headers[index],
                     priority=self._priority,
+                    ttl=self._ttl,
                 )
                 for index in part
             ),

@@ -6,7 +6,7 @@ import os
 import re
 from collections.abc import Callable, Iterable
 from datetime import UTC, datetime, timedelta
-from typing import Final
+from typing import Any, Final
 
 import click
 
@@ -68,6 +68,37 @@ def seconds_of(text: str, what: str = "delay") -> float:
     except ValueError:
         raise click.BadParameter(
             f"{text!r} is not a valid {what}; write it like 30s, 15m, 1h30m or 2d"
+        ) from None
+
+
+class Seconds(click.FloatRange):
+    """The type of an option that takes seconds, or a text such as 30m."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """See `click.ParamType`."""
+        return super().convert(_number_or_time(value) if isinstance(value, str) else value, param, ctx)
+
+
+def _number_or_time(text: str) -> float:
+    try:
+        return float(text)
+    except ValueError:
+        return seconds_of(text.strip(), "time")
+
+
+def retries_of(
+    _context: click.Context, _parameter: click.Parameter, text: str | None
+) -> int | list[float] | None:
+    """What `--retries` says: a count such as 3x, or waits. A bare number is one wait. Raises BadParameter."""
+    if text is None:
+        return None
+    if text.endswith("x") and text[:-1].isdecimal():
+        return int(text[:-1])
+    try:
+        return [_number_or_time(wait) for wait in text.split(",") if wait.strip()]
+    except click.BadParameter:
+        raise click.BadParameter(
+            f"{text!r} is not a list of seconds such as 5,60,3600 or 5s,1m,1h, nor a count such as 3x"
         ) from None
 
 

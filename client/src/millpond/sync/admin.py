@@ -26,7 +26,7 @@ def _plain(
 
 
 class Admin:
-    """Describes and changes topics, brokers and offsets. Every call takes a `timeout` in seconds."""
+    """Describes and changes topics, brokers and offsets. Every call takes a `timeout`."""
 
     def __init__(self, inner: asyncio_admin.Admin, thread: LoopThread) -> None:
         self._inner = inner

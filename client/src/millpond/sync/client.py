@@ -10,6 +10,7 @@ from millpond import consumer as asyncio_consumer
 from millpond import producer as asyncio_producer
 from millpond import table as asyncio_table
 from millpond import worker as asyncio_worker
+from millpond._core.durations import Duration
 from millpond._core.serdes import Deserializer, Serializer
 from millpond._transport.loop_thread import LoopThread
 from millpond._transport.signatures import shows_options_of
@@ -35,7 +36,7 @@ def connect(
     bootstrap: str | None = None,
     *,
     client_id: str = "millpond-python",
-    timeout: float = 30.0,
+    timeout: Duration = 30.0,
     token: str | None = None,
     user: tuple[str, str] | None = None,
     tls: bool | None = None,
@@ -44,7 +45,7 @@ def connect(
     key: FilePath | None = None,
     tracing: Tracing | bool | None = None,
     on_stats: Callable[[ClientStats], object] | None = None,
-    stats_interval: float = 10.0,
+    stats_interval: Duration = 10.0,
 ) -> Client:
     """Connect to the cluster at `bootstrap`. Close the client after use, or use it in a `with` block.
 
@@ -187,7 +188,7 @@ class Client(Closing):
         """How much this client has sent and received since it was opened, how fast, and what has failed."""
         return self._inner.stats()
 
-    def close(self, timeout: float | None = None) -> None:
+    def close(self, timeout: Duration | None = None) -> None:
         """Close all producers and consumers of this client, then its connections.
 
         Records that are not acknowledged within `timeout` seconds, by default the client's own timeout, fail.

@@ -11,6 +11,7 @@ from typing import Any, Generic, Literal, Self, TypeVar
 
 from millpond import consumer as asyncio_consumer
 from millpond._core.consumer.record_batch import RecordBatch
+from millpond._core.durations import Duration
 from millpond._transport.consumer.callbacks import CallbacksDue
 from millpond._transport.loop_thread import LoopThread
 from millpond.group_consumer import GroupConsumer
@@ -110,7 +111,7 @@ class Consumer(Closing, Generic[K, V]):
                 return
             yield batch
 
-    def poll(self, max_records: int = 500, timeout: float | None = 1.0) -> list[Record[K, V]]:
+    def poll(self, max_records: int = 500, timeout: Duration | None = 1.0) -> list[Record[K, V]]:
         """Return up to `max_records` records: those that are ready, or the first ones within `timeout`
         seconds.
         """
@@ -132,7 +133,7 @@ class Consumer(Closing, Generic[K, V]):
         self,
         what: Record[Any, Any] | Mapping[TopicPartition, int] | None = None,
         *,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> None:
         """Store where the group goes on, and wait until that is durable: behind everything that was handed
         out, behind one record, or at the next offset of each partition given.
@@ -162,7 +163,7 @@ class Consumer(Closing, Generic[K, V]):
         offset: int | None = None,
         timestamp: int | datetime | None = None,
         to: Literal["beginning", "end"] | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> None:
         """Continue at an offset, at a time (int milliseconds UTC or an aware datetime), or at an end."""
         self._check()
@@ -187,7 +188,7 @@ class Consumer(Closing, Generic[K, V]):
         self._check()
         return self._thread.call(lambda: self._inner.paused)
 
-    def close(self, timeout: float | None = None) -> None:
+    def close(self, timeout: Duration | None = None) -> None:
         """End its streams and tasks, within `timeout` seconds if given. Closing again does nothing."""
         self._end(lambda: self._inner.close(timeout))
 

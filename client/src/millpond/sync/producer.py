@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterable
-from datetime import datetime
+from datetime import datetime, tzinfo
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
 from millpond import producer as asyncio_producer
+from millpond._core.durations import Duration, in_seconds
 from millpond._core.producer.accumulator import VALUE_OVERHEAD_BYTES, RoomWaiter
 from millpond._core.producer.batch import Ack, PendingBatch
 from millpond._transport.loop_thread import LoopThread
@@ -57,12 +58,13 @@ class Delivery:
         """Return True if the record is acknowledged or has failed, so that `result` does not wait."""
         return self._batch.settled
 
-    def result(self, timeout: float | None = None) -> Ack:
+    def result(self, timeout: Duration | None = None) -> Ack:
         """Wait for the record's acknowledgement and return it, or raise the error that the send failed with.
 
         Raises DeliveryTimeout with an unknown outcome after `timeout` seconds; the producer then goes on
         trying to deliver the record.
         """
+        timeout = in_seconds(timeout)
         batch, index = self._batch, self._index
         if not batch.settled:
             self._wait(timeout)
@@ -137,8 +139,8 @@ class Producer(Closing, Generic[K, V]):
         partition: Where | None = None,
         timestamp: int | datetime | None = None,
         priority: Priority | None = None,
-        ttl: float | None = None,
-        timeout: float | None = None,
+        ttl: Duration | None = None,
+        timeout: Duration | None = None,
     ) -> Ack:
         """Send one record and wait until it is acknowledged; see `millpond.Producer.send`."""
         if ttl is not None:
@@ -157,8 +159,8 @@ class Producer(Closing, Generic[K, V]):
         partition: Where | None = None,
         timestamp: int | datetime | None = None,
         priority: Priority | None = None,
-        ttl: float | None = None,
-        timeout: float | None = None,
+        ttl: Duration | None = None,
+        timeout: Duration | None = None,
     ) -> Delivery:
         """Send one record, waiting only for room in the buffer; see `millpond.Producer.enqueue`."""
         if ttl is not None:
@@ -177,7 +179,7 @@ class Producer(Closing, Generic[K, V]):
         partition: Where | None = None,
         timestamp: int | datetime | None = None,
         priority: Priority | None = None,
-        ttl: float | None = None,
+        ttl: Duration | None = None,
     ) -> Delivery:
         """Send one record without waiting; see `millpond.Producer.send_nowait`."""
         if ttl is not None:
@@ -197,9 +199,9 @@ class Producer(Closing, Generic[K, V]):
         timestamps: Iterable[int | datetime] | int | datetime | None = None,
         partition: Where | None = None,
         priority: Priority | None = None,
-        ttl: float | None = None,
+        ttl: Duration | None = None,
         idempotency_key: str | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> SendResult:
         """Send columns of records and wait until all are acknowledged; see `millpond.Producer.send_many`."""
         if ttl is not None:
@@ -222,7 +224,7 @@ class Producer(Closing, Generic[K, V]):
         *,
         key: K | None = None,
         headers: HeadersLike | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> bytes | None:
         """Send a message that a worker answers, and return its reply; see `millpond.Producer.request`."""
         requests = self._inner._requests  # noqa: SLF001 - one producer with two surfaces
@@ -237,15 +239,17 @@ class Producer(Closing, Generic[K, V]):
         topic: str,
         value: V | None,
         *,
-        delay: float | None = None,
+        delay: Duration | None = None,
         at: int | datetime | None = None,
         cron: str | None = None,
-        timezone: str = "UTC",
+        every: Duration | None = None,
+        timezone: str | tzinfo = "UTC",
+        ttl: Duration | None = None,
         id: str | None = None,  # noqa: A002 - the name that the message gets
         key: K | None = None,
         headers: HeadersLike | None = None,
         priority: Priority | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> Scheduled:
         """Let a message enter its topic later, exactly once; see `millpond.Producer.schedule`."""
         call = partial(
@@ -255,7 +259,9 @@ class Producer(Closing, Generic[K, V]):
             delay=delay,
             at=at,
             cron=cron,
+            every=every,
             timezone=timezone,
+            ttl=ttl,
             id=id,
             key=key,
             headers=headers,
@@ -264,11 +270,11 @@ class Producer(Closing, Generic[K, V]):
         )
         return self._thread.run(call)
 
-    def cancel(self, topic: str, id: str, *, timeout: float | None = None) -> bool:  # noqa: A002 - as above
+    def cancel(self, topic: str, id: str, *, timeout: Duration | None = None) -> bool:  # noqa: A002 - as above
         """Take back a scheduled message; see `millpond.Producer.cancel`."""
         return self._thread.run(lambda: self._inner.cancel(topic, id, timeout=timeout))
 
-    def transaction(self, *, timeout: float | None = None) -> Transaction:
+    def transaction(self, *, timeout: Duration | None = None) -> Transaction:
         """Return a transaction, for a `with` block; see `millpond.Producer.transaction`."""
         return Transaction(self._inner.transaction(timeout=timeout), self._thread)
 
@@ -293,15 +299,15 @@ class Producer(Closing, Generic[K, V]):
         consumer = getattr(source, "_inner", None)
         run_here(process_records(self._inner, consumer, handler, poll, blocking(self._thread.run)))
 
-    def room(self, timeout: float | None = None) -> None:
+    def room(self, timeout: Duration | None = None) -> None:
         """Wait until there is room for the record that last raised BufferFull. Raises OperationTimeout."""
         self._thread.run(lambda: self._inner.room(timeout))
 
-    def flush(self, timeout: float | None = None) -> None:
+    def flush(self, timeout: Duration | None = None) -> None:
         """Send all buffered records now and wait for acknowledgements; see `millpond.Producer.flush`."""
         self._thread.run(lambda: self._inner.flush(timeout))
 
-    def close(self, timeout: float | None = None) -> None:
+    def close(self, timeout: Duration | None = None) -> None:
         """Deliver all buffered records, then close the producer; see `millpond.Producer.close`."""
         self._end(lambda: self._inner.close(timeout))
 
@@ -397,7 +403,7 @@ class BoundTopic(Generic[K, V]):
         headers: HeadersLike | None = None,
         partition: Where | None = None,
         timestamp: int | datetime | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> Delivery:
         """Send one record, waiting only for room in the buffer.
 
@@ -406,6 +412,7 @@ class BoundTopic(Generic[K, V]):
         Raises DeliveryTimeout (not written) if there is no room within `timeout` seconds, by default
         `delivery_timeout`, and otherwise the errors of `send`.
         """
+        timeout = in_seconds(timeout)
         inner, accumulator = self._inner, self._inner.accumulator
         self._thread.check()
         if timeout is None:
@@ -454,7 +461,7 @@ class BoundTopic(Generic[K, V]):
         headers: HeadersLike | None = None,
         partition: Where | None = None,
         timestamp: int | datetime | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> Ack:
         """Send one record and wait until it is acknowledged; see `millpond.producer.BoundTopic.send`."""
         self._thread.refuse_itself()
@@ -472,7 +479,7 @@ class BoundTopic(Generic[K, V]):
         timestamps: Iterable[int | datetime] | int | datetime | None = None,
         partition: Where | None = None,
         idempotency_key: str | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> SendResult:
         """Send columns of records and wait until all are acknowledged. The result has columns too.
 

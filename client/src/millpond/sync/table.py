@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Generic, TypeVar
 
 from millpond import table as asyncio_table
+from millpond._core.durations import Duration
 from millpond._transport.loop_thread import LoopThread
 from millpond.sync.closing import Closing
 
@@ -49,18 +50,18 @@ class Table(Closing, Mapping[K, V], Generic[K, V]):
         """The present values."""
         return self._inner.values()
 
-    def set(self, key: K, value: V, *, timeout: float | None = None) -> None:
+    def set(self, key: K, value: V, *, timeout: Duration | None = None) -> None:
         """Store a value. When this returns, it is durable, and this table has it; as `millpond.Table.set`."""
         self._thread.run(lambda: self._inner.set(key, value, timeout=timeout))
 
-    def delete(self, key: K, *, timeout: float | None = None) -> None:
+    def delete(self, key: K, *, timeout: Duration | None = None) -> None:
         """Remove a key, whether the table has it or not; otherwise as `set`."""
         self._thread.run(lambda: self._inner.delete(key, timeout=timeout))
 
-    def catch_up(self, *, timeout: float | None = None) -> None:
+    def catch_up(self, *, timeout: Duration | None = None) -> None:
         """Wait until the table has everything that anybody had written to its topic before this call."""
         self._thread.run(lambda: self._inner.catch_up(timeout=timeout))
 
-    def close(self, timeout: float | None = None) -> None:
+    def close(self, timeout: Duration | None = None) -> None:
         """Stop following the topic. The values can still be looked up."""
         self._end(lambda: self._inner.close(timeout))

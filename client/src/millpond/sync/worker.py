@@ -5,10 +5,10 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from datetime import timedelta
 from typing import Any, Generic, Self, TypeVar, Unpack
 
 from millpond import worker as asyncio_worker
+from millpond._core.durations import Duration, in_seconds
 from millpond._core.worker.messages import Message
 from millpond._transport.loop_thread import LoopThread
 from millpond._transport.runner.running import RunOptions
@@ -31,7 +31,7 @@ class Worker(Closing, Generic[K, V]):
     def run(
         self,
         handler: Callable[[Message[K, V]], object],
-        grace: float | timedelta = 25.0,
+        grace: Duration = 25.0,
         **options: Unpack[RunOptions],
     ) -> None:
         """Call `handler` with each message, in as many threads as `concurrency` says, until the worker is
@@ -66,13 +66,14 @@ class Worker(Closing, Generic[K, V]):
             raise StopIteration
         return message
 
-    def poll(self, max_messages: int = 100, timeout: float = 1.0) -> list[Message[K, V]]:
+    def poll(self, max_messages: int = 100, timeout: Duration = 1.0) -> list[Message[K, V]]:
         """Return up to this many messages, at least one unless `timeout` seconds pass without any."""
         return self._thread.run(lambda: self._inner.poll(max_messages, timeout))
 
-    def close(self, timeout: float | None = None) -> None:
+    def close(self, timeout: Duration | None = None) -> None:
         """Take no more messages, wait for handlers, and until all outcomes are durable; see
         `millpond.Worker.close`.
         """
+        timeout = in_seconds(timeout)
         caller = threading.get_ident()
         self._end(lambda: self._inner._close(timeout, caller))  # noqa: SLF001 - one worker with two surfaces

@@ -14,6 +14,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from millpond._core.durations import Duration, in_seconds
 from millpond._local.broker_config import check_count, write_configs
 from millpond._local.encryption import authority_of, encrypt
 from millpond._local.process import BrokerProcess
@@ -201,15 +202,16 @@ class LocalCluster:
         """
         run_blocking(self._restart([self._broker(each) for each in (i, *others)]))
 
-    def wait_ready(self, timeout: float = START_SECONDS_MAX) -> None:
+    def wait_ready(self, timeout: Duration = START_SECONDS_MAX) -> None:
         """Wait until every broker reports that it is ready, as opening the cluster and `restart` also do.
 
         Raises OperationTimeout if a broker, which may be paused, is not ready within `timeout` seconds, and
         BrokerNotReady if a broker is not running.
         """
+        timeout = in_seconds(timeout)
         run_blocking(self._wait_ready(timeout))
 
-    def leader(self, topic: str, partition: int = 0, *, timeout: float = 10.0) -> int | None:
+    def leader(self, topic: str, partition: int = 0, *, timeout: Duration = 10.0) -> int | None:
         """Return the index of the broker that leads a partition, or None if it has no leader.
 
         Raises UnknownTopic, UnknownPartition, and ClusterUnavailable if no broker answers.
@@ -372,8 +374,9 @@ class AsyncOperations:
         brokers = [self._cluster._broker(each) for each in (i, *others)]  # noqa: SLF001 - as above
         await run_async(self._cluster._restart(brokers))  # noqa: SLF001 - as above
 
-    async def wait_ready(self, timeout: float = START_SECONDS_MAX) -> None:
+    async def wait_ready(self, timeout: Duration = START_SECONDS_MAX) -> None:
         """Do the same as LocalCluster.wait_ready."""
+        timeout = in_seconds(timeout)
         await run_async(self._cluster._wait_ready(timeout))  # noqa: SLF001 - as above
 
 

@@ -22,13 +22,14 @@ class ScheduleRequest(_message.Message):
     def __init__(self, partition: _Optional[int] = ..., producer_id: _Optional[int] = ..., sequence: _Optional[int] = ..., messages: _Optional[_Iterable[_Union[MessageToSchedule, _Mapping]]] = ..., producer_epoch: _Optional[int] = ...) -> None: ...
 
 class MessageToSchedule(_message.Message):
-    __slots__ = ("topic_id", "id", "at_ms", "delay_ms", "cron", "cancel", "key", "value", "headers", "priority")
+    __slots__ = ("topic_id", "id", "at_ms", "delay_ms", "cron", "cancel", "expiring_cron", "key", "value", "headers", "priority")
     TOPIC_ID_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     AT_MS_FIELD_NUMBER: _ClassVar[int]
     DELAY_MS_FIELD_NUMBER: _ClassVar[int]
     CRON_FIELD_NUMBER: _ClassVar[int]
     CANCEL_FIELD_NUMBER: _ClassVar[int]
+    EXPIRING_CRON_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     HEADERS_FIELD_NUMBER: _ClassVar[int]
@@ -39,11 +40,12 @@ class MessageToSchedule(_message.Message):
     delay_ms: int
     cron: CronTimes
     cancel: bool
+    expiring_cron: ExpiringCronTimes
     key: bytes
     value: bytes
     headers: _containers.RepeatedCompositeFieldContainer[ScheduledHeader]
     priority: int
-    def __init__(self, topic_id: _Optional[bytes] = ..., id: _Optional[str] = ..., at_ms: _Optional[int] = ..., delay_ms: _Optional[int] = ..., cron: _Optional[_Union[CronTimes, _Mapping]] = ..., cancel: bool = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., headers: _Optional[_Iterable[_Union[ScheduledHeader, _Mapping]]] = ..., priority: _Optional[int] = ...) -> None: ...
+    def __init__(self, topic_id: _Optional[bytes] = ..., id: _Optional[str] = ..., at_ms: _Optional[int] = ..., delay_ms: _Optional[int] = ..., cron: _Optional[_Union[CronTimes, _Mapping]] = ..., cancel: bool = ..., expiring_cron: _Optional[_Union[ExpiringCronTimes, _Mapping]] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., headers: _Optional[_Iterable[_Union[ScheduledHeader, _Mapping]]] = ..., priority: _Optional[int] = ...) -> None: ...
 
 class CronTimes(_message.Message):
     __slots__ = ("expression", "timezone")
@@ -52,6 +54,14 @@ class CronTimes(_message.Message):
     expression: str
     timezone: str
     def __init__(self, expression: _Optional[str] = ..., timezone: _Optional[str] = ...) -> None: ...
+
+class ExpiringCronTimes(_message.Message):
+    __slots__ = ("times", "ttl_ms")
+    TIMES_FIELD_NUMBER: _ClassVar[int]
+    TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    times: CronTimes
+    ttl_ms: int
+    def __init__(self, times: _Optional[_Union[CronTimes, _Mapping]] = ..., ttl_ms: _Optional[int] = ...) -> None: ...
 
 class ScheduledHeader(_message.Message):
     __slots__ = ("name", "value")

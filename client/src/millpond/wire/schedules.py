@@ -13,7 +13,10 @@ YEAR_MS: Final = 366 * 24 * 3600 * 1000
 AHEAD_MS_MAX: Final = 10 * YEAR_MS
 """A later time is a mistake, such as one in microseconds."""
 
-_MADE: Final = re.compile(r"([0-9]{1,2})-([0-9]{1,19})-([0-9]{1,14})")
+_MADE: Final = re.compile(r"([0-9]{1,2})-([0-9]{1,19})-([0-9]{12,14})")
+"""No message is due before 1973, so a date such as 26-12-2026 is not one of these."""
+_MADE_FOR_OLDER_BROKERS: Final = re.compile(r"[0-9]{1,2}-[0-9]{1,19}-[0-9]{1,14}")
+_EVERY: Final = re.compile(r"@every ([0-9]{1,12})(?:\.([0-9]{1,3}))?s")
 
 
 class MadeId(NamedTuple):
@@ -33,6 +36,22 @@ def made_id(text: str) -> MadeId | None:
     """The parts of such an id; None: this one was chosen."""
     found = _MADE.fullmatch(text)
     return None if found is None else MadeId(*map(int, found.groups()))
+
+
+def confuses_older_brokers(chosen: str) -> bool:
+    """Whether brokers before feature level 7 take this id for one that they have made."""
+    return _MADE_FOR_OLDER_BROKERS.fullmatch(chosen) is not None
+
+
+def every(interval_ms: int) -> str:
+    """An interval, as it stands in place of a cron expression."""
+    return f"@every {interval_ms // 1000}.{interval_ms % 1000:03}".rstrip("0").rstrip(".") + "s"
+
+
+def interval_ms_of(expression: str) -> int | None:
+    """The interval of such an expression; None: this is another one."""
+    found = _EVERY.fullmatch(expression)
+    return None if found is None else 1000 * int(found[1]) + int((found[2] or "").ljust(3, "0"))
 
 
 def partition_of(topic: str, message_id: str) -> int:

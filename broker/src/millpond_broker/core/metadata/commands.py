@@ -58,6 +58,8 @@ COMPACTION_GUARDS_LEVEL: Final = 7
 they have grown, and the time until a record is compacted can be bounded (rule 34)."""
 STAGED_SCHEDULES_LEVEL: Final = 7
 """The level from which transactions can schedule messages: older brokers would post what was aborted."""
+INTERVALS_LEVEL: Final = 7
+"""The level from which schedules can have intervals, a time to live for each run, and dates as ids."""
 GROUP_BEGINNINGS_LEVEL: Final = 7
 """The level from which groups remember how many partitions their topics have (rule G10)."""
 

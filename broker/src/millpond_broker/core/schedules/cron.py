@@ -14,14 +14,22 @@ from zoneinfo import ZoneInfo
 from cronsim import CronSim, CronSimError
 
 from millpond.wire.errors import InvalidRequest
+from millpond.wire.schedules import AHEAD_MS_MAX, interval_ms_of
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 TEXT_MAX: Final = 200
 """Characters of an expression, and of the name of a time zone."""
+INTERVAL_MS_MIN: Final = 1000
+"""Each run takes several replicated writes, and may be a fifth of a second late."""
 
 
 def next_run(expression: str, timezone: str, after_ms: int) -> int:
     """The first run later than this instant, both in ms since 1970. Raises InvalidRequest."""
+    if (interval_ms := interval_ms_of(expression)) is not None:
+        if not INTERVAL_MS_MIN <= interval_ms <= AHEAD_MS_MAX:
+            raise InvalidRequest(reason=f"an interval of {interval_ms} ms is not from a second to ten years")
+        # Counted from 1970, so that a program that declares it at each start does not put it off.
+        return (after_ms // interval_ms + 1) * interval_ms
     if len(expression) > TEXT_MAX or len(expression.split()) != 5:
         reason = "it needs five fields: minute, hour, day of the month, month, day of the week"
         raise InvalidRequest(reason=f"{expression[:TEXT_MAX]!r} is not a cron expression: {reason}")

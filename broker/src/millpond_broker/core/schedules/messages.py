@@ -8,7 +8,7 @@ from __future__ import annotations
 import struct
 from typing import Final, NamedTuple
 
-from millpond.wire.companions import LAST_RUN, PRIORITIES
+from millpond.wire.companions import EXPIRES, LAST_RUN, PRIORITIES
 from millpond.wire.errors import UnsupportedFormat
 
 MESSAGE: Final = 1
@@ -33,6 +33,8 @@ NORMAL: Final = PRIORITIES.index("normal")
 """The position of the topic itself among its priorities."""
 NEW: Final = -1
 TIME_DIGITS_MAX: Final = 16
+RUN_TTL: Final = "millpond-run-ttl"
+"""Header of a stored cron schedule: how many ms each run lives. A run has `EXPIRES` in its place."""
 
 
 class Message(NamedTuple):
@@ -55,7 +57,7 @@ class Message(NamedTuple):
     def size_bytes(self) -> int:
         """Of what will be in the topic."""
         size = len(self.key or b"") + len(self.value or b"")
-        for name, value in self.headers:
+        for name, value in self.posted_headers:
             size += len(name.encode()) + len(value)
         return size
 
@@ -64,6 +66,24 @@ class Message(NamedTuple):
         """When the run before this one was due; 0: there was none."""
         text = next((value for name, value in self.headers if name == LAST_RUN), b"")
         return min(int(text), self.due_ms) if text.isdigit() and len(text) < TIME_DIGITS_MAX else 0
+
+    @property
+    def ttl_ms(self) -> int:
+        """How long each run of a cron schedule lives; 0: there is no limit."""
+        text = next((value for name, value in self.headers if name == RUN_TTL), b"") if self.cron else b""
+        return int(text) if text.isdigit() and len(text) < TIME_DIGITS_MAX else 0
+
+    @property
+    def given_headers(self) -> tuple[tuple[str, bytes], ...]:
+        """Its headers without the one for `ttl_ms`."""
+        return tuple(header for header in self.headers if header[0] != RUN_TTL) if self.cron else self.headers
+
+    @property
+    def posted_headers(self) -> tuple[tuple[str, bytes], ...]:
+        """The headers that it has in its topic."""
+        if not (self.cron and (ttl_ms := self.ttl_ms)):
+            return self.headers
+        return (*self.given_headers, (EXPIRES, str(self.due_ms + ttl_ms).encode()))
 
     def after(self, last_run_ms: int) -> Message:
         """The same message, for a run after the one at this time."""

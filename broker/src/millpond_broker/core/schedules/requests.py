@@ -6,14 +6,16 @@ from typing import Final, NamedTuple
 
 from millpond.wire.companions import PRIORITIES
 from millpond.wire.errors import InvalidRequest, RecordTooLarge
-from millpond.wire.schedules import AHEAD_MS_MAX, made_id
+from millpond.wire.schedules import AHEAD_MS_MAX, YEAR_MS, confuses_older_brokers, interval_ms_of, made_id
+from millpond_broker.core.metadata.commands import INTERVALS_LEVEL
 from millpond_broker.core.metadata.image import TopicImage
 from millpond_broker.core.schedules.cron import next_run
-from millpond_broker.core.schedules.messages import NORMAL, Message
+from millpond_broker.core.schedules.messages import NORMAL, RUN_TTL, Message
 from millpond_broker.core.storage.batch_changes import BatchSettings, lacks_key
 
 MILLISECONDS_FROM: Final = 10**11
 """The spring of 1973. An earlier time is one in seconds."""
+TTL_MS_MAX: Final = 100 * YEAR_MS
 ID_BYTES_MAX: Final = 200
 BESIDE_MESSAGE_BYTES: Final = 4096
 """What a batch has beside the key, the value and the headers of a message, once it is written again."""
@@ -34,6 +36,8 @@ class NewMessage(NamedTuple):
     timezone: str = ""
     is_cancellation: bool = False
     """It has none of them: a transaction cancels the message with this id."""
+    ttl_ms: int | None = None
+    """How long each run of `cron` lives."""
 
 
 def accepted(new: NewMessage, topic: TopicImage, now_ms: int, batch_bytes_max: int) -> Message:
@@ -45,12 +49,19 @@ def accepted(new: NewMessage, topic: TopicImage, now_ms: int, batch_bytes_max: i
         raise InvalidRequest(reason=f"priority {new.priority} is not one of 0 to {len(PRIORITIES) - 1}")
     if new.cron and not new.id:
         raise InvalidRequest(reason="a cron schedule needs an id, by which it is replaced")
+    headers = new.headers
+    if new.ttl_ms is not None:
+        if not 0 < new.ttl_ms <= TTL_MS_MAX:
+            raise InvalidRequest(
+                reason=f"a time to live of {new.ttl_ms} ms is 0 or more than a hundred years"
+            )
+        headers = ((RUN_TTL, str(new.ttl_ms).encode()), *headers)
     message = Message(
         _due_ms(new, now_ms),
         new.topic_id,
         new.value,
         new.key,
-        new.headers,
+        headers,
         new.id,
         new.priority,
         new.cron,
@@ -61,6 +72,15 @@ def accepted(new: NewMessage, topic: TopicImage, now_ms: int, batch_bytes_max: i
     if largest.size_bytes > limit:
         raise RecordTooLarge(size_bytes=largest.size_bytes, limit_bytes=limit)
     return message
+
+
+def check_known_to_all(message: Message, feature_level: int) -> None:
+    """Raise InvalidRequest for what an older broker would get wrong if it took over."""
+    if feature_level < INTERVALS_LEVEL and (
+        message.ttl_ms or interval_ms_of(message.cron) is not None or confuses_older_brokers(message.id)
+    ):
+        what = "intervals, a ttl for cron schedules and ids of three numbers"
+        raise InvalidRequest(reason=f"{what} work once all brokers have been upgraded")
 
 
 def _check_id(chosen: str) -> None:

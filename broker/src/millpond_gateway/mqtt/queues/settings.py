@@ -29,7 +29,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     partitions: Annotated[int, msgspec.Meta(ge=1, le=10_000)] = 10
     message_bytes: Annotated[int, msgspec.Meta(ge=1, le=31 << 20)] = 1 << 20
     order: Literal["none", "key", "strict"] = "key"
-    retries: Annotated[tuple[Seconds, ...], msgspec.Meta(max_length=200)] = RETRIES
+    retries: (
+        Annotated[tuple[Seconds, ...], msgspec.Meta(max_length=200)]
+        | Annotated[int, msgspec.Meta(ge=0, le=200)]
+    ) = RETRIES
+    """The waits, or how many of the default ones, of which the last repeats."""
     total_timeout: Annotated[float, msgspec.Meta(gt=0, le=366 * 86_400)] = 3 * 3600.0
     """After this long in retries, a message becomes a dead letter, however many attempts are left."""
     dead_letter: bool = True
@@ -54,7 +58,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     def delays(self) -> list[float]:
         """The retries that fit into the total."""
         found, left = [], self.total_timeout
-        for delay in self.retries:
+        waits = self.retries
+        if isinstance(waits, int):
+            waits = (*RETRIES, *RETRIES[-1:] * waits)[:waits]
+        for delay in waits:
             left -= delay
             if left < 0:
                 break

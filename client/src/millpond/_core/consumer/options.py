@@ -8,6 +8,7 @@ from datetime import datetime
 from typing import Final
 
 from millpond._core.consumer.subscription import Start, Subscription
+from millpond._core.durations import Duration, in_seconds
 from millpond._core.timestamps import check_number, milliseconds
 from millpond.wire.errors import InvalidConfig
 from millpond.wire.names import check_group_name
@@ -18,8 +19,9 @@ SESSION_S_MAX: Final = 1800.0
 """The partitions of a dead member can go unread for this long."""
 
 
-def check_times(session_timeout: float, commit_interval: float) -> None:
-    """Raises InvalidConfig."""
+def checked_times(session_timeout: Duration, commit_interval: Duration) -> tuple[float, float]:
+    """Both in seconds. Raises InvalidConfig."""
+    session_timeout, commit_interval = in_seconds(session_timeout), in_seconds(commit_interval)
     check_number(session_timeout, "session_timeout")
     check_number(commit_interval, "commit_interval")
     if not SESSION_S_MIN <= session_timeout <= SESSION_S_MAX:
@@ -27,6 +29,7 @@ def check_times(session_timeout: float, commit_interval: float) -> None:
         raise InvalidConfig(key="session_timeout", reason=reason)
     if not commit_interval > 0:
         raise InvalidConfig(key="commit_interval", reason=f"must be greater than 0, not {commit_interval}")
+    return session_timeout, commit_interval
 
 
 def check_choice(name: str, value: object, choices: tuple[object, ...]) -> None:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Generator
-from datetime import timedelta
 from enum import StrEnum
 from types import TracebackType
 from typing import Any, Final, Generic, Protocol, Self, TypeVar
 
+from millpond._core.durations import Duration, in_seconds
 from millpond._core.receipts import Receipt
 from millpond._core.timestamps import seconds
 from millpond.wire.errors import MillpondError
@@ -100,7 +100,7 @@ class Message(Record[K, V], Generic[K, V]):
             self.lease.settle(self)
         return Settlement(self)
 
-    def nack(self, delay: float | timedelta | None = None, reason: str | BaseException = "") -> Settlement:
+    def nack(self, delay: Duration | None = None, reason: str | BaseException = "") -> Settlement:
         """It has failed: it comes again after `delay` seconds, by default those of `retries`. This and the
         next two raise TypeError and ValueError for their arguments, and then settle nothing.
         """
@@ -110,7 +110,7 @@ class Message(Record[K, V], Generic[K, V]):
         """It is not to be tried again: it goes to the dead letters, `<topic>.dlq`."""
         return self._settle(Verdict.REJECT, None, checked_reason(reason))
 
-    def release(self, delay: float | timedelta = 0.0) -> Settlement:
+    def release(self, delay: Duration = 0.0) -> Settlement:
         """Give it back without a failure, for this worker or another one."""
         return self._settle(Verdict.RELEASE, delay_of(delay), "")
 
@@ -180,7 +180,7 @@ def checked_reason(reason: str | BaseException | None) -> str:
     return safe_text(reason or "")
 
 
-def delay_of(delay: float | timedelta) -> float:
+def delay_of(delay: Duration) -> float:
     """The seconds of a delay that a program has given. Raises TypeError and ValueError."""
     found = seconds(delay, "delay")
     if not 0 <= found <= DELAY_S_MAX:
@@ -210,6 +210,7 @@ class Settlement:
     def __await__(self) -> Generator[Any, None, None]:
         return self._message.lease.settled(self._message).__await__()
 
-    def result(self, timeout: float | None = None) -> None:
+    def result(self, timeout: Duration | None = None) -> None:
         """Wait until it is durable, in any thread but that of the event loop. Raises TimeoutError."""
+        timeout = in_seconds(timeout)
         self._message.lease.wait(self._message, timeout)

@@ -19,6 +19,7 @@ from functools import partial
 from typing import Any, Final
 
 from millpond._core.cluster_view import ClusterView
+from millpond._core.durations import Duration
 from millpond._core.producer.accumulator import Accumulator, AccumulatorOptions
 from millpond._core.producer.batch import PendingBatch, UnawaitedFailures
 from millpond._core.producer.sender import Sender, SenderOptions
@@ -118,7 +119,7 @@ class Pipeline:
             raise InvalidRequest(reason="the transaction in which this call began has ended")
         return writes
 
-    def deadline(self, timeout: float | None) -> Deadline:
+    def deadline(self, timeout: Duration | None) -> Deadline:
         """The deadline of a call that begins now. `timeout` defaults to delivery_timeout."""
         return self.connection.deadline(self.delivery_timeout if timeout is None else timeout)
 

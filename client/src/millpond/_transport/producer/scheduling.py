@@ -9,10 +9,11 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import deque
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from millpond._core.producer.partition_queue import Identity
 from millpond._core.retry import Deadline
+from millpond._core.schedule_times import When
 from millpond._transport.connection import RETRY, Connection
 from millpond._transport.convert import error_of
 from millpond._transport.producer import pipeline
@@ -55,15 +56,6 @@ def coordinator_of(connection: Connection, partition: int) -> int:
     raise BrokerNotReady(reason=f"{SCHEDULED_TOPIC}-{partition} has no leader now")
 
 
-class When(NamedTuple):
-    """When a message is due: one of a time, a delay and a cron expression."""
-
-    at_ms: int | None = None
-    delay_ms: int | None = None
-    cron: str = ""
-    timezone: str = ""
-
-
 def message_of(
     topic_id: bytes,
     value: bytes | None,
@@ -75,12 +67,16 @@ def message_of(
     when: When,
 ) -> pb.MessageToSchedule:
     """A message in the form in which it is sent."""
+    times = pb.CronTimes(expression=when.cron, timezone=when.timezone) if when.cron else None
     return pb.MessageToSchedule(
         topic_id=topic_id,
         id=message_id,
         at_ms=when.at_ms,
         delay_ms=when.delay_ms,
-        cron=pb.CronTimes(expression=when.cron, timezone=when.timezone) if when.cron else None,
+        cron=None if when.ttl_ms else times,
+        expiring_cron=pb.ExpiringCronTimes(times=times, ttl_ms=when.ttl_ms)
+        if times and when.ttl_ms
+        else None,
         priority=None if priority is None else PRIORITIES.index(priority),
         key=key,
         value=value,

@@ -8,6 +8,7 @@ from datetime import datetime
 from typing import Any, Final, Generic, Literal, TypeVar
 
 from millpond._core.cluster_view import ClusterView, TopicView
+from millpond._core.durations import Duration, in_seconds
 from millpond._core.producer.accumulator import (
     VALUE_OVERHEAD_BYTES,
     Partitioner,
@@ -181,7 +182,7 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         headers: HeadersLike | None = None,
         partition: Where | None = None,
         timestamp: int | datetime | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> Delivery:
         """Send one record, waiting only for room in the buffer. Await the returned Delivery for its Ack.
 
@@ -233,7 +234,7 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         headers: HeadersLike | None = None,
         partition: Where | None = None,
         timestamp: int | datetime | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> Ack:
         """Send one record and wait until it is acknowledged.
 
@@ -248,6 +249,7 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         Raises TypeError, RecordTooLarge, UnknownTopic, UnknownPartition, and DeliveryTimeout, whose `outcome`
         tells whether the record may be in the log.
         """
+        timeout = in_seconds(timeout)
         deadline = self.pipeline.deadline(timeout)
         delivery = await self.enqueue(
             value, key=key, headers=headers, partition=partition, timestamp=timestamp, timeout=timeout
@@ -273,7 +275,7 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         timestamps: Iterable[int | datetime] | int | datetime | None = None,
         partition: Where | None = None,
         idempotency_key: str | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> SendResult:
         """Send columns of records and wait until all are acknowledged. The result has columns too.
 

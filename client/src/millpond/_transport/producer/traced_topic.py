@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from millpond._core.cluster_view import ClusterView
+from millpond._core.durations import Duration
 from millpond._core.producer.accumulator import Partitioner, headers_of
 from millpond._core.producer.batch import PendingBatch
 from millpond._core.serdes import Encode
@@ -82,7 +83,7 @@ class TracedTopic(BoundTopic[K, V]):
         timestamps: Iterable[int | datetime] | int | datetime | None = None,
         partition: Where | None = None,
         idempotency_key: str | None = None,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> SendResult:
         values = list(values)
         given = [NO_HEADERS] * len(values) if headers is None else [headers_of(each) for each in headers]

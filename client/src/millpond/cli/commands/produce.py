@@ -23,7 +23,7 @@ from millpond.cli.scheduling import ScheduleCounts, ScheduledSender, Times, sche
 from millpond.cli.sending import BadInput, SendCounts, Sender, stream
 from millpond.cli.session import TIMEOUT_SECONDS, CommonOptions, common_with, with_client
 from millpond.cli.streams import Source
-from millpond.cli.values import headers_of, separator_of
+from millpond.cli.values import Seconds, headers_of, separator_of
 from millpond.wire.companions import PRIORITIES, Priority
 from millpond.wire.errors import MillpondError, UnknownPartition
 
@@ -59,7 +59,7 @@ SETTLE_SECONDS: Final = 5.0
 )
 @click.option(
     "--ttl",
-    type=click.FloatRange(min=0, min_open=True),
+    type=Seconds(min=0, min_open=True),
     metavar="SECONDS",
     help="Workers no longer handle a record after this time.  [default: no limit]",
 )
@@ -136,8 +136,8 @@ def command(
       millpond consume orders -o json | millpond produce copy --input json
     """
     lines = _format_of(form, key, key_separator, headers)
-    if times is not None and (partition is not None or ttl is not None or acks != "all"):
-        raise click.UsageError("--partition, --ttl and --acks are not for records that are sent later")
+    if times is not None and (partition is not None or acks != "all"):
+        raise click.UsageError("--partition and --acks are not for records that are sent later")
     where = {"partition": partition, "priority": priority, "ttl": ttl}
     options = {"acks": acks, "compression": None if compression == "none" else compression}
     _produce(common, topic, file, Input(form), lines, times=times, where=where, options=options)

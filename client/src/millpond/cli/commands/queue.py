@@ -15,7 +15,7 @@ from millpond.cli.app import CommandGroup
 from millpond.cli.output import counted, print_table
 from millpond.cli.records import json_of, json_of_headers
 from millpond.cli.session import CommonOptions, common, with_client
-from millpond.cli.values import MILLISECONDS, TIMES, time_of
+from millpond.cli.values import MILLISECONDS, TIMES, Seconds, retries_of, time_of
 from millpond.errors import InvalidConfig
 
 if TYPE_CHECKING:
@@ -51,15 +51,6 @@ def _since(_context: click.Context, _parameter: click.Parameter, text: str | Non
         raise click.BadParameter(str(error)) from None
 
 
-def _delays(_context: click.Context, _parameter: click.Parameter, text: str | None) -> list[float] | None:
-    if text is None:
-        return None
-    try:
-        return [float(delay) for delay in text.split(",") if delay.strip()]
-    except ValueError:
-        raise click.BadParameter(f"{text!r} is not a list of seconds such as 5,60,3600") from None
-
-
 def _all(*options: Decorator) -> Decorator:
     return lambda command: reduce(lambda made, option: option(made), reversed(options), command)
 
@@ -81,11 +72,19 @@ _CHANGES: Final = _all(
     click.option("--dry-run", is_flag=True, help="Count the messages and change nothing."),
 )
 _SETTINGS: Final = _all(
-    click.option("--retries", callback=_delays, metavar="SECONDS,…", help="Waits before further attempts."),
-    click.option("--rate", type=float, metavar="N", help="At most N messages a second for the whole group."),
-    click.option("--lease", type=float, metavar="SECONDS", help="How long a worker may be silent."),
     click.option(
-        "--ttl", type=float, metavar="SECONDS", help="Drop messages that are not handled in this time."
+        "--retries",
+        callback=retries_of,
+        metavar="SECONDS,…",
+        help="Waits before further attempts, such as 5,1m,1h; 3x takes three of the default ones.",
+    ),
+    click.option("--rate", type=float, metavar="N", help="At most N messages a second for the whole group."),
+    click.option("--lease", type=Seconds(min=0), metavar="SECONDS", help="How long a worker may be silent."),
+    click.option(
+        "--ttl",
+        type=Seconds(min=0),
+        metavar="SECONDS",
+        help="Drop messages that are not handled in this time.",
     ),
     click.option("--depth", type=int, metavar="N", help="With N unsettled messages, sends are refused."),
     click.option("--order", type=click.Choice(("none", "key", "strict")), help="What workers keep in order."),

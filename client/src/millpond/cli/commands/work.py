@@ -18,22 +18,13 @@ from millpond.cli.app import Command
 from millpond.cli.liveness import answering
 from millpond.cli.output import say
 from millpond.cli.session import CommonOptions, common, log_beside_program, with_client
-from millpond.cli.values import seconds_of
+from millpond.cli.values import Seconds, retries_of, seconds_of
 
 if TYPE_CHECKING:
     from millpond import Client
 
 LEVELS: Final = ("debug", "info", "warning", "error")
 PORT_MAX: Final = 65_535
-
-
-def _delays(_context: click.Context, _parameter: click.Parameter, text: str | None) -> list[float] | None:
-    if text is None:
-        return None
-    try:
-        return [float(delay) for delay in text.split(",") if delay.strip()]
-    except ValueError:
-        raise click.BadParameter(f"{text!r} is not a list of seconds such as 5,60,3600") from None
 
 
 def _address(
@@ -62,9 +53,10 @@ def _address(
 )
 @click.option(
     "--retries",
-    callback=_delays,
+    callback=retries_of,
     metavar="SECONDS,…",
-    help="Waits before further attempts; then a message is a dead letter.  [default: half a day in all]",
+    help="Waits before further attempts, such as 5,1m,1h; 3x takes three of the default ones. Then a message"
+    " is a dead letter.  [default: half a day in all]",
 )
 @click.option(
     "--processes",
@@ -118,7 +110,7 @@ def _address(
 )
 @click.option(
     "--time-limit",
-    type=click.FloatRange(min=0, min_open=True),
+    type=Seconds(min=0, min_open=True),
     default=3600.0,
     show_default=True,
     metavar="SECONDS",
@@ -150,7 +142,7 @@ def command(
     function: str,
     *,
     group: str,
-    retries: list[float] | None,
+    retries: int | list[float] | None,
     processes: int | None,
     max_jobs: int | None,
     max_memory: int | None,
