@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
+from millpond._transport.worker import queue_end
 from millpond.client import Client
 from millpond.errors import InvalidRequest
 from millpond.producer import Producer
@@ -84,6 +85,35 @@ async def test_a_redriven_message_is_the_one_that_died(
     assert (second.attempt, third.attempt) == (1, 2)
     queue = await client.admin.describe_queue(jobs, jobs)
     assert (queue.ready, queue.leased, queue.waiting, queue.dead) == (0, 0, 0, 0)
+
+
+@pytest.mark.parametrize("priority", ["normal", "high"])
+async def test_a_worker_that_stops_at_the_end_does_what_was_redriven(
+    client: Client, producer: Sending, jobs: str, priority: Any
+) -> None:
+    await producer.send_many(jobs, [b"stays dead", b"again"], priority=priority)
+    async with client.worker(jobs, group=jobs) as worker:
+        for message in await take(worker, 2):
+            await message.reject("service down")
+    await until(partial(client.admin.redrive, jobs, jobs, id=f"{message.topic}-0-1"))
+    async with client.worker(jobs, group=jobs, stop="end") as worker:
+        done: list[Message[Any, Any]] = []
+        await worker.run(done.append)
+    assert [each.value for each in done] == [b"again"]
+
+
+async def test_a_worker_stops_at_the_end_although_its_group_also_works_on_the_dead_letters(
+    client: Client, producer: Sending, jobs: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(queue_end, "REDRIVEN_S", 0.2)
+    await producer.send(jobs, b"dies")
+    async with client.worker(jobs, group=jobs) as worker:
+        await (await take(worker))[0].reject("service down")
+    await until(lambda: client.admin.peek(jobs, jobs, state="dead"))
+    async with client.worker(f"{jobs}.dlq", group=jobs) as worker:
+        await take(worker)
+    async with asyncio.timeout(WAIT_S), client.worker(jobs, group=jobs, stop="end") as worker:
+        assert [message async for message in worker] == []
 
 
 async def test_a_transaction_acknowledges_a_redriven_message(

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from typing import Final
+from contextlib import suppress
+from typing import Final, NamedTuple
 
 from millpond._core.cluster_view import TopicView
-from millpond._core.queue_lanes import lanes, topics_of
+from millpond._core.queue_lanes import dead_letters_of, lanes, topics_of
 from millpond._core.worker.desk import Desk
 from millpond._transport.admin import work
 from millpond._transport.admin.ends import find_ends
@@ -16,52 +17,88 @@ from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
 from millpond._transport.connection import Connection
 from millpond._transport.worker.streams import QUEUES
 from millpond.v1 import queues_pb2 as pb
-from millpond.wire.errors import MillpondError
+from millpond.wire.errors import Forbidden, MillpondError
 
 LOOK_S: Final = 0.05
 """Between two questions to a leader, at first."""
 LOOK_S_MAX: Final = 1.0
 ASK_S: Final = 5.0
 """For a leader to answer."""
+REDRIVEN_S: Final = 10.0
+"""For dead letters that are ready to be leased. They never are if the group has workers that name
+the topic of the dead letters (rule Q10).
+"""
+
+
+class _Open(NamedTuple):
+    ready: int
+    leased: int
+
+
+_NOTHING: Final = _Open(0, 0)
 
 
 class QueueEnd:
-    """The ends of all partitions that have something. `offsets` are by topic id and partition."""
+    """The ends of all partitions that have something. `offsets` are by topic id and partition, and so are
+    `letters`, where redriven messages are.
+    """
 
-    def __init__(self, connection: Connection, group: str, offsets: Mapping[tuple[bytes, int], int]) -> None:
+    def __init__(
+        self,
+        connection: Connection,
+        group: str,
+        offsets: Mapping[tuple[bytes, int], int],
+        letters: Sequence[tuple[bytes, int]],
+    ) -> None:
         self.offsets = offsets
+        self._letters = letters
         self._connection = connection
         self._group = group
 
     async def reached(self) -> None:
-        """Until all messages before the end are settled, or wait for a retry."""
+        """Until all messages before the end, and redriven ones, are settled or wait for a retry."""
         left = {partition: end for partition, end in self.offsets.items() if end}
         pause = LOOK_S
         while left:
             count = len(left)
             for partition, end in list(left.items()):
-                if await self._is_reached(*partition, end):
+                if await self._count_open(*partition, end) == _NOTHING:
                     del left[partition]
             pause = LOOK_S if len(left) < count else min(LOOK_S_MAX, 1.5 * pause)
             if left:
                 await asyncio.sleep(pause)
+        with suppress(Forbidden):  # dead letters with rights of their own, from which it gets nothing
+            await self._redriven_are_done()
 
-    async def _is_reached(self, topic_id: bytes, partition: int, end: int) -> bool:
+    async def _redriven_are_done(self) -> None:
+        clock = self._connection.loop.time
+        left: dict[tuple[bytes, int], _Open | None] = dict.fromkeys(self._letters)
+        pause, moved_at = LOOK_S, clock()
+        while left and clock() < moved_at + REDRIVEN_S:
+            counts = {partition: await self._count_open(*partition, None) for partition in left}
+            if counts != left or any(count is None or count.leased for count in counts.values()):
+                moved_at = clock()
+            if left := {partition: count for partition, count in counts.items() if count != _NOTHING}:
+                await asyncio.sleep(pause)
+                pause = min(LOOK_S_MAX, 1.5 * pause)
+
+    async def _count_open(self, topic_id: bytes, partition: int, end: int | None) -> _Open | None:
+        """None: no leader answers."""
         connection = self._connection
         topic = next((topic for topic in connection.view.topics.values() if topic.topic_id == topic_id), None)
         if topic is None:
-            return True  # it was deleted
+            return _NOTHING  # it was deleted
         leader = connection.view.leader(topic.name, partition)
         if leader is None:
-            return False
+            return None
         request = pb.DescribeWorkRequest(group=self._group, topic_id=topic_id, partition=partition, end=end)
         try:
             answer = await connection.link(leader.id).call(QUEUES, "Describe", request, ASK_S)
         except MillpondError as error:
             if error.retriable or error.refresh_metadata:
-                return False
+                return None
             raise
-        return not (answer.ready or answer.leased)
+        return _Open(answer.ready, answer.leased)
 
 
 async def queue_end(
@@ -78,7 +115,10 @@ async def queue_end(
     offsets = {
         (known[key.topic].topic_id, key.partition): each.high_watermark for key, each in answers.items()
     }
-    return QueueEnd(connection, group, offsets)
+    known = connection.view.topics
+    of_letters = [known[name] for name in dead_letters_of((topic.name for topic in found), known)]
+    letters = [(topic.topic_id, number) for topic in of_letters for number in range(len(topic.partitions))]
+    return QueueEnd(connection, group, offsets, letters)
 
 
 async def begin_at_end(connection: Connection, group: str, topics: Sequence[str]) -> bool:
