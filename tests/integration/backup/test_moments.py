@@ -179,3 +179,24 @@ async def test_a_restore_finds_a_topic_that_is_newer_than_its_view_before_it_mak
         with pytest.raises(TopicExists, match="second"):
             await restoring
     assert "first" not in client.connection.view.topics
+
+
+async def test_a_backup_outlasts_a_topic_that_is_made_anew_with_fewer_partitions(
+    client, tmp_path, monkeypatch
+):
+    await client.admin.create_topic("shrinks", partitions=3)
+    async with client.producer() as producer:
+        await producer.send("shrinks", b"old", partition=2)
+    copy_all = writing._Run._copy_all
+
+    async def too_late(run, *arguments):
+        monkeypatch.undo()
+        await client.admin.delete_topic("shrinks")
+        await client.admin.create_topic("shrinks", partitions=1)
+        await copy_all(run, *arguments)
+
+    monkeypatch.setattr(writing._Run, "_copy_all", too_late)
+    async with opened(str(tmp_path / "store"), is_new=True) as store:
+        saved = await back_up(client, store, topics=["shrinks"])
+    assert saved.records == 0
+    assert "shrinks" in " ".join(saved.notes)

@@ -440,7 +440,8 @@ class _Run:
 
         async def unless_deleted(work: Callable[[TopicPartition], Any], key: TopicPartition) -> None:
             try:
-                await work(key)
+                if not self._is_deleted(key.topic):  # another one may have its name, and fewer partitions
+                    await work(key)
             except UnknownTopic:
                 if not self._is_deleted(key.topic):
                     raise
