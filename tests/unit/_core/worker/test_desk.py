@@ -229,6 +229,15 @@ async def test_with_an_order_a_key_waits_for_its_failed_message():
     assert worker.desk.take(lambda: 5.0).value == b"1"
 
 
+@pytest.mark.parametrize("order", ["none", "key"])
+async def test_messages_that_reach_a_worker_after_its_end_go_back_at_once(order):
+    worker = Worker(order=order)
+    worker.desk.is_paused = True
+    worker.leases(1, [b"0", b"1"], keys=[b"a", b"a"])
+    outcomes = [outcome for _, _, outcome in worker.desk.request(worker.stream, 0.0).outcomes]
+    assert [(each.start, each.end, each.verdict) for each in outcomes] == [(0, 2, "release")]
+
+
 async def test_a_key_does_not_wait_for_a_message_that_another_worker_has_got():
     """It has failed here, and the partition was with another worker meanwhile."""
     worker = Worker(order="key")

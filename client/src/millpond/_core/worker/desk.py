@@ -141,6 +141,8 @@ class Desk:
         stream.lane.leased(stream, leased, now)
         self._only = None
         self.has_suspects = self.has_suspects or bool(stream.lane.suspects)
+        if self.is_paused:  # they were on their way, and others must not wait for them
+            self._release_all(stream.lane)
 
     @property
     def ready(self) -> int:
@@ -169,19 +171,26 @@ class Desk:
                 continue
             lane.revoke()  # otherwise the brokers would send them again
             self._is_forgotten = True
-            keep = 0 if all_of_them else soon
-            while len(lane.ready) > keep and (all_of_them or now - lane.waits_since(now) >= AHEAD_S):
-                self._paced += 1  # it says nothing of the pace
-                lane.taken += 1
-                lane.ready.popleft().release()
             if all_of_them:
-                while lane.suspects:
-                    self._others += 1
-                    lane.suspects.popleft().release()
-                for partition in lane.partitions.values():
-                    for message in [] if partition.order is None else partition.order.reset():
-                        self._others += 1
-                        message.release()
+                self._release_all(lane)
+            while len(lane.ready) > soon and now - lane.waits_since(now) >= AHEAD_S:
+                self._release_next(lane)
+
+    def _release_next(self, lane: Lane) -> None:
+        self._paced += 1  # it says nothing of the pace
+        lane.taken += 1
+        lane.ready.popleft().release()
+
+    def _release_all(self, lane: Lane) -> None:
+        while lane.ready:
+            self._release_next(lane)
+        while lane.suspects:
+            self._others += 1
+            lane.suspects.popleft().release()
+        for partition in lane.partitions.values():
+            for message in [] if partition.order is None else partition.order.reset():
+                self._others += 1
+                message.release()
 
     # --- outcomes -------------------------------------------------------------------------------------
 
