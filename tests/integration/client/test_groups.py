@@ -492,6 +492,8 @@ async def test_closing_does_not_wait_long_for_a_cluster_that_is_away(
     broker: ScriptedCoordinator, client: Client
 ) -> None:
     consumer = await member(client)
+    await until(lambda: len(consumer.assignment) == 4)
+    await consumer.commit()  # of where it begins, for which closing would wait
     await broker.stop()
     began = awake()
     await consumer.close()
