@@ -206,6 +206,9 @@ class SimLoop(asyncio.BaseEventLoop):
 
     # --- running ----------------------------------------------------------------------------------------
 
+    def is_running(self) -> bool:
+        return asyncio._get_running_loop() is self
+
     def run(self, until: float, done: Callable[[], bool] = lambda: False) -> bool:
         """Run what is due up to that time, or until `done`, which is asked after each round; whether it was.
 

@@ -11,7 +11,7 @@ import random
 import sys
 import time
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from datetime import datetime, tzinfo
 from types import ModuleType
@@ -23,6 +23,7 @@ import grpc.aio
 import millpond
 import millpond.worker
 from millpond._transport import own_loop, process
+from millpond._transport.connection import Connection
 from millpond._transport.producer import pipeline
 from millpond._transport.tasks import Tasks
 from millpond._transport.worker import taking
@@ -149,6 +150,10 @@ def _start_once(tasks: Tasks, work: Callable[[], Any], name: str) -> None:
     tasks.start(work(), name)
 
 
+async def _stays_open(_connection: Connection) -> AsyncGenerator[None, None]:
+    yield
+
+
 @contextmanager
 def installed(world: World) -> Iterator[None]:
     """While it lasts, the SDK lives in that world."""
@@ -172,6 +177,7 @@ def installed(world: World) -> Iterator[None]:
         (Tasks, "keep", _start_once),  # a process that ends cancels its tasks for good
         # What a process that died had open is not to be delivered at our end.
         (process, "connections", _Forgetful()),
+        (Connection, "_until_loop_ends", _stays_open),  # nor whenever the garbage collector finds it
         # Workers watch their event loops from a thread, and take signals: simulated processes have neither.
         (taking, "watch", lambda _what: None),
         (millpond.worker, "on_sigterm", lambda *_told: nullcontext()),
