@@ -194,16 +194,20 @@ RETRIES = [0.0] * 9
 def test_a_crash_at_any_operation_undoes_no_outcome_and_loses_no_message(
     monkeypatch: pytest.MonkeyPatch, *, is_power_loss: bool
 ) -> None:
-    """What a worker was told is settled does not come again, and everything else does."""
+    """What a worker was told is settled does not come again, and what it has not acknowledged does.
+
+    An acknowledgement that was written and not yet synced at the crash may hold or not.
+    """
     monkeypatch.setattr(worker_module, "CLOSE_S", 1.0)  # the disk that it waits for does not come back
 
-    def run(queue: embedded.Queue, produced: set[bytes], settled: set[bytes]) -> None:
+    def run(queue: embedded.Queue, produced: set[bytes], done: set[bytes], settled: set[bytes]) -> None:
         for number in range(4):
             value = b"%d" % number
             queue.produce(None, value)
             produced.add(value)
         with queue.worker("group", retries=RETRIES) as worker:
             for count, message in enumerate(worker, start=1):
+                done.add(message.value)
                 (message.reject("no") if message.value == b"2" else message.ack()).result(30)
                 settled.add(message.value)
                 if count == 4:
@@ -221,17 +225,17 @@ def test_a_crash_at_any_operation_undoes_no_outcome_and_loses_no_message(
     opened(files).close()
     before = files.operations
     with opened(files) as queue:
-        run(queue, set(), set())
+        run(queue, set(), set(), set())
     total = files.operations - before
     for operations in range(0, total, 5):
         files = SimFiles(Random(operations))
         opened(files).close()
-        produced, settled = set[bytes](), set[bytes]()
+        produced, done, settled = set[bytes](), set[bytes](), set[bytes]()
         queue = None
         files.crash_after(operations)
         try:
             queue = opened(files)
-            run(queue, produced, settled)
+            run(queue, produced, done, settled)
             queue.close()
         except (SimulatedCrash, MillpondError):
             if queue is not None:
@@ -239,7 +243,7 @@ def test_a_crash_at_any_operation_undoes_no_outcome_and_loses_no_message(
                     group._thread.join()
         files.crash() if is_power_loss else files.kill()
         with opened(files) as queue:
-            expected = produced - (settled - {b"2"})  # which is a dead letter
+            expected = produced - (done - {b"2"})  # which is a dead letter
             found = left(queue, expected)
         assert found >= expected
         assert not found & settled - {b"2"}
