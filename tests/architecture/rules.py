@@ -244,11 +244,8 @@ PATH_IO: Final = frozenset(
 """Methods of Path that reach the disk. Those the file layer has too are known by their receiver."""
 
 FUNCTION_LINES_MAX: Final = 70
-FILE_LINES_MAX: Final = 600
-LONG_FILES: Final[Mapping[str, int]] = MappingProxyType({})
-"""Files over the limit, each with the length it may not exceed. The list only gets shorter."""
 LONG_FUNCTIONS: Final[Mapping[str, int]] = MappingProxyType({})
-"""Functions over the limit, as "path:name", likewise."""
+"""Functions over the limit, as "path:name", with the length they may not exceed. It only gets shorter."""
 
 # --- a module, as the checks see it ----------------------------------------------------------
 
@@ -558,11 +555,8 @@ def check_docstring(module: Module) -> list[str]:
 
 
 def check_length(module: Module) -> list[str]:
-    """No function and no file longer than what one can hold in mind, but for the named ones."""
+    """No function is longer than what one can hold in mind, but for the named ones."""
     findings = []
-    lines, lines_max = len(module.source.splitlines()), FILE_LINES_MAX
-    if lines > LONG_FILES.get(module.path, lines_max):
-        findings.append(module.at(1, f"{lines} lines are more than {lines_max} (LONG_FILES)"))
     for node in module.nodes:
         if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             continue

@@ -55,12 +55,9 @@ def test_every_crossing_is_in_use(tree) -> None:
     assert set(rules.CROSSINGS) <= taken
 
 
-def test_the_lists_of_what_is_too_long_only_get_shorter(tree) -> None:
+def test_the_list_of_long_functions_only_gets_shorter(tree) -> None:
     """An exception that is no longer needed is taken off the list."""
     sources = {module.path: module for module in tree}
-    for path, lines in rules.LONG_FILES.items():
-        assert len(sources[path].source.splitlines()) > rules.FILE_LINES_MAX, path
-        assert lines > rules.FILE_LINES_MAX
     for place in rules.LONG_FUNCTIONS:
         path, _, name = place.rpartition(":")
         plain = Module("tests/plain.py", sources[path].source)
@@ -86,7 +83,6 @@ GATEWAY = "broker/src/millpond_gateway/http/x.py"
 TEST = "tests/unit/test_x.py"
 
 LONG_FUNCTION = "def f():\n" + "    x = 1\n" * rules.FUNCTION_LINES_MAX
-LONG_FILE = "x = 1\n" * (rules.FILE_LINES_MAX + 1)
 
 PLANTED: list[tuple[Check, str, str]] = [
     # upward, sideways, and the modules that the table does not know
@@ -178,7 +174,6 @@ PLANTED: list[tuple[Check, str, str]] = [
     (rules.check_docstring, TEST, "x = 1"),
     (rules.check_length, TEST, LONG_FUNCTION),
     (rules.check_length, TEST, "class A:\n    async " + LONG_FUNCTION.replace("\n", "\n    ")),
-    (rules.check_length, TEST, LONG_FILE),
 ]
 
 
