@@ -12,7 +12,7 @@ from typing import Final
 
 ID_BYTES: Final = 16
 """Length of the ids of clusters, topics, incarnations and proposers."""
-FEATURE_LEVEL: Final = 7
+FEATURE_LEVEL: Final = 8
 """The latest feature level whose commands this version supports. Commands of a higher level than the
 replicated one are refused; it is raised once all brokers support the next. Level 2: brokers are fenced, and
 partitions replicated. Level 3: the number of replicas of a topic can be changed, and
@@ -20,7 +20,8 @@ brokers ask each other about work queues and the lag of consumer groups. Level 4
 which topics keep, receipts, and messages that are opened again, and messages can be scheduled. Level 5: the
 metadata have users, tokens and rights, queues have webhooks, and topics can be compacted
 and have the settings that were reserved before. Level 6: there are schemas and transactions, and topics can
-be restored from a backup. Level 7: compaction has guards, and transactions can schedule messages."""
+be restored from a backup. Level 7: compaction has guards, and transactions can schedule messages. Level 8:
+brokers can be leaving, be forgotten, and come back with an empty disk."""
 FEATURE_LEVEL_FIRST: Final = 1
 """The level of a new cluster until it is raised."""
 REPLICATION_LEVEL: Final = 2
@@ -62,6 +63,8 @@ INTERVALS_LEVEL: Final = 7
 """The level from which schedules can have intervals, a time to live for each run, and dates as ids."""
 GROUP_BEGINNINGS_LEVEL: Final = 7
 """The level from which groups remember how many partitions their topics have (rule G10)."""
+LEAVING_LEVEL: Final = 8
+"""The level from which brokers can be leaving and forgotten, and can come back with an empty disk."""
 
 Pairs = tuple[tuple[str, str], ...]
 """Settings as pairs of key and text, with unique keys."""
