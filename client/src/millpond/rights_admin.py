@@ -124,7 +124,10 @@ class RightsAdmin:
 
     async def remove_members(self, party: str, *principals: str, timeout: Duration | None = None) -> None:
         """Remove principals from a role or tenant, which ends with its last member. What a tenant has stored
-        stays. Raises InvalidRequest.
+        stays. A principal that leaves a tenant loses its own rules and its roles.
+
+        Raises InvalidRequest, also if the principal has a token or a password, and a rule for `*` would open
+        tenants to it once it is outside of its own.
         """
         deadline = self._connection.deadline(timeout)
         await calls.change_members(self._connection, party, deadline, removed=principals)

@@ -27,6 +27,7 @@ from millpond_broker.core.access.rules import (
     Permissions,
     Resource,
     Rights,
+    is_tenant,
     prefix_of,
 )
 from millpond_broker.core.cluster.companions import ENDINGS
@@ -102,9 +103,7 @@ class Refusals:
 
 
 class Caller:
-    """What one principal may do. It is out of date once the rights have changed: see
-    `AccessControl.caller`.
-    """
+    """What one principal may do. `AccessControl.caller` makes a new one once the rights have changed."""
 
     def __init__(
         self, principal: Principal, rights: Rights, refusals: Refusals, *, is_administrator: bool
@@ -208,7 +207,7 @@ class Stream(Protocol):
 
 
 class AccessControl:
-    """See the module. `follow` has to get each new image of the metadata."""
+    """The callers of one broker, with their open streams. `follow` has to get each new image."""
 
     def __init__(
         self, clock: Clock, quotas: Quotas, *, is_required: bool, administrators: Iterable[str] = ()
@@ -289,7 +288,8 @@ def asked_by_name(image: MetadataImage, operation: Operation, name: str) -> tupl
         return asked_of(image, operation, image.topics[topic_id])
     owners = [name]
     for _ in range(OWNERS_MAX):
-        if (ending := next(filter(owners[-1].endswith, ENDINGS), None)) is not None:
+        ending = next(filter(owners[-1].endswith, ENDINGS), None)
+        if ending is not None and not is_tenant(image.access.rights, owners[-1].removesuffix(ending)):
             owners.append(owners[-1].removesuffix(ending))
     return operation, Resource(Kind.TOPIC, name, tuple(owners[1:]))
 

@@ -17,6 +17,7 @@ from millpond.wire.companions import DEAD_LETTERS, companion_id
 from millpond.wire.errors import InvalidRequest, MillpondError, OutOfOrderSequence, TopicExists
 from millpond.wire.record import NO_HEADERS, Record
 from millpond_broker.coordinators.outbox import POST_SECONDS_MAX, Outbox
+from millpond_broker.core.access.rules import is_tenant
 from millpond_broker.core.cluster.admin_requests import new_topic
 from millpond_broker.core.queues.dead_letter import Message, letter_batch
 from millpond_broker.core.queues.delivery import Delivery
@@ -110,6 +111,9 @@ class DeadLetters:
         topic = image.topics[image.topic_ids[name]]
         if topic.config.cleanup_policy != "delete":
             raise InvalidRequest(reason=f"{name} is compacted, and would lose dead letters: delete it")
+        is_companion = companion_id(topic.topic_id, source.topic_id) == topic.topic_id
+        if not is_companion and is_tenant(image.access.rights, source.name.topic):
+            raise InvalidRequest(reason=f"{name} belongs to the tenant {source.name.topic}")
         return topic.topic_id
 
 

@@ -124,7 +124,7 @@ class HasMetadata(Protocol):
 
 
 class Identity:
-    """See the module. Used only on the event loop's thread."""
+    """Identifies callers, and watches their open calls. Used only on the event loop's thread."""
 
     def __init__(self, broker: HasMetadata, clock: Clock, *, is_required: bool) -> None:
         self._broker = broker

@@ -9,6 +9,7 @@ from millpond_broker.core.access.rules import Kind, Operation, Resource, may, ro
 from millpond_broker.core.metadata.apply import digest, from_snapshot, to_snapshot
 from millpond_broker.core.metadata.commands import (
     ACCESS_LEVEL,
+    OWN_RIGHTS_LEVEL,
     BrokerStart,
     ChangeMembers,
     ChangeQuota,
@@ -123,3 +124,35 @@ def test_older_clusters_refuse_the_commands() -> None:
         ChangeQuota("a", (("topics", 1),)),
     ):
         assert c.refused(command).code is ErrorCode.UNSUPPORTED_FORMAT
+
+
+def with_bob_in_acme(level: int) -> Cluster:
+    made = at_level(level)
+    made.must(ChangeMembers("tenant:acme", ("bob", "carol")))
+    made.must(ChangeMembers("role:readers", ("bob", "carol")))
+    made.must(ChangeRules((("bob", "write", "topic", "*"), ("role:readers", "read", "topic", "*"))))
+    return made
+
+
+def test_leaving_a_tenant_ends_the_rules_and_roles_of_that_principal_only() -> None:
+    made = with_bob_in_acme(OWN_RIGHTS_LEVEL)
+    made.must(ChangeMembers("tenant:acme", removed=("bob",)))
+    rights = made.image.access.rights
+    assert [str(rule) for rule in rights.rules] == ["role:readers read topic:*"]
+    assert rights.members == {"role:readers": ("carol",), "tenant:acme": ("carol",)}
+
+
+@pytest.mark.parametrize(
+    ("level", "change"),
+    [
+        (OWN_RIGHTS_LEVEL - 1, ChangeMembers("tenant:acme", removed=("bob",))),
+        (OWN_RIGHTS_LEVEL, ChangeMembers("role:readers", removed=("bob",))),
+        (OWN_RIGHTS_LEVEL, ChangeMembers("tenant:acme", added=("bob",), removed=("bob",))),
+    ],
+    ids=["as older brokers apply it", "a role", "it stays a member"],
+)
+def test_other_removals_leave_the_rules_of_a_principal(level: int, change: ChangeMembers) -> None:
+    made = with_bob_in_acme(level)
+    before = made.image.access.rights.rules
+    made.must(change)
+    assert made.image.access.rights.rules == before

@@ -5,7 +5,7 @@ whose facts are replicated: see `core/metadata/apply.py`.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from types import MappingProxyType
 from typing import Any, Final
@@ -83,6 +83,31 @@ def with_members(rights: Rights, party: str, added: Sequence[str], removed: Sequ
     return replace(rights, members=ordered(parties))
 
 
+def without_grants(rights: Rights, names: Collection[str]) -> Rights:
+    """Remove the rules and the roles of principals that have left their tenant. The tenant has confined
+    these to its own names; outside of it, `topic:*` would mean the topics of all tenants.
+    """
+    members = {
+        party: tuple(name for name in its if name not in names) for party, its in rights.members.items()
+    }
+    return replace(
+        rights,
+        rules=tuple(rule for rule in rights.rules if rule.subject not in names),
+        members=ordered({party: its for party, its in members.items() if its}),
+    )
+
+
+def check_may_leave(rights: Rights, name: str) -> None:
+    """Raise InvalidRequest if a rule for everybody would open a tenant to a principal that leaves its own."""
+    prefixes = [prefix_of(party.removeprefix(TENANT)) for party in rights.members if party.startswith(TENANT)]
+    for rule in rights.rules:
+        if rule.subject == EVERYBODY and any(_reaches(rule, prefix) for prefix in prefixes):
+            raise InvalidRequest(
+                reason=f"outside of its tenant, {name!r} would reach the names of tenants by the rule"
+                f" {str(rule)!r}: first revoke its tokens and delete its user, or remove that rule"
+            )
+
+
 def with_quota(
     rights: Rights, subject: str, limits: Iterable[tuple[str, int]], unset: Iterable[str]
 ) -> Rights:
@@ -129,13 +154,15 @@ def _check_reach(rights: Rights, rule: Rule) -> None:
     """Refuse a rule for a tenant, or one of its principals, about names that it cannot reach."""
     subject, _, kind, name = rule
     tenant = subject.removeprefix(TENANT) if subject.startswith(TENANT) else tenant_of(rights, subject)
-    if not tenant or kind is Kind.CLUSTER:
-        return
-    prefix, start = prefix_of(tenant), name.removesuffix(EVERYBODY)
-    if not (start.startswith(prefix) or (name.endswith(EVERYBODY) and prefix.startswith(start))):
+    if tenant and not _reaches(rule, prefix := prefix_of(tenant)):
         raise InvalidRequest(
             reason=f"{subject} is in tenant {tenant}, which reaches only names like {kind}:{prefix}{name}"
         )
+
+
+def _reaches(rule: Rule, prefix: str) -> bool:
+    """Whether a rule counts for some name with this prefix."""
+    return rule.kind is Kind.CLUSTER or rule.name.startswith(prefix) or rule.is_about(prefix)
 
 
 def _check_name(name: str) -> None:

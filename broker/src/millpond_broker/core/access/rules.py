@@ -4,8 +4,8 @@ Nothing is allowed without a rule. `administer` includes the other operations, a
 those for every topic and group: `read` lets see what there is, but no records, and `administer` allows
 everything. A companion topic follows the topic that it belongs to.
 
-A tenant has the names that begin with its own and a dot. Its principals reach nothing else, whatever the
-rules say.
+A tenant has the names that begin with its own and a dot, except for the companions of a topic that is named
+like the tenant. Its principals reach nothing else, whatever the rules say.
 """
 
 from __future__ import annotations
@@ -147,6 +147,11 @@ def tenant_of(rights: Rights, name: str) -> str:
     )
 
 
+def is_tenant(rights: Rights, name: str) -> bool:
+    """Whether there is a tenant of this name."""
+    return TENANT + name in rights.members
+
+
 def prefix_of(tenant: str) -> str:
     """What the names of a tenant begin with; without a tenant, nothing."""
     return f"{tenant}." if tenant else ""
@@ -173,7 +178,8 @@ class Permissions:
         if self.tenant:
             if resource.kind is Kind.CLUSTER:
                 return Decision(allowed=False, reason=f"tenant {self.tenant} has no rights on the cluster")
-            if not resource.name.startswith(prefix_of(self.tenant)):
+            # `acme.high` is not the tenant's if it is a companion of a topic named `acme`.
+            if not all(name.startswith(prefix_of(self.tenant)) for name in (resource.name, *resource.owners)):
                 return Decision(allowed=False, reason=f"{resource} is outside of tenant {self.tenant}")
         for rule in self._rules:
             if rule.covers(operation, resource):

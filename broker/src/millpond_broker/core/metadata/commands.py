@@ -65,6 +65,9 @@ GROUP_BEGINNINGS_LEVEL: Final = 7
 """The level from which groups remember how many partitions their topics have (rule G10)."""
 LEAVING_LEVEL: Final = 8
 """The level from which brokers can be leaving and forgotten, and can come back with an empty disk."""
+OWN_RIGHTS_LEVEL: Final = 8
+"""The level from which a principal that leaves a tenant loses its rules and roles, and scheduled messages
+store who has scheduled them."""
 
 Pairs = tuple[tuple[str, str], ...]
 """Settings as pairs of key and text, with unique keys."""

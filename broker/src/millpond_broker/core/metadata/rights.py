@@ -6,8 +6,14 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from millpond_broker.core.access import changes
-from millpond_broker.core.access.rules import Rights, Rule
-from millpond_broker.core.metadata.commands import ChangeMembers, ChangeQuota, ChangeRules, RuleTexts
+from millpond_broker.core.access.rules import TENANT, Rights, Rule
+from millpond_broker.core.metadata.commands import (
+    OWN_RIGHTS_LEVEL,
+    ChangeMembers,
+    ChangeQuota,
+    ChangeRules,
+    RuleTexts,
+)
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.metadata.results import Applied
 
@@ -21,8 +27,17 @@ def change_rules(image: MetadataImage, _index: int, command: ChangeRules) -> tup
 def change_members(
     image: MetadataImage, _index: int, command: ChangeMembers
 ) -> tuple[MetadataImage, Applied]:
-    """Add and remove members of a role or tenant, all or none."""
-    rights = changes.with_members(image.access.rights, command.party, command.added, command.removed)
+    """Add and remove members of a role or tenant, all or none. Leaving a tenant ends all of a principal's
+    own rights, and is refused while the principal can sign in and would gain rights by it.
+    """
+    access = image.access
+    rights = changes.with_members(access.rights, command.party, command.added, command.removed)
+    left = set(command.removed) - set(command.added)
+    if left and command.party.startswith(TENANT) and image.feature_level >= OWN_RIGHTS_LEVEL:
+        with_credentials = left & {*access.users, *(token.name for token in access.tokens.values())}
+        if with_credentials:
+            changes.check_may_leave(access.rights, min(with_credentials))
+        rights = changes.without_grants(rights, left)
     return _with(image, rights), Applied()
 
 

@@ -169,6 +169,8 @@ def add_member(common: CommonOptions, party: str, principals: tuple[str, ...]) -
 def remove_member(common: CommonOptions, party: str, principals: tuple[str, ...]) -> None:
     """Remove principals from a role or a tenant, which ends with its last member.
 
+    A principal that leaves a tenant also loses its own rules and its roles.
+
     Examples:
       millpond acl remove-member role:billing bob
     """
