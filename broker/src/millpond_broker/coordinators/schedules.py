@@ -21,7 +21,7 @@ from millpond_broker.coordinators.scheduled_log import ScheduledLog, Stored
 from millpond_broker.coordinators.topic import Coordinators
 from millpond_broker.core.cluster.internal_topics import SCHEDULED, check_not_internal
 from millpond_broker.core.coordination import Call
-from millpond_broker.core.metadata.commands import SCHEDULES_LEVEL, STAGED_SCHEDULES_LEVEL
+from millpond_broker.core.metadata.commands import OWN_RIGHTS_LEVEL, SCHEDULES_LEVEL, STAGED_SCHEDULES_LEVEL
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 from millpond_broker.core.schedules.agenda import Entry, due_ms_of
 from millpond_broker.core.schedules.cron import next_run
@@ -47,6 +47,10 @@ LIST_MAX: Final = 10_000
 CLOCKS_DIFFER_MS: Final = 3_600_000
 """What clocks may differ by. A clock was wrong if it chose a later run than even such a one would have."""
 CLOCK_LOOK_SECONDS: Final = 1.0
+
+
+Guard = Callable[[Message], None] | None
+"""Raises Forbidden unless the caller may cancel or replace a message. None: it may do so with all."""
 
 
 class ScheduledId(NamedTuple):
@@ -191,7 +195,9 @@ class ScheduleCoordinator:
             self.host.serve([Call(None, Schedule([message._replace(due_ms=next_ms, number=NEW)]))])
             self._posting.scheduled(next_ms)
 
-    async def schedule(self, producer: Producer, messages: Sequence[NewMessage]) -> list[ScheduledId]:
+    async def schedule(
+        self, producer: Producer, messages: Sequence[NewMessage], guard: Guard = None
+    ) -> list[ScheduledId]:
         """Returns once they are durable. A repeated request schedules nothing. Raises RefusedMessage, and as
         `ScheduledLog.schedule`.
         """
@@ -199,27 +205,33 @@ class ScheduleCoordinator:
         found = await self.host.repeated(producer, len(messages))
         if found is None:
             now_ms = self._clock.now_ms()
-            new = [self._declared(each, now_ms) if each.cron else each for each in self._accepted(messages)]
+            new = [
+                self._declared(each, now_ms) if each.cron else each
+                for each in self._accepted(messages, guard)
+            ]
             found = await self.host.schedule(producer, new)
             self._posting.scheduled(min(each.due_ms for each in found))
         return self._ids(messages, found)
 
-    async def stage(self, producer: Producer, messages: Sequence[NewMessage]) -> list[ScheduledId]:
+    async def stage(
+        self, producer: Producer, messages: Sequence[NewMessage], guard: Guard = None
+    ) -> list[ScheduledId]:
         """As `schedule`, in the transaction that `producer` names. Also raises as `ScheduledLog.stage`."""
         await self._release()
         if len(messages) == 1 and messages[0].is_cancellation:
-            return [await self._stage_cancellation(producer, messages[0])]
+            return [await self._stage_cancellation(producer, messages[0], guard)]
         found = await self.host.repeated(producer, len(messages))
         if found is None:
-            new = self._accepted(messages)
+            new = self._accepted(messages, guard)
             replaces = [self._machine.named(each.topic_id, each.id) is not None for each in new]
             first = await self.host.stage(producer, [encode_message(each) for each in new])
             found = [Stored(first + at, each.due_ms, replaces[at]) for at, each in enumerate(new)]
         return self._ids(messages, found)
 
-    async def _stage_cancellation(self, producer: Producer, named: NewMessage) -> ScheduledId:
+    async def _stage_cancellation(self, producer: Producer, named: NewMessage, guard: Guard) -> ScheduledId:
         is_there = self._find(named.topic_id, named.id) is not None
         if await self.host.repeated(producer, 1) is None:
+            self._checked_owner(self._find(named.topic_id, named.id), guard)
             await self.host.stage(producer, [CODEC.encode(Cancelling(named.topic_id.hex(), named.id))])
         return ScheduledId(named.id, 0, is_there)
 
@@ -231,7 +243,7 @@ class ScheduleCoordinator:
             for new, each in zip(messages, found, strict=True)
         ]
 
-    def _accepted(self, messages: Sequence[NewMessage]) -> list[Message]:
+    def _accepted(self, messages: Sequence[NewMessage], guard: Guard) -> list[Message]:
         if not self._machine.has_room:
             raise BrokerNotReady(reason="this broker has seen too many topics since it became the leader")
         now_ms, limits = self._clock.now_ms(), self.host.partition.options.limits
@@ -241,11 +253,31 @@ class ScheduleCoordinator:
                 topic = topic_of(self._metadata, new.topic_id)
                 if new.id and partition_of(topic.name, new.id) != self._number:
                     raise InvalidRequest(reason=f"id {new.id!r} does not belong to this partition")
-                stored.append(accepted(new, topic, now_ms, limits.batch_bytes_max))
+                stored.append(self._owned(accepted(new, topic, now_ms, limits.batch_bytes_max), guard))
                 check_known_to_all(stored[-1], self._metadata.image.feature_level)
             except MillpondError as error:
                 raise RefusedMessage(position, error) from None
         return stored
+
+    def _owned(self, message: Message, guard: Guard) -> Message:
+        """Return the message with the owner to store. A message that an administrator replaces keeps its
+        owner, whose program declares it again at its next start. Raises Forbidden.
+        """
+        if self._metadata.image.feature_level < OWN_RIGHTS_LEVEL:
+            return message._replace(owner="")
+        if guard is None:
+            return message
+        guard(message)
+        before = self._checked_owner(self._machine.named(message.topic_id, message.id), guard)
+        return message._replace(owner=before or message.owner)
+
+    def _checked_owner(self, entry: Entry | None, guard: Guard) -> str:
+        """Return the owner of a message that is to be cancelled or replaced. Raises Forbidden."""
+        if entry is None or guard is None:
+            return ""
+        message = decode_message(self.host.records([entry.offset])[entry.offset])
+        guard(message)
+        return message.owner
 
     def _declared(self, message: Message, now_ms: int) -> Message:
         """A schedule that is declared again keeps a run that is due and not posted yet. Programs declare
@@ -266,14 +298,15 @@ class ScheduleCoordinator:
                 return message._replace(due_ms=next_run(message.cron, message.timezone, before.last_run_ms))
         return message
 
-    async def cancel(self, topic_id: bytes, message_id: str, *, repeated: bool) -> bool:
+    async def cancel(self, topic_id: bytes, message_id: str, *, repeated: bool, guard: Guard = None) -> bool:
         """Whether there was such a message, which will not be posted now. If the request is `repeated`, it
-        may have been cancelled before. Raises as `MachineHost.ask`.
+        may have been cancelled before. Raises Forbidden, and as `MachineHost.ask`.
         """
         await self._release()
         self.host.check_serving()
         while (entry := self._find(topic_id, message_id)) is not None:
             if entry.offset < self.host.leader.high_watermark:
+                self._checked_owner(entry, guard)
                 return bool(await self.host.ask(self._removal(entry)))
             await self.host.committed(entry.offset + 1)
         made = made_id(message_id)
@@ -369,23 +402,25 @@ class Schedules:
         await self._coordinators.run()
 
     async def schedule(
-        self, partition: int, producer: Producer, messages: Sequence[NewMessage]
+        self, partition: int, producer: Producer, messages: Sequence[NewMessage], guard: Guard = None
     ) -> list[ScheduledId]:
         """As `ScheduleCoordinator.schedule`, and raises as `Coordinators.at`."""
         _check_count(messages)
-        return await self._at(partition).schedule(producer, messages)
+        return await self._at(partition).schedule(producer, messages, guard)
 
     async def stage(
-        self, partition: int, producer: Producer, messages: Sequence[NewMessage]
+        self, partition: int, producer: Producer, messages: Sequence[NewMessage], guard: Guard = None
     ) -> list[ScheduledId]:
         """As `ScheduleCoordinator.stage`, and raises as `Coordinators.at`."""
         _check_count(messages)
         check_can_stage(self._metadata.image)
-        return await self._at(partition).stage(producer, messages)
+        return await self._at(partition).stage(producer, messages, guard)
 
-    async def cancel(self, partition: int, topic_id: bytes, message_id: str, *, repeated: bool) -> bool:
+    async def cancel(
+        self, partition: int, topic_id: bytes, message_id: str, *, repeated: bool, guard: Guard = None
+    ) -> bool:
         """As `ScheduleCoordinator.cancel`, and raises as `Coordinators.at`."""
-        return await self._at(partition).cancel(topic_id, message_id, repeated=repeated)
+        return await self._at(partition).cancel(topic_id, message_id, repeated=repeated, guard=guard)
 
     async def list(self, topic_id: bytes, limit: int) -> list[Listed]:
         """The first messages for a topic that this broker coordinates."""

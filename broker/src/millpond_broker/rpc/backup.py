@@ -131,4 +131,5 @@ def _message(message: Message) -> schedules_pb2.MessageToSchedule:
             schedules_pb2.ScheduledHeader(name=name, value=value) for name, value in message.given_headers
         ],
         priority=message.priority,
+        owner=message.owner,
     )

@@ -7,16 +7,19 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from typing import Any, Final, Protocol, TypeVar
 
 from google.protobuf.message import Message
 
-from millpond.wire.errors import UnknownTopic
+from millpond.wire.companions import DEAD_LETTERS
+from millpond.wire.errors import Forbidden, UnknownTopic
 from millpond_broker.core.access.principal import Principal
 from millpond_broker.core.access.rules import CLUSTER, Kind, Operation, Resource
+from millpond_broker.core.cluster.companions import owner_of
 from millpond_broker.core.metadata.image import MetadataImage
+from millpond_broker.core.schedules.messages import Message as Scheduled
 from millpond_broker.core.schemas.subjects import topic_of
 from millpond_broker.observe.logs import event
 from millpond_broker.rpc import names
@@ -111,6 +114,31 @@ class Gate:
         if caller.meter is not None and self._row.each is Operation.WRITE:
             caller.meter.check_stored(self._broker.metadata())
 
+    def may_bury(self, topic_id: bytes, is_needed: bool) -> bool:
+        """Whether the caller may make dead letters of a topic: it may write to the topic, or to its dead
+        letters. A refusal is logged if the right `is_needed` now.
+        """
+        caller, image = self.caller, self._broker.metadata()
+        if (topic := image.topics.get(topic_id)) is None:
+            return False
+        main = owner_of(image, topic)
+        if caller.decide(*asked_of(image, Operation.WRITE, main)).allowed:
+            return True
+        letters = asked_by_name(image, Operation.WRITE, main.name + DEAD_LETTERS)
+        if is_needed:
+            with suppress(Forbidden):
+                caller.check(*letters, self._context.method)
+        return caller.decide(*letters).allowed
+
+    def check_scheduled(self, message: Scheduled) -> None:
+        """Raise Forbidden unless the caller may cancel or replace a scheduled message, or schedule it for its
+        owner. That of another principal needs `administer` for the topic.
+        """
+        caller = self.caller
+        if message.owner not in ("", caller.name):
+            method = self._context.method
+            caller.check_topic(Operation.ADMINISTER, message.topic_id, self._broker.metadata, method)
+
     @property
     def prefix(self) -> str:
         """Of the caller's tenant, as last seen."""
@@ -167,7 +195,7 @@ def through(its: Gate | None) -> Iterator[None]:
 
 
 def watched(stream: Stream) -> AbstractContextManager[None]:
-    """See `Gate.open`."""
+    """End the stream if the caller loses rights before the block ends."""
     its = gate()
     return nullcontext() if its is None else its.open(stream)
 
@@ -199,9 +227,15 @@ def shown(response: M) -> M:
 
 
 def topics_admitted() -> Callable[[bytes], None] | None:
-    """See `Gate.admit_topic`; None: the caller may do everything."""
+    """What raises Forbidden for the topics that the caller may not use in this call; None: it may use all."""
     its = gate()
     return None if its is None else its.admit_topic
+
+
+def may_bury(topic_id: bytes, is_needed: bool) -> bool:
+    """Whether the caller may make dead letters of a topic. A refusal is logged if the right `is_needed`."""
+    its = gate()
+    return its is None or its.may_bury(topic_id, is_needed)
 
 
 def meter() -> Meter | None:

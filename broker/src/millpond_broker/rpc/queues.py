@@ -18,12 +18,19 @@ from millpond_broker.core.queues.offsets import Range
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.rpc.calls import Context, bidi, read_all, serve, unary
 from millpond_broker.rpc.convert import error_detail
-from millpond_broker.rpc.gate import gate, has_read, read_wait_seconds, reading_paced, topics_admitted
+from millpond_broker.rpc.gate import (
+    gate,
+    has_read,
+    may_bury,
+    read_wait_seconds,
+    reading_paced,
+    topics_admitted,
+)
 from millpond_broker.serving.broker import Broker
 from millpond_broker.serving.context import current
 from millpond_broker.serving.gathering import AWAITED_MS, NEEDED_MS
 from millpond_broker.serving.queues import Queue, Wanted
-from millpond_broker.serving.work import Leased, Start, WorkerOptions, WorkMessage, WorkSession
+from millpond_broker.serving.work import Leased, Start, WorkerOptions, WorkMessage, WorkSession, with_right
 
 _VERDICTS: Final = {
     pb.VERDICT_ACK: Verdict.ACK,
@@ -85,6 +92,7 @@ class QueueService:
     async def _work(self, context: Context) -> None:
         async with self._broker.work_stream() as session:
             session.admit = topics_admitted()
+            session.may_bury = may_bury
             session.hold.wait_seconds = reading_paced()
             client = current().client_id, unquote(context.peer()).partition(":")[2]
             reader = read_all(
@@ -149,6 +157,7 @@ class QueueService:
             min(request.lease_ms / 1000, LEASE_S_MAX),
             min(request.wait_ms / 1000, WAIT_S_MAX if gate() is None else GATED_WAIT_S_MAX),
             request.redriven_only,
+            may_bury(request.topic_id, False),
         )
         if seconds := read_wait_seconds():
             await asyncio.sleep(seconds)
@@ -157,7 +166,9 @@ class QueueService:
         return pb.ReceiveResponse(leased=map(_leased, leased), has_more=has_more)
 
     async def _settle(self, request: pb.SettleRequest) -> pb.SettleResponse:
-        settlements = list(map(_settlement, request.settlements))
+        settlements = [
+            with_right(_settlement(each), request.topic_id, may_bury) for each in request.settlements
+        ]
         if request.begin:
             await self._broker.queues().begin(_queue(request), request.begin)
         settled = await self._broker.queues().settle(_queue(request), settlements)

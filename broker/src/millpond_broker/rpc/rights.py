@@ -51,6 +51,8 @@ _SEES_ALL: Final = Row((Need(_READ, Kind.CLUSTER),))
 _ENDS: Final = Row((_group(_READ, "groups"), _group(_READ, "acknowledged.group")), each=_WRITE)
 _SEES: Final = "shows what the caller may see"
 _SUBJECT: Final = "the subject `orders-value` has the rights of `orders`"
+_BURIES: Final = "to make dead letters: write to the topic or to its dead letters"
+_OF_OTHERS: Final = "to replace or cancel the message of another principal: administer the topic"
 _SEES_SUBJECT: Final = Row((_topic(_DESCRIBE, "subject"),))
 _TAKES: Final = (_topic(_READ, "topic_id"), _group(_READ))
 
@@ -100,12 +102,12 @@ ROWS: Final[Mapping[str, Row]] = MappingProxyType(
         "GroupService/DescribeGroup": Row((_group(_DESCRIBE),)),
         "GroupService/ResetOffsets": Row((_group(_ADMINISTER),)),
         "GroupService/DeleteGroup": Row((_group(_ADMINISTER),)),
-        "QueueService/Work": Row((_group(_READ, "worker.group"),), each=_READ),
+        "QueueService/Work": Row((_group(_READ, "worker.group"),), each=_READ, note=_BURIES),
         "QueueService/Describe": Row((_topic(_DESCRIBE, "topic_id"), _group(_DESCRIBE))),
         "QueueService/List": Row(_TAKES),
         "QueueService/Change": Row((_group(_ADMINISTER), _topic(_READ, "topic_id"))),
         "QueueService/Receive": Row(_TAKES),
-        "QueueService/Settle": Row(_TAKES),
+        "QueueService/Settle": Row(_TAKES, note=_BURIES),
         "QueueService/Extend": Row(_TAKES),
         "QueueService/AcknowledgeInTransaction": Row(_TAKES),
         "RightsService/ChangeRules": _ADMINISTRATOR,
@@ -119,9 +121,9 @@ ROWS: Final[Mapping[str, Row]] = MappingProxyType(
         "BackupService/ReadScheduled": _ADMINISTRATOR,
         "BackupService/RestoreRecords": _ADMINISTRATOR,
         "BackupService/RestoreProgress": _ADMINISTRATOR,
-        "ScheduleService/Schedule": Row(each=_WRITE),
-        "ScheduleService/ScheduleInTransaction": Row(each=_WRITE),
-        "ScheduleService/Cancel": Row((_topic(_WRITE, "topic_id"),)),
+        "ScheduleService/Schedule": Row(each=_WRITE, note=_OF_OTHERS),
+        "ScheduleService/ScheduleInTransaction": Row(each=_WRITE, note=_OF_OTHERS),
+        "ScheduleService/Cancel": Row((_topic(_WRITE, "topic_id"),), note=_OF_OTHERS),
         "ScheduleService/List": Row((_topic(_READ, "topic_id"),)),
         "SchemaService/Register": Row(
             (_topic(_WRITE, "subject"), _topic(_DESCRIBE, "schema.references.subject")), note=_SUBJECT

@@ -10,13 +10,13 @@ import grpc
 from millpond.v1 import schedules_pb2 as pb
 from millpond.wire.batch import Producer, encode_batch
 from millpond.wire.errors import InvalidRecord, InvalidRequest, MillpondError
-from millpond_broker.coordinators.schedules import Listed, RefusedMessage
+from millpond_broker.coordinators.schedules import Guard, Listed, RefusedMessage
 from millpond_broker.core.schedules.messages import NORMAL
 from millpond_broker.core.schedules.requests import NewMessage
 from millpond_broker.core.transactions.machine import EPOCH_MAX
 from millpond_broker.rpc.calls import MESSAGE_BYTES_MAX, unary
 from millpond_broker.rpc.convert import error_detail
-from millpond_broker.rpc.gate import WRITE_RATE, meter, topics_admitted
+from millpond_broker.rpc.gate import WRITE_RATE, gate, meter, topics_admitted
 from millpond_broker.serving.broker import Broker
 
 SEQUENCE_MAX: Final = (1 << 31) - 1
@@ -64,16 +64,16 @@ class ScheduleService:
         schedules = self._broker.schedules()
         try:
             if is_staged:
-                found = await schedules.stage(request.partition, producer, messages)
+                found = await schedules.stage(request.partition, producer, messages, _guard())
             else:
-                found = await schedules.schedule(request.partition, producer, messages)
+                found = await schedules.schedule(request.partition, producer, messages, _guard())
         except RefusedMessage as refused:
             return pb.ScheduleResponse(refused=refused.position, error=error_detail(refused.error))
         return pb.ScheduleResponse(scheduled=[pb.ScheduledId(**each._asdict()) for each in found])
 
     async def _cancel(self, request: pb.CancelScheduledRequest) -> pb.CancelScheduledResponse:
         cancelled = await self._broker.schedules().cancel(
-            request.partition, request.topic_id, request.id, repeated=request.repeated
+            request.partition, request.topic_id, request.id, repeated=request.repeated, guard=_guard()
         )
         return pb.CancelScheduledResponse(cancelled=cancelled)
 
@@ -94,7 +94,13 @@ def _refused(request: pb.ScheduleRequest) -> pb.ScheduleResponse | None:
     return None
 
 
+def _guard() -> Guard:
+    its = gate()
+    return None if its is None else its.check_scheduled
+
+
 def _new_message(message: pb.MessageToSchedule) -> NewMessage:
+    caller = "" if (its := gate()) is None else its.caller.name
     when = message.WhichOneof("when")
     times = message.expiring_cron.times if when == "expiring_cron" else message.cron  # empty if it has none
     return NewMessage(
@@ -110,6 +116,7 @@ def _new_message(message: pb.MessageToSchedule) -> NewMessage:
         times.timezone,
         is_cancellation=when == "cancel",
         ttl_ms=message.expiring_cron.ttl_ms if when == "expiring_cron" else None,
+        owner=message.owner if message.HasField("owner") else caller,
     )
 
 

@@ -79,6 +79,8 @@ class Wanted(NamedTuple):
     wait_s: float = 0.0
     redriven_only: bool = False
     """Of dead letters only those that were opened again."""
+    may_bury: bool = True
+    """Whether the caller has the right to make dead letters."""
 
 
 class WorkQueues:
@@ -238,7 +240,7 @@ class WorkQueues:
                 if is_admitted and delivery.available(now) and (room := found.room(visit, 0.0)):
                     if not wanted.messages_max:
                         return [], True
-                    if leased := await self._hand_out(found, delivery, visit, room, wanted.lease_s):
+                    if leased := await self._hand_out(found, delivery, visit, room, wanted):
                         return leased, delivery.available(self._clock.monotonic()) > 0
                 if now >= until:
                     return [], False
@@ -247,14 +249,21 @@ class WorkQueues:
                         await visit.move()
 
     async def _hand_out(
-        self, found: PartitionDelivery, delivery: Delivery, visit: Visit, room: int, lease_s: float
+        self, found: PartitionDelivery, delivery: Delivery, visit: Visit, room: int, wanted: Wanted
     ) -> list[Leased]:
         now, now_ms, sent = self._clock.monotonic(), self._clock.now_ms(), SentBatches(found.partition)
-        lease_s, leased = lease_s or delivery.lease_s, list[Leased]()
+        lease_s, leased = wanted.lease_s or delivery.lease_s, list[Leased]()
 
         def take(count: int, end: int) -> int:
             leases = receiving.receive(
-                delivery, visit.caller, count, lease_s, now=now, now_ms=now_ms, end=end
+                delivery,
+                visit.caller,
+                count,
+                lease_s,
+                now=now,
+                now_ms=now_ms,
+                end=end,
+                may_bury=wanted.may_bury,
             )
             for lease in leases:
                 found.took(lease.records.end - lease.records.start)

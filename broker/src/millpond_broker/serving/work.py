@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError
 from millpond_broker.core.queues.delivery import Delivery
-from millpond_broker.core.queues.leases import Answer, Lease, Settled, Settlement, Terms
+from millpond_broker.core.queues.leases import Answer, Lease, Settled, Settlement, Terms, Verdict
 from millpond_broker.core.queues.offsets import Range
 from millpond_broker.observe.logs import event
 from millpond_broker.serving.batches import DUE_BYTES, DUE_MAX, SentBatches
@@ -34,6 +34,11 @@ UNREAD_MAX: Final = 20_000
 """Answers that the client has not read, and outcomes that wait for a state to be loaded. With more, its
 requests are not read on.
 """
+
+
+MayBury = Callable[[bytes, bool], bool]
+"""Whether the caller may make dead letters of the topic with this id. The second argument says that a message
+has failed, so that a refusal is logged."""
 
 
 class WorkerOptions(NamedTuple):
@@ -86,8 +91,12 @@ class WorkMessage(NamedTuple):
 class PartitionWork:
     """A worker's part in one partition: a `Taker`."""
 
-    def __init__(self, session: WorkSession, handle: int, delivery: PartitionDelivery, start: Start) -> None:
+    def __init__(
+        self, session: WorkSession, handle: int, delivery: PartitionDelivery, start: Start, *, may_bury: bool
+    ) -> None:
         self.session = session
+        self.may_bury = may_bury
+        """Whether the worker could make dead letters when it began here, which counts if it is lost."""
         self.handle = handle
         self.delivery = delivery
         self.worker = session.options.worker
@@ -116,7 +125,8 @@ class PartitionWork:
             begin = min(begin, log.log_end)
         elif log is not None and delivery.is_new and delivery.has_letters:
             self._tell_missed(log.log_start - delivery.book.progress.head)
-        delivery.connect(self.worker, held, now, options.terms, begin=begin, redriven_only=redriven_only)
+        terms = options.terms._replace(may_bury=self.may_bury)
+        delivery.connect(self.worker, held, now, terms, begin=begin, redriven_only=redriven_only)
         self.is_connected, self._start = True, Start()
         self.session.connected(self)
 
@@ -136,7 +146,7 @@ class PartitionWork:
 
 
 class WorkSession:
-    """See the module. A session as `rpc.calls` has them."""
+    """The stream of one worker, as a session of `rpc.calls`."""
 
     def __init__(
         self,
@@ -148,6 +158,7 @@ class WorkSession:
         self.clock = clock
         self.admit: Callable[[bytes], None] | None = None
         """Raises Forbidden unless the caller may read the topic. None: it may read all."""
+        self.may_bury: MayBury = lambda _topic_id, _is_needed: True
         self._deliveries = deliveries
         self._options: WorkerOptions | None = None
         self._works: dict[int, PartitionWork] = {}
@@ -192,12 +203,13 @@ class WorkSession:
         try:
             if self.admit is not None:
                 self.admit(topic_id)
+            may_bury = self.may_bury(topic_id, False)
             delivery = self._deliveries.of(self.options.group, topic_id, number)
         except MillpondError as error:
             self._ended.append((handle, error))
             self._wake.set()
             return
-        work = self._works[handle] = PartitionWork(self, handle, delivery, start)
+        work = self._works[handle] = PartitionWork(self, handle, delivery, start, may_bury=may_bury)
         delivery.join(work)
 
     def revoke(self) -> None:
@@ -220,6 +232,7 @@ class WorkSession:
         work = self._works.get(handle)
         if work is None:
             return  # the worker has heard, or will, that the partition is led elsewhere
+        settlement = with_right(settlement, work.delivery.partition.topic_id, self.may_bury)
         if not work.is_connected:
             self._early.setdefault(handle, []).append(settlement)
             return
@@ -405,3 +418,10 @@ class WorkSession:
             work.delivery.took(messages)
             found.append(Leased(work.handle, lease, work.sent.of(lease), ttl_ms or 0))
         return found
+
+
+def with_right(settlement: Settlement, topic_id: bytes, may_bury: MayBury) -> Settlement:
+    """Note in the settlement of a failure whether its caller may make dead letters."""
+    if settlement.verdict not in (Verdict.NACK, Verdict.REJECT):
+        return settlement
+    return settlement._replace(may_bury=may_bury(topic_id, True))

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from millpond.v1 import errors_pb2 as millpond_dot_v1_dot_errors__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bmillpond/v1/schedules.proto\x12\x0bmillpond.v1\x1a\x18millpond/v1/errors.proto\"\x95\x01\n\x0fScheduleRequest\x12\x11\n\tpartition\x18\x01 \x01(\r\x12\x13\n\x0bproducer_id\x18\x02 \x01(\x03\x12\x10\n\x08sequence\x18\x03 \x01(\x05\x12\x30\n\x08messages\x18\x04 \x03(\x0b\x32\x1e.millpond.v1.MessageToSchedule\x12\x16\n\x0eproducer_epoch\x18\x05 \x01(\x05\"\xdc\x02\n\x11MessageToSchedule\x12\x10\n\x08topic_id\x18\x01 \x01(\x0c\x12\n\n\x02id\x18\x02 \x01(\t\x12\x0f\n\x05\x61t_ms\x18\x03 \x01(\x03H\x00\x12\x12\n\x08\x64\x65lay_ms\x18\x04 \x01(\x03H\x00\x12&\n\x04\x63ron\x18\x05 \x01(\x0b\x32\x16.millpond.v1.CronTimesH\x00\x12\x10\n\x06\x63\x61ncel\x18\n \x01(\x08H\x00\x12\x37\n\rexpiring_cron\x18\x0b \x01(\x0b\x32\x1e.millpond.v1.ExpiringCronTimesH\x00\x12\x10\n\x03key\x18\x06 \x01(\x0cH\x01\x88\x01\x01\x12\x12\n\x05value\x18\x07 \x01(\x0cH\x02\x88\x01\x01\x12-\n\x07headers\x18\x08 \x03(\x0b\x32\x1c.millpond.v1.ScheduledHeader\x12\x15\n\x08priority\x18\t \x01(\rH\x03\x88\x01\x01\x42\x06\n\x04whenB\x06\n\x04_keyB\x08\n\x06_valueB\x0b\n\t_priority\"1\n\tCronTimes\x12\x12\n\nexpression\x18\x01 \x01(\t\x12\x10\n\x08timezone\x18\x02 \x01(\t\"J\n\x11\x45xpiringCronTimes\x12%\n\x05times\x18\x01 \x01(\x0b\x32\x16.millpond.v1.CronTimes\x12\x0e\n\x06ttl_ms\x18\x02 \x01(\x04\".\n\x0fScheduledHeader\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c\"\x8a\x01\n\x10ScheduleResponse\x12+\n\tscheduled\x18\x01 \x03(\x0b\x32\x18.millpond.v1.ScheduledId\x12\x14\n\x07refused\x18\x02 \x01(\rH\x00\x88\x01\x01\x12\'\n\x05\x65rror\x18\x03 \x01(\x0b\x32\x18.millpond.v1.ErrorDetailB\n\n\x08_refused\";\n\x0bScheduledId\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0e\n\x06\x64ue_ms\x18\x02 \x01(\x03\x12\x10\n\x08replaced\x18\x03 \x01(\x08\"[\n\x16\x43\x61ncelScheduledRequest\x12\x11\n\tpartition\x18\x01 \x01(\r\x12\x10\n\x08topic_id\x18\x02 \x01(\x0c\x12\n\n\x02id\x18\x03 \x01(\t\x12\x10\n\x08repeated\x18\x04 \x01(\x08\",\n\x17\x43\x61ncelScheduledResponse\x12\x11\n\tcancelled\x18\x01 \x01(\x08\"7\n\x14ListScheduledRequest\x12\x10\n\x08topic_id\x18\x01 \x01(\x0c\x12\r\n\x05limit\x18\x02 \x01(\r\"H\n\x15ListScheduledResponse\x12/\n\x08messages\x18\x01 \x03(\x0b\x32\x1d.millpond.v1.ScheduledMessage\"\xa4\x01\n\x10ScheduledMessage\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0e\n\x06\x64ue_ms\x18\x02 \x01(\x03\x12\x10\n\x03key\x18\x03 \x01(\x0cH\x00\x88\x01\x01\x12\x12\n\nsize_bytes\x18\x04 \x01(\r\x12$\n\x04\x63ron\x18\x05 \x01(\x0b\x32\x16.millpond.v1.CronTimes\x12\x10\n\x08priority\x18\x06 \x01(\r\x12\x0e\n\x06reason\x18\x07 \x01(\tB\x06\n\x04_key2\xd4\x02\n\x0fScheduleService\x12G\n\x08Schedule\x12\x1c.millpond.v1.ScheduleRequest\x1a\x1d.millpond.v1.ScheduleResponse\x12T\n\x15ScheduleInTransaction\x12\x1c.millpond.v1.ScheduleRequest\x1a\x1d.millpond.v1.ScheduleResponse\x12S\n\x06\x43\x61ncel\x12#.millpond.v1.CancelScheduledRequest\x1a$.millpond.v1.CancelScheduledResponse\x12M\n\x04List\x12!.millpond.v1.ListScheduledRequest\x1a\".millpond.v1.ListScheduledResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bmillpond/v1/schedules.proto\x12\x0bmillpond.v1\x1a\x18millpond/v1/errors.proto\"\x95\x01\n\x0fScheduleRequest\x12\x11\n\tpartition\x18\x01 \x01(\r\x12\x13\n\x0bproducer_id\x18\x02 \x01(\x03\x12\x10\n\x08sequence\x18\x03 \x01(\x05\x12\x30\n\x08messages\x18\x04 \x03(\x0b\x32\x1e.millpond.v1.MessageToSchedule\x12\x16\n\x0eproducer_epoch\x18\x05 \x01(\x05\"\xfa\x02\n\x11MessageToSchedule\x12\x10\n\x08topic_id\x18\x01 \x01(\x0c\x12\n\n\x02id\x18\x02 \x01(\t\x12\x0f\n\x05\x61t_ms\x18\x03 \x01(\x03H\x00\x12\x12\n\x08\x64\x65lay_ms\x18\x04 \x01(\x03H\x00\x12&\n\x04\x63ron\x18\x05 \x01(\x0b\x32\x16.millpond.v1.CronTimesH\x00\x12\x10\n\x06\x63\x61ncel\x18\n \x01(\x08H\x00\x12\x37\n\rexpiring_cron\x18\x0b \x01(\x0b\x32\x1e.millpond.v1.ExpiringCronTimesH\x00\x12\x10\n\x03key\x18\x06 \x01(\x0cH\x01\x88\x01\x01\x12\x12\n\x05value\x18\x07 \x01(\x0cH\x02\x88\x01\x01\x12-\n\x07headers\x18\x08 \x03(\x0b\x32\x1c.millpond.v1.ScheduledHeader\x12\x15\n\x08priority\x18\t \x01(\rH\x03\x88\x01\x01\x12\x12\n\x05owner\x18\x0c \x01(\tH\x04\x88\x01\x01\x42\x06\n\x04whenB\x06\n\x04_keyB\x08\n\x06_valueB\x0b\n\t_priorityB\x08\n\x06_owner\"1\n\tCronTimes\x12\x12\n\nexpression\x18\x01 \x01(\t\x12\x10\n\x08timezone\x18\x02 \x01(\t\"J\n\x11\x45xpiringCronTimes\x12%\n\x05times\x18\x01 \x01(\x0b\x32\x16.millpond.v1.CronTimes\x12\x0e\n\x06ttl_ms\x18\x02 \x01(\x04\".\n\x0fScheduledHeader\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x0c\"\x8a\x01\n\x10ScheduleResponse\x12+\n\tscheduled\x18\x01 \x03(\x0b\x32\x18.millpond.v1.ScheduledId\x12\x14\n\x07refused\x18\x02 \x01(\rH\x00\x88\x01\x01\x12\'\n\x05\x65rror\x18\x03 \x01(\x0b\x32\x18.millpond.v1.ErrorDetailB\n\n\x08_refused\";\n\x0bScheduledId\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0e\n\x06\x64ue_ms\x18\x02 \x01(\x03\x12\x10\n\x08replaced\x18\x03 \x01(\x08\"[\n\x16\x43\x61ncelScheduledRequest\x12\x11\n\tpartition\x18\x01 \x01(\r\x12\x10\n\x08topic_id\x18\x02 \x01(\x0c\x12\n\n\x02id\x18\x03 \x01(\t\x12\x10\n\x08repeated\x18\x04 \x01(\x08\",\n\x17\x43\x61ncelScheduledResponse\x12\x11\n\tcancelled\x18\x01 \x01(\x08\"7\n\x14ListScheduledRequest\x12\x10\n\x08topic_id\x18\x01 \x01(\x0c\x12\r\n\x05limit\x18\x02 \x01(\r\"H\n\x15ListScheduledResponse\x12/\n\x08messages\x18\x01 \x03(\x0b\x32\x1d.millpond.v1.ScheduledMessage\"\xa4\x01\n\x10ScheduledMessage\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0e\n\x06\x64ue_ms\x18\x02 \x01(\x03\x12\x10\n\x03key\x18\x03 \x01(\x0cH\x00\x88\x01\x01\x12\x12\n\nsize_bytes\x18\x04 \x01(\r\x12$\n\x04\x63ron\x18\x05 \x01(\x0b\x32\x16.millpond.v1.CronTimes\x12\x10\n\x08priority\x18\x06 \x01(\r\x12\x0e\n\x06reason\x18\x07 \x01(\tB\x06\n\x04_key2\xd4\x02\n\x0fScheduleService\x12G\n\x08Schedule\x12\x1c.millpond.v1.ScheduleRequest\x1a\x1d.millpond.v1.ScheduleResponse\x12T\n\x15ScheduleInTransaction\x12\x1c.millpond.v1.ScheduleRequest\x1a\x1d.millpond.v1.ScheduleResponse\x12S\n\x06\x43\x61ncel\x12#.millpond.v1.CancelScheduledRequest\x1a$.millpond.v1.CancelScheduledResponse\x12M\n\x04List\x12!.millpond.v1.ListScheduledRequest\x1a\".millpond.v1.ListScheduledResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,27 +35,27 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SCHEDULEREQUEST']._serialized_start=71
   _globals['_SCHEDULEREQUEST']._serialized_end=220
   _globals['_MESSAGETOSCHEDULE']._serialized_start=223
-  _globals['_MESSAGETOSCHEDULE']._serialized_end=571
-  _globals['_CRONTIMES']._serialized_start=573
-  _globals['_CRONTIMES']._serialized_end=622
-  _globals['_EXPIRINGCRONTIMES']._serialized_start=624
-  _globals['_EXPIRINGCRONTIMES']._serialized_end=698
-  _globals['_SCHEDULEDHEADER']._serialized_start=700
-  _globals['_SCHEDULEDHEADER']._serialized_end=746
-  _globals['_SCHEDULERESPONSE']._serialized_start=749
-  _globals['_SCHEDULERESPONSE']._serialized_end=887
-  _globals['_SCHEDULEDID']._serialized_start=889
-  _globals['_SCHEDULEDID']._serialized_end=948
-  _globals['_CANCELSCHEDULEDREQUEST']._serialized_start=950
-  _globals['_CANCELSCHEDULEDREQUEST']._serialized_end=1041
-  _globals['_CANCELSCHEDULEDRESPONSE']._serialized_start=1043
-  _globals['_CANCELSCHEDULEDRESPONSE']._serialized_end=1087
-  _globals['_LISTSCHEDULEDREQUEST']._serialized_start=1089
-  _globals['_LISTSCHEDULEDREQUEST']._serialized_end=1144
-  _globals['_LISTSCHEDULEDRESPONSE']._serialized_start=1146
-  _globals['_LISTSCHEDULEDRESPONSE']._serialized_end=1218
-  _globals['_SCHEDULEDMESSAGE']._serialized_start=1221
-  _globals['_SCHEDULEDMESSAGE']._serialized_end=1385
-  _globals['_SCHEDULESERVICE']._serialized_start=1388
-  _globals['_SCHEDULESERVICE']._serialized_end=1728
+  _globals['_MESSAGETOSCHEDULE']._serialized_end=601
+  _globals['_CRONTIMES']._serialized_start=603
+  _globals['_CRONTIMES']._serialized_end=652
+  _globals['_EXPIRINGCRONTIMES']._serialized_start=654
+  _globals['_EXPIRINGCRONTIMES']._serialized_end=728
+  _globals['_SCHEDULEDHEADER']._serialized_start=730
+  _globals['_SCHEDULEDHEADER']._serialized_end=776
+  _globals['_SCHEDULERESPONSE']._serialized_start=779
+  _globals['_SCHEDULERESPONSE']._serialized_end=917
+  _globals['_SCHEDULEDID']._serialized_start=919
+  _globals['_SCHEDULEDID']._serialized_end=978
+  _globals['_CANCELSCHEDULEDREQUEST']._serialized_start=980
+  _globals['_CANCELSCHEDULEDREQUEST']._serialized_end=1071
+  _globals['_CANCELSCHEDULEDRESPONSE']._serialized_start=1073
+  _globals['_CANCELSCHEDULEDRESPONSE']._serialized_end=1117
+  _globals['_LISTSCHEDULEDREQUEST']._serialized_start=1119
+  _globals['_LISTSCHEDULEDREQUEST']._serialized_end=1174
+  _globals['_LISTSCHEDULEDRESPONSE']._serialized_start=1176
+  _globals['_LISTSCHEDULEDRESPONSE']._serialized_end=1248
+  _globals['_SCHEDULEDMESSAGE']._serialized_start=1251
+  _globals['_SCHEDULEDMESSAGE']._serialized_end=1415
+  _globals['_SCHEDULESERVICE']._serialized_start=1418
+  _globals['_SCHEDULESERVICE']._serialized_end=1758
 # @@protoc_insertion_point(module_scope)

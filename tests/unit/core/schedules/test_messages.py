@@ -29,6 +29,7 @@ MESSAGES = st.builds(
     cron=st.sampled_from(["", "* * * * *"]),
     timezone=st.just(""),
     number=st.just(NEW) | st.integers(0, 1 << 62),
+    owner=st.text(max_size=50),
 )
 
 
@@ -46,10 +47,9 @@ def test_a_message_is_read_as_it_was_written_also_when_it_is_written_again(messa
 
 def test_messages_of_a_later_version_are_refused():
     data = bytearray(encode_message(Message(1, b"t" * 16, b"v")))
-    data[1] |= 128
-    for read in (decode_head, decode_message):
-        with pytest.raises(UnsupportedFormat):
-            read(bytes(data))
+    data[0] += 1
+    with pytest.raises(UnsupportedFormat):
+        CODEC.decode(bytes(data))
 
 
 def test_other_events_are_text():

@@ -377,7 +377,8 @@ class Delivery:
             records_max = min(records_max, self._room_in_order(worker, known, now))
         leases, order = [], known.terms.order_with(self.settings.order)
         for records, entry, wait_s in self.pick(records_max, now, end):
-            is_last = self.outcomes.is_last(Tried(entry.failures, entry.deaths, known.terms.retries_s))
+            tried = Tried(entry.failures, entry.deaths, known.terms.retries_s, known.terms.may_bury)
+            is_last = self.outcomes.is_last(tried)
             ticket = self.book.new_ticket()
             lease = Lease(ticket, records, entry.failures, entry.deaths, wait_s, is_last, order)
             known.held[lease.ticket] = Held(lease, OffsetSet([records]), now + wait_s)
@@ -479,8 +480,10 @@ class Delivery:
         if now >= self._look_at:
             self._end_leases(now, now_ms)
         for offset in self.receipts.late(now):
+            may_bury = offset not in self.receipts.not_to_bury
+            self.receipts.not_to_bury.discard(offset)
             if (entry := self.book.latest(offset)) is not None:
-                tried = Tried(entry.failures, entry.deaths)
+                tried = Tried(entry.failures, entry.deaths, may_bury=may_bury)
                 self.outcomes.fail(Range(offset, offset + 1), tried, now_ms, "it was not settled in time")
         if self.doubtful and now >= self._doubtful_until:
             for part in self.doubtful:
@@ -511,7 +514,9 @@ class Delivery:
         """Only records that it can have begun count an attempt (rule Q6)."""
         can_have_begun = self._begun(worker, now_ms)
         for held in worker.held.values():
-            tried = Tried(held.lease.failures, held.lease.deaths, worker.terms.retries_s)
+            tried = Tried(
+                held.lease.failures, held.lease.deaths, worker.terms.retries_s, worker.terms.may_bury
+            )
             for part in list(held.left):
                 for failed in can_have_begun.within(*part):
                     self.outcomes.fail(failed, tried, now_ms, reason, is_death=True)

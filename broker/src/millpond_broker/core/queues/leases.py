@@ -54,6 +54,8 @@ class Settlement(NamedTuple):
     delay_s: float | None = None
     """None: as the list of retries says."""
     reason: str = ""
+    may_bury: bool = True
+    """Whether the caller has the right to make dead letters."""
 
 
 class Settled(NamedTuple):
@@ -93,6 +95,8 @@ class Tried(NamedTuple):
     deaths: int
     retries_s: Sequence[float] | None = None
     """None: as the queue's settings say."""
+    may_bury: bool = True
+    """Whether the holder of the lease has the right to make dead letters."""
 
 
 @dataclass(slots=True, eq=False)
@@ -121,6 +125,8 @@ class Terms(NamedTuple):
     """It keeps the order that its leases name."""
     is_keyless_free: bool = False
     """Records without a key do not wait for each other."""
+    may_bury: bool = True
+    """Whether it has the right to make dead letters. The broker sets this, not the worker."""
 
     def order_with(self, of_queue: str) -> str:
         """The order that it keeps in a queue with this setting."""

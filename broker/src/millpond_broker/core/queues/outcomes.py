@@ -15,10 +15,12 @@ from millpond_broker.core.queues.waiting import Waiting
 
 REPEATED_MAX: Final = 1000
 """Records of one outcome for which it is found out whether it came before."""
+WITHOUT_RIGHT_S: Final = 60.0
+"""A record comes again after this time if it would be a dead letter, but its worker may not make any."""
 
 
 class Outcomes:
-    """See the module. The records that it is given belong to nobody any more."""
+    """Decides what becomes of records after their lease. They belong to no worker any more."""
 
     def __init__(
         self, book: Book, waiting: Waiting, jitter: Callable[[], float], *, has_letters: bool
@@ -76,7 +78,7 @@ class Outcomes:
                 return False
         return self.fail(
             records,
-            tried,
+            tried._replace(may_bury=settlement.may_bury),
             now_ms,
             settlement.reason,
             delay_s=settlement.delay_s,
@@ -103,8 +105,10 @@ class Outcomes:
             # unless it is never to be repeated.
             is_last, deaths, delay_s = False, SUSPECT_DEATHS, 0.0
         if is_last and self._may_bury:
-            self._bury(records, failures, deaths, reason)
-            return True
+            if self._has_right(tried):
+                self._bury(records, failures, deaths, reason)
+                return True
+            delay_s = WITHOUT_RIGHT_S
         listed_s = retries_s[min(failures, len(retries_s)) - 1] if retries_s else RETRIES_S[-1]
         ticket = self._book.new_ticket()
         for offset in range(*records):  # those that fail together do not come back together
@@ -115,7 +119,11 @@ class Outcomes:
 
     def is_last(self, tried: Tried) -> bool:
         """Whether a failure of the next attempt is final."""
-        return self._may_bury and tried.failures >= len(self._retries_s(tried))
+        return self._may_bury and self._has_right(tried) and tried.failures >= len(self._retries_s(tried))
+
+    def _has_right(self, tried: Tried) -> bool:
+        """Whether the holder may end a record for good. That needs a right only if it posts a letter."""
+        return tried.may_bury or self._book.progress.is_closed or not self.settings.dead_letter
 
     @property
     def _may_bury(self) -> bool:

@@ -26,6 +26,8 @@ class Receipts:
         """Ticket and deadline by offset, until there is an outcome."""
         self.joined: Final[set[int]] = set()
         """Those that are part of a transaction."""
+        self.not_to_bury: Final[set[int]] = set()
+        """Those whose receiver may not make dead letters. A new leader does not know them."""
         self._deadlines: list[tuple[float, int]] = []
         """A heap. Some were put off since."""
         for offset, entry in sorted(book.progress.again.items()):
@@ -71,6 +73,7 @@ class Receipts:
         for offset in self._named(records):
             self._out.pop(offset, None)
             self.joined.discard(offset)
+            self.not_to_bury.discard(offset)
 
     @property
     def next_deadline(self) -> float | None:

@@ -14,16 +14,28 @@ from millpond_broker.core.queues.progress import Again
 
 
 def receive(
-    delivery: Delivery, caller: object, records_max: int, lease_s: float, *, now: float, now_ms: int, end: int
+    delivery: Delivery,
+    caller: object,
+    records_max: int,
+    lease_s: float,
+    *,
+    now: float,
+    now_ms: int,
+    end: int,
+    may_bury: bool = True,
 ) -> list[Lease]:
-    """Hand out up to this many records, new ones up to `end`. `Received` says when that is stored."""
+    """Hand out up to this many records, new ones up to `end`. `Received` says when that is stored.
+    `may_bury`: whether the caller has the right to make dead letters.
+    """
     book, leases = delivery.book, []
     for records, known, _ in delivery.pick(records_max, now, end):
-        is_last = delivery.outcomes.is_last(Tried(known.failures, known.deaths))
+        is_last = delivery.outcomes.is_last(Tried(known.failures, known.deaths, may_bury=may_bury))
         lease = Lease(book.new_ticket(), records, known.failures, known.deaths, is_last=is_last)
         due_ms = now_ms + round(1000 * lease_s)
         book.again(records, Again(lease.ticket, due_ms, known.failures, known.deaths, is_out=True))
         delivery.receipts.add(records, lease.ticket, now + lease_s)
+        if not may_bury:
+            delivery.receipts.not_to_bury.update(range(*records))
         leases.append(lease)
     delivery.look_ahead(now)
     if leases:

@@ -9,7 +9,6 @@ import struct
 from typing import Final, NamedTuple
 
 from millpond.wire.companions import EXPIRES, LAST_RUN, PRIORITIES
-from millpond.wire.errors import UnsupportedFormat
 
 MESSAGE: Final = 1
 """The first byte. Other events begin with `[`."""
@@ -25,9 +24,10 @@ _HAS_CRON: Final = 8
 _HAS_KEY: Final = 16
 _HAS_HEADERS: Final = 32
 _HAS_VALUE: Final = 64
-_KNOWN: Final = 127
-_UNUSUAL: Final = 255 - (_HAS_CRON | _HAS_KEY | _HAS_HEADERS | _HAS_VALUE)
-"""With one of these, the head is longer, or unknown."""
+_HAS_OWNER: Final = 128
+"""The last free flag. A message with further parts needs another first byte."""
+_UNUSUAL: Final = _HAS_NUMBER | _HAS_ID | _HAS_PRIORITY
+"""With one of these, the head is longer."""
 
 NORMAL: Final = PRIORITIES.index("normal")
 """The position of the topic itself among its priorities."""
@@ -52,6 +52,8 @@ class Message(NamedTuple):
     timezone: str = ""
     number: int = NEW
     """The offset at which it was first written; NEW: this one."""
+    owner: str = ""
+    """The principal that has scheduled it; empty: that is not known, and every writer may cancel it."""
 
     @property
     def size_bytes(self) -> int:
@@ -126,6 +128,9 @@ def encode_message(message: Message) -> bytes:
         for name, value in message.headers:
             parts += _with_length(_LONG, name.encode())
             parts += _with_length(_LONG, value)
+    if message.owner:
+        flags |= _HAS_OWNER
+        parts += _with_length(_SHORT, message.owner.encode())
     if message.value is not None:
         flags |= _HAS_VALUE
         parts.append(message.value)
@@ -159,7 +164,7 @@ def plain_head(data: bytes) -> tuple[int, bytes] | None:
 
 
 def decode_head(data: bytes) -> Head:
-    """Only what loading needs. Raises UnsupportedFormat."""
+    """Only what loading needs."""
     _, flags, due_ms, topic_id = _HEAD.unpack_from(data)
     if not flags & _UNUSUAL:
         return Head(due_ms, topic_id, NORMAL, NEW, b"")
@@ -169,7 +174,7 @@ def decode_head(data: bytes) -> Head:
 
 
 def decode_message(data: bytes) -> Message:
-    """The message that `encode_message` was given. Raises UnsupportedFormat."""
+    """The message that `encode_message` was given."""
     _, flags, due_ms, topic_id = _HEAD.unpack_from(data)
     if flags == _HAS_VALUE:  # as most of them
         return Message(due_ms, topic_id, data[_HEAD.size :])
@@ -181,18 +186,17 @@ def decode_message(data: bytes) -> Message:
     key = reader.sized(_LONG) if flags & _HAS_KEY else None
     count = reader.take(_LONG) if flags & _HAS_HEADERS else 0
     headers = tuple((reader.sized(_LONG).decode(), reader.sized(_LONG)) for _ in range(count))
+    owner = reader.sized(_SHORT).decode() if flags & _HAS_OWNER else ""
     value = data[reader.at :] if flags & _HAS_VALUE else None
-    return Message(due_ms, topic_id, value, key, headers, chosen.decode(), priority, cron, timezone, number)
+    return Message(
+        due_ms, topic_id, value, key, headers, chosen.decode(), priority, cron, timezone, number, owner
+    )
 
 
 class _Reader:
     """Reads what follows the head, in order."""
 
     def __init__(self, data: bytes, flags: int) -> None:
-        if flags & ~_KNOWN:
-            raise UnsupportedFormat(
-                what=f"this version does not support scheduled messages with flags {flags}"
-            )
         self._data = data
         self._flags = flags
         self.at = _HEAD.size

@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 from millpond.wire.companions import PRIORITIES
 from millpond.wire.errors import InvalidRequest, RecordTooLarge
 from millpond.wire.schedules import AHEAD_MS_MAX, YEAR_MS, confuses_older_brokers, interval_ms_of, made_id
+from millpond_broker.core.access.changes import SUBJECT_CHARACTERS_MAX
 from millpond_broker.core.metadata.commands import INTERVALS_LEVEL
 from millpond_broker.core.metadata.image import TopicImage
 from millpond_broker.core.schedules.cron import next_run
@@ -38,6 +39,8 @@ class NewMessage(NamedTuple):
     """It has none of them: a transaction cancels the message with this id."""
     ttl_ms: int | None = None
     """How long each run of `cron` lives."""
+    owner: str = ""
+    """The principal that schedules it; empty without security."""
 
 
 def accepted(new: NewMessage, topic: TopicImage, now_ms: int, batch_bytes_max: int) -> Message:
@@ -45,6 +48,8 @@ def accepted(new: NewMessage, topic: TopicImage, now_ms: int, batch_bytes_max: i
     if new.key is None and BatchSettings.of(topic.config).needs_keys:
         raise lacks_key(topic.name)
     _check_id(new.id)
+    if len(new.owner) > SUBJECT_CHARACTERS_MAX:
+        raise InvalidRequest(reason=f"an owner may have up to {SUBJECT_CHARACTERS_MAX} characters")
     if not 0 <= new.priority < len(PRIORITIES):
         raise InvalidRequest(reason=f"priority {new.priority} is not one of 0 to {len(PRIORITIES) - 1}")
     if new.cron and not new.id:
@@ -66,6 +71,7 @@ def accepted(new: NewMessage, topic: TopicImage, now_ms: int, batch_bytes_max: i
         new.priority,
         new.cron,
         new.timezone,
+        owner=new.owner,
     )
     limit = min(topic.config.record_bytes_max, batch_bytes_max - BESIDE_MESSAGE_BYTES)
     largest = message.after(message.due_ms) if message.cron else message

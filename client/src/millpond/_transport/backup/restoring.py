@@ -117,6 +117,8 @@ def waiting(
         if message.id:
             partition = partition_of(names[message.topic_id], message.id)  # noqa: PLW2901 - the name may be another
         message.topic_id = topic_ids[message.topic_id]
+        if not message.HasField("owner"):  # an older backup; the restoring principal must not become it
+            message.owner = ""
         headers = [header for header in message.headers if header.name != LAST_RUN]
         del message.headers[:]
         message.headers.extend(headers)
