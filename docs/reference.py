@@ -167,7 +167,7 @@ PAGES: Final = (
         "backup",
         "Backup and restore",
         "The command line has them as `millpond backup` and `millpond restore`: see"
-        " [operations](../operations.md#backup-and-restore).",
+        " [the manual](../backup.md).",
         (
             Part("backup.store.opened", "millpond.backup"),
             Part("backup.writing.back_up", "millpond.backup"),
