@@ -11,7 +11,7 @@ from typing import Final
 from millpond_broker.config import TlsConfig
 from millpond_broker.core.cluster.troubles import TroubleKind
 from millpond_broker.replication.troubles import Troubles
-from millpond_broker.rpc.encryption import Encryption
+from millpond_broker.rpc.encryption import Encryption, try_handshake
 from millpond_broker.security.certificates import CertificateFiles, TlsFiles, watch_certificates
 
 
@@ -22,7 +22,8 @@ class TlsSetup:
         assert tls.certificate is not None, "it is not called without one"
         certificate, key = tls.certificate, tls.key or tls.certificate
         for_clients = CertificateFiles(
-            TlsFiles(certificate=certificate, key=key, authority=tls.client_ca, authority_key="client_ca")
+            TlsFiles(certificate=certificate, key=key, authority=tls.client_ca, authority_key="client_ca"),
+            try_handshake,
         )
         self._files = [for_clients]
         self.clients: Final = Encryption(for_clients, is_optional=tls.optional)
@@ -35,7 +36,8 @@ class TlsSetup:
                     authority=tls.peer_ca,
                     authority_key="peer_ca",
                     is_own_authority=True,
-                )
+                ),
+                try_handshake,
             )
             self._files.append(for_peers)
             self.peers = Encryption(for_peers, is_optional=tls.optional)

@@ -14,7 +14,7 @@ import pytest
 from millpond._local.certificates import Authority, Issued
 from millpond_broker.listening import bind
 from millpond_broker.rpc import mixed_port
-from millpond_broker.rpc.encryption import Encryption
+from millpond_broker.rpc.encryption import Encryption, try_handshake
 from millpond_broker.rpc.peers.handshake import Reason, unreached
 from millpond_broker.security.certificates import CertificateFiles, TlsFiles
 from tests.awake import awake
@@ -27,7 +27,7 @@ def files_of(issued: Issued, authority: Path) -> CertificateFiles:
     names = TlsFiles(
         certificate=issued.certificate, key=issued.key, authority=authority, authority_key="peer_ca"
     )
-    return CertificateFiles(names)
+    return CertificateFiles(names, try_handshake)
 
 
 @pytest.fixture(scope="module")

@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
+import datetime as dt
+import re
 import shutil
 import time
+from typing import NamedTuple
 
 import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import (
     BestAvailableEncryption,
     Encoding,
+    NoEncryption,
     PrivateFormat,
     load_pem_private_key,
 )
 
 from millpond._local.certificates import Authority
 from millpond.wire.errors import InvalidConfig
+from millpond_broker.rpc.encryption import try_handshake
 from millpond_broker.security import certificates
 from millpond_broker.security.certificates import WARN_SECONDS, CertificateFiles, TlsFiles
 
@@ -37,7 +45,8 @@ def files_of(issued, authority=None, *, is_own_authority=False):
             authority=authority,
             authority_key="client_ca",
             is_own_authority=is_own_authority,
-        )
+        ),
+        try_handshake,
     )
 
 
@@ -143,3 +152,111 @@ def test_a_certificate_is_reported_two_weeks_before_it_expires(issued):
     assert files.problem(expires - WARN_SECONDS - 60) is None
     assert "b1.crt expires on" in files.problem(expires - WARN_SECONDS + 60)
     assert "b1.crt has expired on" in files.problem(expires + 60)
+
+
+# --- certificates that other tools make --------------------------------------------------------------
+
+
+class Made(NamedTuple):
+    certificate: x509.Certificate
+    key: object
+
+
+def made(name, signer=None, *, days=365, key=None, extensions=()):
+    """An authority, unless it gets extensions."""
+    key, now = key or ec.generate_private_key(ec.SECP256R1()), dt.datetime.now(dt.UTC)
+    subject = x509.Name.from_rfc4514_string(f"CN={name}")
+    builder = x509.CertificateBuilder(
+        subject if signer is None else signer.certificate.subject,
+        subject,
+        key.public_key(),
+        x509.random_serial_number(),
+        now - dt.timedelta(days=9),
+        now + dt.timedelta(days=days),
+    )
+    for extension in extensions or [x509.BasicConstraints(ca=True, path_length=None)]:
+        builder = builder.add_extension(extension, critical=False)
+    return Made(builder.sign(key if signer is None else signer.key, hashes.SHA256()), key)
+
+
+def own(signer, *, key=None, usages=()):
+    names = x509.SubjectAlternativeName([x509.DNSName("*.brokers.example")])
+    return made(
+        "broker", signer, key=key, extensions=[names, *([x509.ExtendedKeyUsage(usages)] if usages else [])]
+    )
+
+
+def store(path, *chain):
+    path.write_bytes(b"".join(each.certificate.public_bytes(Encoding.PEM) for each in chain))
+    return path
+
+
+def install(issued, *chain):
+    store(issued.certificate, *chain)
+    issued.key.write_bytes(chain[0].key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+
+
+@pytest.mark.parametrize("is_for_brokers", [False, True])
+@pytest.mark.parametrize(
+    ("new_key", "is_usable"),
+    [
+        (lambda: rsa.generate_private_key(65537, 2048), True),
+        (lambda: ec.generate_private_key(ec.SECP384R1()), True),
+        (lambda: ec.generate_private_key(ec.SECP256K1()), False),
+        (ed25519.Ed25519PrivateKey.generate, False),
+    ],
+    ids=["RSA", "P-384", "secp256k1", "Ed25519"],
+)
+def test_a_renewed_certificate_is_adopted_only_if_grpc_can_use_it(
+    tmp_path, issued, new_key, is_usable, is_for_brokers
+):
+    root = made("root")
+    install(issued, own(root))
+    files = files_of(issued, store(tmp_path / "root.crt", root), is_own_authority=is_for_brokers)
+    before = files.current
+    install(issued, own(root, key=new_key()))
+    files.look(time.time())
+    files.look(time.time())
+    assert (files.current is not before) == is_usable
+    problem = files.problem(time.time())
+    assert problem is None if is_usable else "gRPC" in problem
+
+
+def test_a_certificate_for_servers_only_is_reported_where_brokers_show_it_to_each_other(tmp_path, issued):
+    root = made("root")
+    install(issued, own(root, usages=[x509.ExtendedKeyUsageOID.SERVER_AUTH]))
+    assert files_of(issued).problem(time.time()) is None
+    files = files_of(issued, store(tmp_path / "root.crt", root), is_own_authority=True)
+    assert "allows servers and clients" in files.problem(time.time())
+
+
+@pytest.mark.parametrize(
+    ("root_days", "middle_days", "told"),
+    [
+        (3, 999, r"the authority CN=root in \S+root\.crt expires on"),
+        (999, 3, r"the authority CN=middle in \S+b1\.crt expires on"),
+        (999, -1, r"the authority CN=middle in \S+b1\.crt has expired on"),
+    ],
+)
+def test_each_authority_above_a_certificate_is_reported_when_it_expires(
+    tmp_path, issued, root_days, middle_days, told
+):
+    root = made("root", days=root_days)
+    middle = made("middle", root, days=middle_days)
+    install(issued, own(middle), middle)
+    files = files_of(issued, store(tmp_path / "root.crt", root), is_own_authority=True)
+    assert re.match(told, files.problem(time.time()))
+
+
+@pytest.mark.parametrize("is_for_brokers", [False, True])
+def test_an_authority_that_was_renewed_or_replaced_is_not_reported(tmp_path, issued, is_for_brokers):
+    root = made("root", days=3)
+    bundle = store(tmp_path / "root.crt", root, made("root", key=root.key), made("retired", days=-1))
+    install(issued, own(root))
+    assert files_of(issued, bundle, is_own_authority=is_for_brokers).problem(time.time()) is None
+
+
+@pytest.mark.parametrize(("days", "told"), [(3, "expires on"), (-1, "has expired on")])
+def test_the_authority_of_clients_is_reported_when_it_expires(tmp_path, issued, days, told):
+    files = files_of(issued, store(tmp_path / "clients.crt", made("clients", days=days)))
+    assert f"CN=clients in {tmp_path / 'clients.crt'} {told}" in files.problem(time.time())

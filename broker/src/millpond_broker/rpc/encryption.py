@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import socket
 import ssl
+import uuid
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any, Final
 
 import grpc
@@ -16,6 +18,9 @@ if TYPE_CHECKING:  # a broker without certificates does not load the library for
 
 PROBE_SECONDS_MAX: Final = 1.0
 """How long another broker may take to show whether it uses TLS."""
+TRIAL_SECONDS_MAX: Final = 5.0
+"""How long a handshake within this process may take."""
+_ACCEPTED: Final = "it needs keys of RSA, or of ECDSA with P-256 or P-384, and a usage that allows servers"
 
 
 class Encryption:
@@ -87,6 +92,43 @@ def _configuration(certificate: Certificate) -> Any:
     return grpc.ssl_server_certificate_configuration(
         [(certificate.key, certificate.chain)], certificate.authority
     )
+
+
+def try_handshake(certificate: Certificate, is_mutual: bool) -> str | None:
+    """Connect gRPC's client to gRPC's server with this certificate, and return why that fails, or None.
+
+    gRPC's TLS refuses certificates that other libraries accept, and a server that adopts one accepts no
+    connection any more. `is_mutual`: the client shows the certificate as well, as brokers do to each other.
+    This blocks for some milliseconds. Raises TimeoutError.
+    """
+    pair, address = (certificate.key, certificate.chain), f"unix-abstract:millpond-trial-{uuid.uuid4().hex}"
+    if is_mutual:
+        shown = grpc.ssl_channel_credentials(certificate.authority, *pair)
+    else:
+        shown = grpc.ssl_channel_credentials(certificate.chain)
+    options = (("grpc.ssl_target_name_override", certificate.host), ("grpc.enable_http_proxy", 0))
+    with ThreadPoolExecutor(1) as pool:
+        server = grpc.server(pool)
+        try:
+            server.add_secure_port(
+                address, grpc.ssl_server_credentials([pair], certificate.authority, is_mutual)
+            )
+        except RuntimeError:
+            return f"cannot be loaded by gRPC; {_ACCEPTED}"
+        server.start()
+        try:
+            with grpc.secure_channel(address, shown, options) as channel:
+                call: Any = channel.unary_unary("/trial/trial")
+                call(b"", timeout=TRIAL_SECONDS_MAX)
+        except grpc.RpcError as error:
+            if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+                raise TimeoutError from None
+            # The server has no methods, and can say so only after a handshake.
+            if error.code() is not grpc.StatusCode.UNIMPLEMENTED:
+                return f"fails in a handshake with gRPC; {_ACCEPTED}{' and clients' if is_mutual else ''}"
+        finally:
+            server.stop(0).wait(TRIAL_SECONDS_MAX)
+    return None
 
 
 def _uses_tls(target: str) -> bool:

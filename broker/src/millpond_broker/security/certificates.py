@@ -1,7 +1,7 @@
 """The certificate of a port, its key, and the authority of those who connect to it.
 
-The files are read again when they change. What cannot be used then is reported, and the broker goes on with
-what it has.
+The files are read again when they change. A new certificate replaces the one in use only after a trial
+handshake. What cannot be used is reported, and the broker goes on with what it has.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -47,18 +48,38 @@ class TlsFiles:
     """Whether the port's own certificate has to come from there, too: brokers also connect to each other."""
 
 
+class Validity(NamedTuple):
+    """From when until when one certificate is valid, as times of time.time(). `what` names it in reports."""
+
+    what: str
+    valid_from: float
+    expires_at: float
+
+
 class Certificate(NamedTuple):
-    """The contents of the files, which belong together. Times are of time.time()."""
+    """The contents of the files, which belong together."""
 
     chain: bytes
     key: bytes
     authority: bytes | None
-    valid_from: float
-    expires_at: float
+    host: str
+    """One of the names that it is valid for."""
+    path: tuple[Validity, ...]
+    """The certificate itself, and each authority above it that the files have."""
+    of_callers: tuple[Validity, ...]
+    """The authorities of clients, if they need certificates."""
     is_signed: bool
     """Whether it comes from the authority that it has to come from."""
 
+    @property
+    def expires_at(self) -> float:
+        """When the first certificate of its path expires."""
+        return min(each.expires_at for each in self.path)
 
+
+Handshake = Callable[[Certificate, bool], str | None]
+"""Tries a certificate on a server, and returns why that fails, or None. With True, the client shows it, too.
+It blocks, and raises TimeoutError."""
 Signature = tuple[tuple[int, int, int], ...]
 
 
@@ -68,8 +89,10 @@ class CertificateFiles:
     Raises InvalidConfig if the files cannot be used at the start.
     """
 
-    def __init__(self, files: TlsFiles) -> None:
+    def __init__(self, files: TlsFiles, handshake: Handshake) -> None:
         self._files = files
+        self._handshake = lru_cache(maxsize=2)(handshake)
+        """Remembers its answers for the current certificate, and for one that waits to replace it."""
         self._seen = self._signature()
         self.current = read(files)
         self._failure: str | None = None
@@ -77,7 +100,7 @@ class CertificateFiles:
         self._is_failure_told = False
 
     def look(self, now: float) -> None:
-        """Read the files again if they have changed, or could not be used before."""
+        """Read the files again if they have changed, or could not be used before. This blocks."""
         seen = self._signature()
         is_changed, self._seen = seen != self._seen, seen
         if not is_changed and self._failure is None:
@@ -98,8 +121,11 @@ class CertificateFiles:
             return str(error)
         except Exception as error:  # whatever the files contain, the broker keeps what it has
             return f"{self._files.certificate} or {self._files.key}: {type(error).__name__}: {error}"
-        if (flaw := self._flaw(new, now)) is not None and self._flaw(self.current, now) is None:
-            return f"{self._files.certificate} {flaw}"
+        try:
+            if (flaw := self._flaw(new, now)) is not None and self._flaw(self.current, now) is None:
+                return flaw
+        except TimeoutError:
+            return f"the trial handshake with {self._files.certificate} took too long"
         if new != self.current:
             self.current = new
             path, expires = str(self._files.certificate), _date(new.expires_at)
@@ -107,22 +133,31 @@ class CertificateFiles:
         return None
 
     def _flaw(self, certificate: Certificate, now: float) -> str | None:
-        """Why nobody would accept a certificate, or None."""
-        if now >= certificate.expires_at:
-            return f"has expired on {_date(certificate.expires_at)}"
-        if now < certificate.valid_from:
-            return f"is not valid before {_date(certificate.valid_from)}"
-        return None if certificate.is_signed else f"is not signed by {self._files.authority}"
+        """Why a certificate would not be accepted, or None. Raises TimeoutError."""
+        for what, valid_from, expires_at in certificate.path:
+            if now >= expires_at:
+                return f"{what} has expired on {_date(expires_at)}"
+            if now < valid_from:
+                return f"{what} is not valid before {_date(valid_from)}"
+        if not certificate.is_signed:
+            return f"{self._files.certificate} is not signed by {self._files.authority}"
+        refusal = self._handshake(certificate, self._files.is_own_authority)
+        return None if refusal is None else f"{self._files.certificate} {refusal}"
 
     def problem(self, now: float) -> str | None:
-        """What an administrator has to do something about, or None."""
+        """What an administrator has to do something about, or None. This blocks."""
         if self._is_failure_told:
             return f"a new one cannot be used: {self._failure}"
-        if (flaw := self._flaw(self.current, now)) is not None:
-            return f"{self._files.certificate} {flaw}; replace it"
-        if self.current.expires_at - now > WARN_SECONDS:
+        with suppress(TimeoutError):  # a busy machine; the next call tries again
+            if (flaw := self._flaw(self.current, now)) is not None:
+                return f"{flaw}; replace it"
+        # An authority of clients that has expired beside a valid one was left in the file after a change.
+        of_callers = [each for each in self.current.of_callers if now < each.expires_at]
+        watched = (*self.current.path, *(of_callers or self.current.of_callers))
+        what, _, expires_at = min(watched, key=lambda each: each.expires_at)
+        if expires_at - now > WARN_SECONDS:
             return None
-        return f"{self._files.certificate} expires on {_date(self.current.expires_at)}; replace it"
+        return f"{what} {'expires' if now < expires_at else 'has expired'} on {_date(expires_at)}; replace it"
 
     def _signature(self) -> Signature:
         paths = (self._files.certificate, self._files.key, self._files.authority)
@@ -131,11 +166,15 @@ class CertificateFiles:
 
 async def watch_certificates(watched: Sequence[CertificateFiles], tell: Callable[[str | None], None]) -> None:
     """Keep the certificates of all ports fresh until cancelled. `tell` gets what is wrong, or None."""
-    while True:
+
+    def first_problem() -> str | None:
         for files in watched:
             files.look(time.time())
         problems = (files.problem(time.time()) for files in watched)
-        tell(next((problem for problem in problems if problem is not None), None))
+        return next((problem for problem in problems if problem is not None), None)
+
+    while True:
+        tell(await asyncio.to_thread(first_problem))
         await asyncio.sleep(LOOK_SECONDS)
 
 
@@ -145,19 +184,31 @@ def read(files: TlsFiles) -> Certificate:
     certificates = _certificates("tls.certificate", files.certificate, chain)
     if _private_key(files.key, key).public_key() != certificates[0].public_key():
         raise InvalidConfig(key="tls.key", reason=f"{files.key} does not belong to {files.certificate}")
-    authority, is_signed = None, True
+    authority, authorities = None, []
     if files.authority is not None:
         authority_key = f"tls.{files.authority_key}"
         authority = _contents(authority_key, files.authority)
         authorities = _certificates(authority_key, files.authority, authority)
-        is_signed = not files.is_own_authority or _is_signed(certificates, authorities)
+
+    def validity(each: x509.Certificate) -> Validity:
+        what = str(files.authority if each in authorities else files.certificate)
+        return Validity(
+            what if each == certificates[0] else f"the authority {each.subject.rfc4514_string()} in {what}",
+            each.not_valid_before_utc.timestamp(),
+            each.not_valid_after_utc.timestamp(),
+        )
+
+    path = _path(certificates[0], (*authorities, *certificates))
+    renewed = {each.subject: each for each in sorted(authorities, key=lambda each: each.not_valid_after_utc)}
     return Certificate(
         chain,
         key,
         authority,
-        certificates[0].not_valid_before_utc.timestamp(),
-        certificates[0].not_valid_after_utc.timestamp(),
-        is_signed,
+        _host(certificates[0]),
+        tuple(map(validity, path)),
+        () if files.is_own_authority else tuple(map(validity, renewed.values())),
+        is_signed=not files.is_own_authority
+        or any(_has_signed(each, its) or each == its for each in authorities for its in path),
     )
 
 
@@ -173,15 +224,39 @@ def _private_key(path: Path, data: bytes) -> PrivateKeyTypes:
     raise InvalidConfig(key="tls.key", reason=reason)
 
 
-def _is_signed(chain: Sequence[x509.Certificate], authorities: Sequence[x509.Certificate]) -> bool:
-    """Whether one of the authorities has signed a certificate of the chain, or is one."""
-    for certificate in chain:
-        for authority in authorities:
-            with suppress(ValueError, TypeError, InvalidSignature):
-                if certificate != authority:
-                    certificate.verify_directly_issued_by(authority)
-                return True
-    return False
+def _path(certificate: x509.Certificate, known: Sequence[x509.Certificate]) -> list[x509.Certificate]:
+    """Return a certificate and the authorities above it. If an authority was renewed, or signed by several
+    others, its certificate that lasts longest counts, or else the first.
+    """
+    path = [certificate]
+    while not _has_signed(path[-1], path[-1]):
+        signers = [each for each in known if each not in path and _has_signed(each, path[-1])]
+        if not signers:
+            break
+        path.append(max(signers, key=lambda each: each.not_valid_after_utc))
+    return path
+
+
+def _has_signed(authority: x509.Certificate, certificate: x509.Certificate) -> bool:
+    try:
+        certificate.verify_directly_issued_by(authority)
+    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+        return False
+    return True
+
+
+def _host(certificate: x509.Certificate) -> str:
+    """Return a name by which a client accepts the certificate. Without alternative names, gRPC goes by the
+    common name.
+    """
+    names: list[object]
+    try:
+        found = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        names = [*found.get_values_for_type(x509.DNSName), *found.get_values_for_type(x509.IPAddress)]
+    except (x509.ExtensionNotFound, ValueError):
+        names = []
+    names += [each.value for each in certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)]
+    return str(names[0]).replace("*", "any") if names else "localhost"
 
 
 def _contents(key: str, path: Path) -> bytes:
