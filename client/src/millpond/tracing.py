@@ -70,8 +70,9 @@ class Tracing:
     file: write them to this file, too, as JSON, one in each line. At `file_bytes` a new one begins, and
         `files` are kept.
     otlp: send them to the collector of OpenTelemetry at this address, such as
-        http://localhost:4318/v1/traces, or localhost:4318 for the same; True: to the one that
-        OTEL_EXPORTER_OTLP_ENDPOINT names. This needs the extra `tracing`.
+        http://localhost:4318/v1/traces, or localhost:4318 for the same. An address that ends in a slash gets
+        v1/traces added. True: to the one that OTEL_EXPORTER_OTLP_ENDPOINT names. This needs the extra
+        `tracing`.
     on_spans: called with those that have ended, about once a second.
     """
 

@@ -11,7 +11,7 @@ from opentelemetry import trace as opentelemetry
 
 from millpond.errors import InvalidRequest
 from millpond.testing import LocalCluster
-from millpond.tracing import Tracing, continuing
+from millpond.tracing import Span, Tracing, continuing
 
 WAIT_S = 30
 
@@ -159,8 +159,9 @@ async def test_what_the_sender_has_decided_and_noted_goes_on(
     recorded what the producer had not sampled. opentelemetry-python-contrib#1732: a loop was in no trace.
     """
     topic, onward, trace_id = millpond_topic, f"{millpond_topic}-next", b"a" * 32
+    spans: list[Span] = []
     async with (
-        millpond_cluster.client(tracing=Tracing(stored=False)) as client,
+        millpond_cluster.client(tracing=Tracing(stored=False, on_spans=spans.extend)) as client,
         client.producer() as producer,
     ):
         for name in (topic, onward):
@@ -183,6 +184,7 @@ async def test_what_the_sender_has_decided_and_noted_goes_on(
         assert not opentelemetry.get_current_span().get_span_context().is_valid
         async with client.consumer(onward, stop="end") as consumer:
             found = {record.value: record.headers async for record in consumer}
+    assert {span.attributes["tracestate"] for span in spans} == {"vendor=7"}
     assert found.keys() == {b"00", b"01"}
     for flags, headers in found.items():
         assert headers["traceparent"].split(b"-")[1::2] == [trace_id, flags]

@@ -11,6 +11,7 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTrace
 
 from millpond._core.tracing import Span
 from millpond._transport.otlp import Collector, OtlpExporter
+from millpond.errors import InvalidConfig
 from millpond.tracing import Tracing
 
 TRACE, SPAN, PARENT = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7", "000000000000000a"
@@ -27,7 +28,7 @@ def collector():
             if self.headers.get("Content-Encoding") == "gzip":
                 body = gzip.decompress(body)
             got.append(ExportTraceServiceRequest.FromString(body))
-            self.send_response(200 if self.path == "/v1/traces" else 400)
+            self.send_response(200 if self.path in ("/v1/traces", "/base/v1/traces") else 400)
             self.send_header("Content-Length", "0")
             self.end_headers()
 
@@ -46,13 +47,14 @@ def test_a_span_arrives_with_its_ids_times_and_attributes(collector):
     """open-telemetry/opentelemetry-go-compile-instrumentation#925: text that is no UTF-8 lost all spans."""
     address, got = collector
     exporter = OtlpExporter(address)
-    about = {"topic": "orders", "partition": 0, "offset": 7, "group": "g"}
+    about = {"topic": "orders", "partition": 0, "offset": 7, "group": "g", "tracestate": "a=1,b=2"}
     exporter.write([Span(TRACE, SPAN, PARENT, "process", 1000, 3000, "ValueError: \udcff", about)])
     exporter.close()
     (span,) = got[0].resource_spans[0].scope_spans[0].spans
     assert (span.trace_id.hex(), span.span_id.hex(), span.parent_span_id.hex()) == (TRACE, SPAN, PARENT)
     assert (span.name, span.end_time_unix_nano - span.start_time_unix_nano) == ("process orders", 2000)
     assert (span.status.code, span.status.message) == (2, "ValueError: ?")
+    assert span.trace_state == "a=1,b=2"
     found = {each.key: each.value for each in span.attributes}
     assert found["messaging.destination.name"].string_value == "orders"
     assert found["messaging.millpond.offset"].int_value == 7
@@ -65,13 +67,20 @@ def test_a_collector_that_refuses_spans_is_an_error_and_no_more(collector):
     exporter.close()
 
 
+@pytest.mark.parametrize("path", ["", "/", "/base/", "/v1/traces/"])
 @pytest.mark.parametrize("scheme", ["http://", ""])
-def test_an_address_without_a_path_gets_the_usual_one(collector, scheme):
+def test_a_base_address_gets_the_usual_path(collector, scheme, path):
     """open-telemetry/opentelemetry-python#5628: spans were posted to the root, and lost."""
-    address, told = collector[0].removesuffix("/v1/traces").replace("http://", scheme), []
+    address, told = collector[0].replace("/v1/traces", path).replace("http://", scheme), []
     assert Tracing.of(None, {"MILLPOND_TRACING": f"otlp={address}"}).otlp == address
     sending = Collector(address, told.append)
     sending.start()
     sending.add([Span(TRACE, SPAN, "", "publish", 0, 1)])
     sending.close(30)
     assert told == [None]
+
+
+@pytest.mark.parametrize("address", ["grpc://localhost:4317", "http://", "localhost:port", "http://[::1"])
+def test_what_is_no_address_of_http_is_refused(address):
+    with pytest.raises(InvalidConfig, match="otlp: is not an address"):
+        OtlpExporter(address)

@@ -34,8 +34,10 @@ def test_a_context_replaces_the_one_that_is_there():
     had = Headers([("a", b"1"), ("traceparent", b"x"), ("tracestate", b"s=1")])
     context = TraceContext(TRACE, SPAN)
     changed = with_context(had, context)
-    assert [name for name, _ in changed.multi_items()] == ["a", "tracestate", "traceparent"]
-    assert context_in(changed) == context._replace(state=b"s=1")
+    assert [name for name, _ in changed.multi_items()] == ["a", "traceparent"], (
+        "the state was of another trace"
+    )
+    assert context_in(changed) == context
     assert context_in(NO_HEADERS) is None
 
 
@@ -43,3 +45,25 @@ def test_of_a_long_state_whole_entries_are_passed_on():
     entries = [b"k%d=%s" % (number, b"v" * 200) for number in range(3)]
     context = parse(f"00-{TRACE}-{SPAN}-01".encode(), b",".join(entries))
     assert with_context(NO_HEADERS, context)["tracestate"] == b",".join(entries[:2])
+
+
+LONG, SHORT = b"long=" + b"v" * 200, [b"k%d=%s" % (number, b"v" * 100) for number in range(6)]
+MANY = [b"k%d=v" % number for number in range(40)]
+
+
+@pytest.mark.parametrize(
+    ("given", "kept"),
+    [
+        ([b"a=1", b" b@c=2\t,, "], [b"a=1", b"b@c=2"]),
+        ([b"a=1,A=2,b,c=,d=\xff,e=x=y,a=3,f=4"], [b"a=1", b"f=4"]),
+        (MANY, MANY[:32]),
+        ([LONG, *SHORT[:2]], [LONG, *SHORT[:2]]),
+        ([LONG, *SHORT], SHORT[:4]),
+    ],
+    ids=["several headers", "not valid", "too many", "long, and it fits", "long ones go first"],
+)
+def test_a_state_is_passed_on_as_the_standard_says(given, kept):
+    headers = Headers(
+        [("traceparent", f"00-{TRACE}-{SPAN}-01".encode()), *(("tracestate", each) for each in given)]
+    )
+    assert context_in(headers).state == b",".join(kept)

@@ -168,7 +168,7 @@ def _endpoint(
                 if (parent := header_of(request, b"traceparent")) is None:
                     answer = await operation.run(gateway, call)
                 else:
-                    with continuing(parent, header_of(request, b"tracestate")):
+                    with continuing(parent, ",".join(request.headers.getlist("tracestate"))):
                         answer = await operation.run(gateway, call)
         except (MillpondError, Refusal) as error:
             return failure(error)

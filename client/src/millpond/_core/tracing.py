@@ -19,6 +19,7 @@ from millpond.wire.record import NO_HEADERS, Headers, Record
 from millpond.wire.trace_context import (
     SPAN_ID_BITS,
     TRACE_ID_BITS,
+    TRACESTATE,
     TraceContext,
     context_in,
     with_context,
@@ -34,7 +35,7 @@ Attribute = str | int | float
 
 class Span(NamedTuple):
     """One step of a trace, from `start_ns` to `end_ns`, in ns since 1970. It has failed if there is an
-    `error`. `attributes` are topic, partition, offset, group and others, as far as they apply.
+    `error`. `attributes` are topic, partition, offset, group, tracestate and others, as far as they apply.
     """
 
     trace_id: str
@@ -109,6 +110,8 @@ class OpenSpan:
     def end(self, error: str = "", **attributes: Attribute) -> None:
         """Record it. With an error, it has failed."""
         tracer = self.tracer
+        if self.context.state:
+            attributes[TRACESTATE] = self.context.state.decode("latin-1")
         tracer.around.record(
             Span(
                 self.context.trace_id,
@@ -188,7 +191,8 @@ def broker_spans(sent: Span, appended_ms: float, acknowledged_ms: float) -> list
     """
     begin_ns = max(sent.start_ns, sent.end_ns - round(1_000_000 * acknowledged_ms))
     middle_ns = min(sent.end_ns, begin_ns + round(1_000_000 * appended_ms))
-    about = {name: sent.attributes[name] for name in ("topic", "partition", "offset")}
+    shared = ("topic", "partition", "offset", TRACESTATE)
+    about = {name: sent.attributes[name] for name in shared if name in sent.attributes}
     return [
         # Their ids follow from that of the span, so that they are the same if they are made twice.
         Span(sent.trace_id, _below(sent.span_id, number), sent.span_id, name, start_ns, end_ns, "", about)

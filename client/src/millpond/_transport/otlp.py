@@ -7,13 +7,15 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any, Final
 from urllib.parse import urlsplit
 
 from millpond._core.tracing import Span
 from millpond.wire.errors import InvalidConfig
+from millpond.wire.trace_context import TRACESTATE
 
-PATH: Final = "/v1/traces"
+PATH: Final = "v1/traces"
 WAITING_MAX: Final = 20_000
 """Spans that wait for a collector that is slow. More of them are dropped."""
 REQUEST_SPANS_MAX: Final = 2000
@@ -31,7 +33,7 @@ ATTRIBUTES: Final = {
 
 
 class OtlpExporter:
-    """See the module. Raises InvalidConfig if OpenTelemetry is not installed."""
+    """Posts spans to one collector. Raises InvalidConfig for a bad address, and without OpenTelemetry."""
 
     def __init__(self, endpoint: str | None) -> None:
         try:
@@ -54,15 +56,22 @@ class OtlpExporter:
 
     def _converted(self, span: Span) -> Any:
         from opentelemetry.sdk.trace import ReadableSpan  # noqa: PLC0415 - it is installed
-        from opentelemetry.trace import SpanContext, SpanKind, Status, StatusCode, TraceFlags  # noqa: PLC0415 - likewise
+        from opentelemetry.trace import SpanContext, SpanKind, Status, StatusCode, TraceFlags, TraceState  # noqa: PLC0415 - likewise
+
+        own = dict(span.attributes)
+        state = TraceState.from_header([str(own.pop(TRACESTATE, ""))])
 
         def context(span_id: str) -> Any:
             return SpanContext(
-                int(span.trace_id, 16), int(span_id, 16), is_remote=False, trace_flags=TraceFlags(1)
+                int(span.trace_id, 16),
+                int(span_id, 16),
+                is_remote=False,
+                trace_flags=TraceFlags(1),
+                trace_state=state,
             )
 
         attributes: dict[str, Any] = {"messaging.system": "millpond", "messaging.operation.name": span.name}
-        for name, value in span.attributes.items():
+        for name, value in own.items():
             known = ATTRIBUTES.get(name, f"messaging.millpond.{name}")
             is_text = isinstance(value, str) or name == "partition"
             attributes[known] = _valid(str(value)) if is_text else value
@@ -142,10 +151,18 @@ class Collector:
 
 
 def _url(address: str) -> str:
-    """Where spans are posted. The SDK adds the usual path only to the address in its variable."""
-    url = address if "://" in address else f"http://{address}"
-    parts = urlsplit(url)
-    return url if parts.path else parts._replace(path=PATH).geturl()
+    """Return where spans are posted. An address without a path, or whose path ends in a slash, is a base
+    address as OTLP defines it. OpenTelemetry's SDK adds the path only to the one in its variable.
+    """
+    with suppress(ValueError):
+        parts = urlsplit(address if "://" in address else f"http://{address}")
+        if parts.scheme in ("http", "https") and parts.hostname and parts.port != 0:
+            path = parts.path or "/"
+            if path.endswith("/"):
+                path = path.removesuffix(f"{PATH}/") + PATH
+            return parts._replace(path=path).geturl()
+    # The address is not repeated: it may have a password.
+    raise InvalidConfig(key="otlp", reason="is not an address such as http://localhost:4318")
 
 
 def _valid(text: str) -> str:

@@ -11,7 +11,7 @@ from contextvars import ContextVar
 from typing import Any, Final
 
 from millpond._core.tracing import Span
-from millpond.wire.trace_context import TraceContext, shortened
+from millpond.wire.trace_context import TraceContext, passed_on
 
 _current: Final[ContextVar[TraceContext | None]] = ContextVar("millpond_trace", default=None)
 
@@ -26,7 +26,7 @@ class Surroundings:
         self.within = within
 
     def current(self) -> TraceContext | None:
-        """See `_core.tracing.Surroundings`. The program's own spans count before those of messages."""
+        """Return the span that the caller is in. The program's own spans count before those of messages."""
         if (api := _api()) is not None:
             context = api.get_current_span().get_span_context()
             if context.is_valid:
@@ -34,7 +34,7 @@ class Surroundings:
                     f"{context.trace_id:032x}",
                     f"{context.span_id:016x}",
                     bool(context.trace_flags & 1),
-                    shortened(context.trace_state.to_header().encode()) if context.trace_state else b"",
+                    passed_on(context.trace_state.to_header().encode()) if context.trace_state else b"",
                 )
         return _current.get()
 

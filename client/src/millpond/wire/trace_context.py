@@ -12,10 +12,18 @@ TRACESTATE: Final = "tracestate"
 TRACE_HEADERS: Final = (TRACEPARENT, TRACESTATE)
 STATE_BYTES_MAX: Final = 512
 """Of a `tracestate` that is passed on: what the W3C asks for. Each record of the trace has it."""
+STATE_ENTRIES_MAX: Final = 32
 TRACE_ID_BITS: Final = 128
 SPAN_ID_BITS: Final = 64
 
 _FORM: Final = re.compile(rb"([0-9a-f]{2})-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})(-.*)?", re.DOTALL)
+_ENTRY: Final = re.compile(
+    rb"([a-z][a-z0-9_*/-]{0,255}|[a-z0-9][a-z0-9_*/-]{0,240}@[a-z][a-z0-9_*/-]{0,13})"
+    rb"=[\x20-\x2b\x2d-\x3c\x3e-\x7e]{1,256}"
+)
+_LONG_ENTRY_BYTES: Final = 128
+_PARTS_MAX: Final = 4 * STATE_ENTRIES_MAX
+"""How many parts of a `tracestate` are looked at. Some may be empty, or not valid."""
 
 
 class TraceContext(NamedTuple):
@@ -39,28 +47,38 @@ def parse(value: bytes | None, state: bytes | None = None) -> TraceContext | Non
     version, trace_id, span_id, flags, more = found.groups()
     if version == b"ff" or (version == b"00" and more) or not (int(trace_id, 16) and int(span_id, 16)):
         return None
-    return TraceContext(trace_id.decode(), span_id.decode(), bool(int(flags, 16) & 1), shortened(state))
+    return TraceContext(trace_id.decode(), span_id.decode(), bool(int(flags, 16) & 1), passed_on(state))
 
 
-def shortened(state: bytes | None) -> bytes:
-    """Return the first entries of a `tracestate`, as many as are passed on."""
-    if state is None or len(state) <= STATE_BYTES_MAX:
-        return state or b""
-    return state[: STATE_BYTES_MAX + 1].rpartition(b",")[0]
+def passed_on(state: bytes | None) -> bytes:
+    """Return what is passed on of a `tracestate`: its valid entries, each key once. If they do not fit,
+    long entries go first, and then the last ones, as the W3C says.
+    """
+    if not state:
+        return b""
+    by_key: dict[bytes, bytes] = {}
+    for entry in state.split(b",", _PARTS_MAX)[:_PARTS_MAX]:
+        if (found := _ENTRY.fullmatch(entry.strip(b" \t"))) is not None:
+            by_key.setdefault(found[1], found[0])
+    entries = list(by_key.values())[:STATE_ENTRIES_MAX]
+    while len(joined := b",".join(entries)) > STATE_BYTES_MAX:
+        long = [entry for entry in entries if len(entry) > _LONG_ENTRY_BYTES]
+        entries.remove((long or entries)[-1])
+    return joined
 
 
 def context_in(headers: Headers) -> TraceContext | None:
     """Return the trace context of a record, from its headers."""
     if not headers or (value := headers.get(TRACEPARENT)) is None:
         return None
-    return parse(value, headers.get(TRACESTATE))
+    return parse(value, b",".join(state for name, state in headers.multi_items() if name == TRACESTATE))
 
 
 def with_context(headers: Headers, context: TraceContext) -> Headers:
-    """Return the headers with this trace context in place of the one that they may have. A `tracestate`
-    of theirs stays.
+    """Return the headers with this trace context in place of the one that they may have. Their
+    `tracestate` goes with their `traceparent`: it means nothing in another trace.
     """
-    pairs = [pair for pair in headers.multi_items() if pair[0] != TRACEPARENT]
-    if context.state and TRACESTATE not in headers:
+    pairs = [pair for pair in headers.multi_items() if pair[0] not in TRACE_HEADERS]
+    if context.state:
         pairs.append((TRACESTATE, context.state))
     return Headers([*pairs, (TRACEPARENT, bytes(context))])
