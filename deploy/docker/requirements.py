@@ -10,5 +10,5 @@ from pathlib import Path
 
 project = tomllib.loads(Path("pyproject.toml").read_text())["project"]
 extras = project["optional-dependencies"]
-parts = (extras[name] for name in ("broker", "cli", "http", "kafka", "mqtt", "schemas"))
+parts = (extras[name] for name in ("backup", "broker", "cli", "http", "kafka", "mqtt", "schemas", "tracing"))
 print(*project["dependencies"], *(each for part in parts for each in part), sep="\n")

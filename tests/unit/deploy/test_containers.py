@@ -180,6 +180,7 @@ def test_the_requirements_of_the_image_are_those_of_the_project() -> None:
     told = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
     names = {re.split(r"[<>=]", line)[0] for line in io.StringIO(told)}
     assert {"grpcio", "pysyncobj", "prometheus-client", "click", "uvicorn"} <= names
+    assert {"obstore", "opentelemetry-exporter-otlp-proto-http"} <= names, "nothing can be installed later"
     assert not {"pytest", "ruff", "docker"} & names
 
 
