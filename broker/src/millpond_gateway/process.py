@@ -26,7 +26,7 @@ from millpond_gateway.mqtt.hubs import Options
 from millpond_gateway.server import Server
 
 BACKLOG: Final = 2048
-CREDENTIALS: Final = ("MILLPOND_TOKEN", "MILLPOND_CERTIFICATE")
+CREDENTIALS: Final = ("MILLPOND_TOKEN", "MILLPOND_TOKEN_FILE", "MILLPOND_CERTIFICATE")
 """The environment variables from which the gateway has rights of its own, also if options have set them."""
 _log: Final = logging.getLogger("millpond")
 RACK: Final = "MILLPOND_RACK"

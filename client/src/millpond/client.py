@@ -12,7 +12,7 @@ from millpond._core.durations import Duration, in_seconds
 from millpond._core.serdes import Deserializer, Serializer
 from millpond._core.timestamps import check_number
 from millpond._transport import at_exit
-from millpond._transport.authorization import authorization_of
+from millpond._transport.authorization import Authorization, authorization_of
 from millpond._transport.connection import Connection
 from millpond._transport.default_address import default_bootstrap
 from millpond._transport.leaving import Delivering
@@ -47,7 +47,7 @@ class Client(Delivering):
         client_id: str,
         timeout: float,
         tls: TlsFiles | None = None,
-        authorization: str | None = None,
+        authorization: Authorization = None,
         *,
         tracing: Tracing | None = None,
         on_stats: Callable[[ClientStats], object] | None = None,
@@ -212,6 +212,7 @@ def connect(
     client_id: str = "millpond-python",
     timeout: Duration = 30.0,
     token: str | None = None,
+    token_file: FilePath | None = None,
     user: tuple[str, str] | None = None,
     tls: bool | None = None,
     ca: FilePath | None = None,
@@ -236,8 +237,9 @@ def connect(
     MILLPOND_KEY; `tls=False` ignores those.
 
     `token` identifies the caller to brokers that require credentials. It defaults to the environment variable
-    MILLPOND_TOKEN. To sign in with a password, pass `user=(name, password)` instead, or set MILLPOND_USER and
-    MILLPOND_PASSWORD. Without encryption, either can be read in transit.
+    MILLPOND_TOKEN. `token_file`, or else MILLPOND_TOKEN_FILE, names a file with the token; when that token is
+    renewed, the client goes on with the new one. To sign in with a password, pass `user=(name, password)`
+    instead, or set MILLPOND_USER and MILLPOND_PASSWORD. Without encryption, all can be read in transit.
 
     `tracing` records what becomes of messages, for all of them with True; `millpond.tracing.Tracing` has the
     settings. It defaults to the environment variable MILLPOND_TRACING, such as 0.01 for one message in a
@@ -259,7 +261,7 @@ def connect(
     if bootstrap is None:
         bootstrap = os.environ.get(BOOTSTRAP_VARIABLE) or None
     files = tls_files(os.environ, tls=tls, ca=ca, certificate=certificate, key=key)
-    authorization = authorization_of(os.environ, token, user)
+    authorization = authorization_of(os.environ, token, user, token_file)
     settings = Tracing.of(tracing, os.environ)
     return Client(
         bootstrap,

@@ -1,19 +1,31 @@
-"""What a client shows of itself with every call: a token, or a name with a password."""
+"""What a client shows of itself with every call: a token, maybe from a file, or a name and password."""
 
 from __future__ import annotations
 
 import base64
+import math
+import os
+import time
 from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
 from typing import Final, NamedTuple
 
 from millpond.wire.credentials import token_id_of
 from millpond.wire.errors import InvalidConfig, Unauthenticated
 
 TOKEN_VARIABLE: Final = "MILLPOND_TOKEN"  # noqa: S105 - the name of a variable
+TOKEN_FILE_VARIABLE: Final = "MILLPOND_TOKEN_FILE"  # noqa: S105 - the name of a variable
 USER_VARIABLE: Final = "MILLPOND_USER"
 PASSWORD_VARIABLE: Final = "MILLPOND_PASSWORD"  # noqa: S105 - the name of a variable
 AUTHORIZATION_KEY: Final = "authorization"
 """Key in the metadata of every call. The value is that of the HTTP header of this name."""
+TOKEN_BYTES_MAX: Final = 4096
+"""How much of a token's file is read."""
+READ_S: Final = 1.0
+"""How often a token's file is read again, at most, while the token is accepted."""
+OUTDATED_S: Final = 2.0
+"""For this long after a call with an earlier token has ended, a refusal may be about that token."""
 
 
 class UserKey(NamedTuple):
@@ -28,14 +40,72 @@ class UserKey(NamedTuple):
         return f"UserKey({self.name!r})"
 
 
+class TokenFile:
+    """A token in a file, which is read again so that the token can be renewed while the program runs.
+
+    Raises InvalidConfig, with `key`, if the file has no token at first. Later the last token stays in use.
+    """
+
+    def __init__(self, path: str | os.PathLike[str], key: str) -> None:
+        self._path = Path(path).absolute()
+        self._key = key
+        self._value = self._read()
+        self._read_at = time.monotonic()
+        self._outdated_at = -math.inf
+        """When the latest call ended that had shown an earlier token."""
+
+    def current(self) -> str:
+        """Return the value to send."""
+        if time.monotonic() - self._read_at >= READ_S:
+            self._refresh()
+        return self._value
+
+    def ended(self, shown: str) -> None:
+        """Note that a call with this value has ended, maybe because it was refused."""
+        if shown != self._value:
+            self._outdated_at = time.monotonic()
+
+    def is_renewed(self) -> bool:
+        """Whether a call that was just refused may have had an earlier token, and is worth repeating."""
+        before = self._value
+        self._refresh()
+        self.ended(before)
+        return time.monotonic() - self._outdated_at < OUTDATED_S
+
+    def _refresh(self) -> None:
+        self._read_at = time.monotonic()
+        if os.path.isfile(self._path):  # noqa: PTH113 - it raises nothing; a pipe can be read only once
+            with suppress(InvalidConfig):  # it may be half written
+                self._value = self._read()
+
+    def _read(self) -> str:
+        try:
+            with self._path.open(encoding="utf-8", errors="replace") as file:
+                text = file.read(TOKEN_BYTES_MAX).strip()
+        except (OSError, ValueError) as error:  # ValueError: a NUL in the path
+            reason = error.strerror if isinstance(error, OSError) else error
+            raise InvalidConfig(key=self._key, reason=f"{self._path} cannot be read: {reason}") from None
+        return _bearer(self._key, text, f"the text in {self._path} is not a token")
+
+
+Authorization = str | TokenFile | None
+"""The value to send with every call, or where to get it. None: the client has no credential."""
+
+
 def authorization_of(
-    environ: Mapping[str, str], token: str | None = None, user: tuple[str, str] | None = None
-) -> str | None:
-    """Return the value to send, or None without any credential. Without arguments, it comes from
-    `environ`.
+    environ: Mapping[str, str],
+    token: str | None = None,
+    user: tuple[str, str] | None = None,
+    token_file: str | os.PathLike[str] | None = None,
+) -> Authorization:
+    """Return what the client shows. Without arguments, it comes from `environ`.
 
     Raises InvalidConfig, which never repeats the secret.
     """
+    if token_file is not None:
+        if token is not None or user is not None:
+            raise InvalidConfig(key="token_file", reason="cannot be combined with a token or a user")
+        return TokenFile(token_file, "token_file")
     if user is not None:
         if token is not None:
             raise InvalidConfig(key="user", reason="cannot be combined with a token")
@@ -45,11 +115,16 @@ def authorization_of(
     if token is not None and not isinstance(token, str):
         raise TypeError(f"token must be a str, not {type(token).__name__}")
     key, text = ("token", token) if token is not None else (TOKEN_VARIABLE, environ.get(TOKEN_VARIABLE, ""))
-    if not (text := text.strip()):
-        return _of_user_in(environ)
+    if text := text.strip():
+        return _bearer(key, text, "is not a token")
+    if token is None and (path := environ.get(TOKEN_FILE_VARIABLE)):
+        return TokenFile(path, TOKEN_FILE_VARIABLE)
+    return _of_user_in(environ)
+
+
+def _bearer(key: str, text: str, flaw: str) -> str:
     if token_id_of(text) is None:
-        reason = "is not a token: give all of it, as `millpond token create` printed it"
-        raise InvalidConfig(key=key, reason=reason)
+        raise InvalidConfig(key=key, reason=f"{flaw}: give all of it, as `millpond token create` printed it")
     return f"Bearer {text}"
 
 
@@ -71,7 +146,7 @@ def _encoded(name: str, secret: str) -> str:
 
 
 def explained(
-    refusal: Unauthenticated, authorization: str | None, *, has_certificate: bool
+    refusal: Unauthenticated, authorization: Authorization, *, has_certificate: bool
 ) -> Unauthenticated:
     """Say of a client that has only a certificate why that did not help."""
     if authorization is not None or not has_certificate:

@@ -12,14 +12,17 @@ from google.protobuf.descriptor import ServiceDescriptor
 from google.protobuf.message_factory import GetMessageClass
 
 from millpond._core.cluster_view import Unreached
+from millpond._transport.authorization import Authorization, TokenFile
 from millpond._transport.convert import call_metadata, error_in
 from millpond._transport.process import wall_clock_ahead_s
 from millpond._transport.tls import ClientTls, why_unreached
 from millpond.wire.errors import (
+    BrokerNotReady,
     ClusterUnavailable,
     InternalError,
     MillpondError,
     OperationTimeout,
+    Unauthenticated,
     UnsupportedFormat,
 )
 
@@ -71,7 +74,7 @@ class Link:
         client_id: str,
         check: Callable[[], None],
         tls: ClientTls | None = None,
-        authorization: str | None = None,
+        authorization: Authorization = None,
     ) -> None:
         self.address = address
         self._tls = tls
@@ -80,7 +83,11 @@ class Link:
         """Whether the connection was lost, so that the next one may need a newer certificate."""
         self._check = check
         """Raises ClientClosed or ForkedClient if the connection cannot be used."""
-        self._metadata: Final = call_metadata(client_id, authorization)
+        self._client_id = client_id
+        self._token_file = authorization if isinstance(authorization, TokenFile) else None
+        self._metadata = call_metadata(
+            client_id, None if isinstance(authorization, TokenFile) else authorization
+        )
         self._channel = self._open()
         self._callables: dict[tuple[str, str], Any] = {}
 
@@ -112,7 +119,7 @@ class Link:
         try:
             # gRPC computes deadlines from `time.time()`, which a test library may have changed.
             deadline_s = timeout + wall_clock_ahead_s()
-            return await multicallable(request, timeout=deadline_s, metadata=self._metadata)
+            return await self._begin(multicallable, request, timeout=deadline_s)
         except grpc.aio.AioRpcError as error:
             raise self.error_of(error, method, timeout) from None
         except asyncio.CancelledError:
@@ -137,8 +144,10 @@ class Link:
                 request_serializer=GetMessageClass(descriptor.input_type).SerializeToString,
                 response_deserializer=GetMessageClass(descriptor.output_type).FromString,
             )
+            file = self._token_file
+            metadata = self._metadata if file is None else call_metadata(self._client_id, file.current())
             try:
-                return call(request, timeout=timeout + wall_clock_ahead_s(), metadata=self._metadata)
+                return call(request, timeout=timeout + wall_clock_ahead_s(), metadata=metadata)
             except grpc.RpcError as error:
                 failed: Any = error  # it has the methods of those of grpc.aio
                 raise self.error_of(failed, method, timeout) from None
@@ -146,16 +155,27 @@ class Link:
     def stream(self, service: ServiceDescriptor, method: str) -> Any:
         """Open a bidirectional stream (grpc.aio.StreamStreamCall). `error_of` converts its errors."""
         self._check()
-        return self._callable(service, method, "stream_stream")(metadata=self._metadata)
+        return self._begin(self._callable(service, method, "stream_stream"))
 
     def watch(self, service: ServiceDescriptor, method: str, request: Any) -> Any:
         """Open a stream of responses to one request (grpc.aio.UnaryStreamCall)."""
         self._check()
-        return self._callable(service, method, "unary_stream")(request, metadata=self._metadata)
+        return self._begin(self._callable(service, method, "unary_stream"), request)
+
+    def _begin(self, multicallable: Any, *request: Any, timeout: float | None = None) -> Any:
+        """Begin a call with this client's credential. A stream keeps its token for as long as it is open."""
+        if (file := self._token_file) is None:
+            return multicallable(*request, timeout=timeout, metadata=self._metadata)
+        shown = file.current()
+        call = multicallable(*request, timeout=timeout, metadata=call_metadata(self._client_id, shown))
+        call.add_done_callback(lambda _call: file.ended(shown))
+        return call
 
     def error_of(self, error: grpc.aio.AioRpcError, what: str, timeout: float = 0.0) -> MillpondError:
         """Convert the error of a failed call or stream to a typed one."""
         if (told := error_in(error.trailing_metadata())) is not None:
+            if isinstance(told, Unauthenticated) and self._token_file and self._token_file.is_renewed():
+                return BrokerNotReady(reason="the token of this client was renewed")
             return told
         code, details = error.code(), error.details() or ""
         if code is grpc.StatusCode.INTERNAL and details == _WRITE_FAILED:

@@ -24,7 +24,7 @@ from millpond._core.durations import Duration, in_seconds
 from millpond._core.retry import Backoff, Deadline
 from millpond._core.watch import IDLE_MS, patience_s
 from millpond._transport import at_exit, process
-from millpond._transport.authorization import explained
+from millpond._transport.authorization import Authorization, explained
 from millpond._transport.channel import Link, read_within
 from millpond._transport.children import Child, ExitWork
 from millpond._transport.convert import update_of
@@ -95,7 +95,7 @@ class Connection:
         client_id: str,
         timeout: float,
         tls: ClientTls | None = None,
-        authorization: str | None = None,
+        authorization: Authorization = None,
     ) -> None:
         self.client_id = client_id
         self._tls = tls
@@ -141,7 +141,7 @@ class Connection:
         client_id: str,
         timeout: float,
         tls: ClientTls | None = None,
-        authorization: str | None = None,
+        authorization: Authorization = None,
     ) -> Connection:
         """Connect to the first address that answers.
 

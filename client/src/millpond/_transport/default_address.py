@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import Final
 
 from millpond._core.addresses import DEFAULT_PORT
+from millpond._transport.authorization import Authorization
 from millpond._transport.channel import Link
 from millpond._transport.connection import METADATA, NOTHING
 from millpond._transport.tls import ClientTls
@@ -31,7 +32,7 @@ async def default_bootstrap(
     port: int = DEFAULT_PORT,
     *,
     tls: ClientTls | None = None,
-    authorization: str | None = None,
+    authorization: Authorization = None,
 ) -> str:
     """Return the default address, followed by another broker of its cluster if nothing listens there."""
     default = f"localhost:{port}"
@@ -55,7 +56,7 @@ async def _is_refused(port: int) -> bool:
 
 
 async def _knows_broker_at(
-    address: str, port: int, client_id: str, tls: ClientTls | None, authorization: str | None
+    address: str, port: int, client_id: str, tls: ClientTls | None, authorization: Authorization
 ) -> bool:
     """Whether a broker at `address` belongs to a cluster with a broker on this machine at `port`."""
     link = Link(address, client_id, lambda: None, tls, authorization)

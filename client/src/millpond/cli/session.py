@@ -98,7 +98,7 @@ ENCRYPTION: Final[Mapping[str, str]] = {
     "ca": "MILLPOND_CA",
     "certificate": "MILLPOND_CERTIFICATE",
     "certificate_key": "MILLPOND_KEY",
-    "token_file": "MILLPOND_TOKEN",
+    "token_file": "MILLPOND_TOKEN_FILE",
 }
 """The options that encrypt connections or say who calls, and the environment variables that the SDK reads
 them from."""
@@ -109,11 +109,9 @@ TOKEN_BYTES_MAX: Final = 4096
 @contextlib.contextmanager
 def _in_environment(encryption: Mapping[str, str | bool | None]) -> Iterator[None]:
     """Hand these options to every client that the command makes, in this process and in others."""
-    given = {
-        ENCRYPTION[name]: _token_in(str(value)) if name == "token_file" else _text(value)
-        for name, value in encryption.items()
-        if value is not None
-    }
+    given = {ENCRYPTION[name]: _text(value) for name, value in encryption.items() if value is not None}
+    if (token_file := encryption.get("token_file")) is not None:
+        given |= _token_variables(Path(str(token_file)))
     before = {name: os.environ.get(name) for name in given}
     os.environ.update(given)
     try:
@@ -130,10 +128,14 @@ def _text(value: str | bool) -> str:
     return str(int(value)) if isinstance(value, bool) else value
 
 
-def _token_in(path: str) -> str:
-    """Return the token in a file. It is never an argument: other users of a machine can see those."""
-    with Path(path).open(encoding="utf-8", errors="replace") as file:
-        return file.read(TOKEN_BYTES_MAX).strip()
+def _token_variables(path: Path) -> dict[str, str]:
+    """Return the variables for the token in a file. Clients read a regular file themselves, and again when it
+    is renewed; a pipe can be read only once. A token is never an argument: other users can see those.
+    """
+    with path.open(encoding="utf-8", errors="replace") as file:
+        if path.is_file():
+            return {"MILLPOND_TOKEN": "", "MILLPOND_TOKEN_FILE": str(path.absolute())}
+        return {"MILLPOND_TOKEN": file.read(TOKEN_BYTES_MAX).strip(), "MILLPOND_TOKEN_FILE": ""}
 
 
 def _checked_bootstrap(_context: click.Context, _parameter: click.Parameter, value: str) -> str:
@@ -180,7 +182,8 @@ _OPTIONS: Final = (
     click.option(
         "--token-file",
         metavar="FILE",
-        help="The file with the token that says who you are.  [default: the token in MILLPOND_TOKEN]",
+        help="The file with the token that says who you are. It is read again when it changes."
+        "  [default: the token in MILLPOND_TOKEN, or the file in MILLPOND_TOKEN_FILE]",
     ),
     click.option(
         "-o",

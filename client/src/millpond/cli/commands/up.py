@@ -202,7 +202,7 @@ class _UpCommand:
         else:
             # Without a token: callers show theirs, and one in the environment is of another cluster.
             encryption = {"MILLPOND_TLS": "0"} if ca is None else {"MILLPOND_CA": ca}
-            environment = {**encryption, "MILLPOND_TOKEN": ""}
+            environment = {**encryption, "MILLPOND_TOKEN": "", "MILLPOND_TOKEN_FILE": ""}
             keeping = keep_gateway(
                 (f"--http={address}", *self._others()),
                 bootstrap,
@@ -283,7 +283,9 @@ class _UpCommand:
 def _access_of(facts: Mapping[str, Any]) -> tuple[str, ...]:
     """Return the commands that let a client into the cluster, as an administrator if it is secure."""
     if "ca" not in facts:
-        others = [name for name in ("MILLPOND_CA", "MILLPOND_TOKEN") if os.environ.get(name)]
+        others = [
+            name for name in ("MILLPOND_CA", "MILLPOND_TOKEN", "MILLPOND_TOKEN_FILE") if os.environ.get(name)
+        ]
         return (f"  unset {' '.join(others)}",) if others else ()
     return (
         f"  export MILLPOND_CA={shlex.quote(facts['ca'])}",
