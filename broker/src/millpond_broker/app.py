@@ -33,6 +33,7 @@ from millpond_broker.observe.logs import configure, event
 from millpond_broker.observe.loop_lag import measure_loop_lag
 from millpond_broker.observe.metrics import BrokerMetrics, render
 from millpond_broker.replication.cleaning_process import ProcessCleaning
+from millpond_broker.replication.scrubber import ScrubOptions
 from millpond_broker.rpc.encryption import Encryption
 from millpond_broker.rpc.server import RpcOptions, RpcServer
 from millpond_broker.serving.broker import LOGS_AT_ONCE, Broker, Phase
@@ -271,6 +272,9 @@ def _broker_options(config: Config) -> BrokerOptions:
         streams_max=limits.streams_max,
         partitions_max=limits.partitions_max,
         upkeep_seconds=limits.upkeep_ms / 1000,
+        scrub=ScrubOptions(
+            bytes_per_second=limits.scrub_bytes_per_second, pause_seconds=limits.scrub_pause_ms / 1000
+        ),
         group_retention_ms=limits.group_retention_ms,
         stop_seconds_max=limits.stop_timeout_ms / 1000,
         security_required=config.security.required,

@@ -216,6 +216,11 @@ class LimitsConfig:
     retention of its segment by as much."""
     upkeep_ms: int = _integer(100, 3_600_000, default=10_000)
     """How often the broker applies retention and retries failed partitions."""
+    scrub_bytes_per_second: int = _integer(0, 1 << 30, default=4 << 20)
+    """How fast the broker reads all its logs in the background, to find damage while other replicas are
+    whole; by default a terabyte in three days. 0 turns that off."""
+    scrub_pause_ms: int = _integer(100, 2**40, default=3_600_000)
+    """How long the broker waits before each round of that reading, also before the first."""
     group_retention_ms: int = _integer(1000, 2**62, default=90 * 24 * 3_600_000)
     """How long a consumer group without members is kept, with its offsets; by default, 90 days. The broker
     that coordinates the group applies its own setting, so use the same one for all brokers."""

@@ -5,7 +5,7 @@ that apply a proposal the moment it is made.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from random import Random
@@ -15,6 +15,7 @@ from millpond.wire.batch import decode_batch
 from millpond.wire.errors import MillpondError
 from millpond_broker.core.metadata.apply import EMPTY, Applied, MetadataImage, PartitionImage, apply
 from millpond_broker.core.metadata.commands import (
+    LENDING_LEVEL,
     ClaimController,
     Command,
     CreateTopic,
@@ -30,9 +31,12 @@ from millpond_broker.core.metadata.commands import (
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.core.storage.batch_checks import AdmissionLimits
 from millpond_broker.observe.metrics import BrokerMetrics
+from millpond_broker.peers.control_messages import Borrow, Question, Reply
 from millpond_broker.peers.port import Peer, PeerStream, PeerUnreachable, Purpose, StreamClosed
+from millpond_broker.peers.requests import ControlChannel
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import Partitions, PartitionsOptions
+from millpond_broker.replication.scrubber import ScrubOptions
 from millpond_broker.storage.directory import DataDirectory, remove_log
 from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.log import Log
@@ -112,11 +116,19 @@ class Node:
         mine.other, theirs.other = theirs, mine
         self.ends.append(mine)
         other.ends.append(theirs)
-        other.cluster.tasks.create_task(self._served(other, theirs))
+        other.cluster.tasks.create_task(self._served(other, theirs, purpose))
         return mine
 
-    async def _served(self, other: Node, end: End) -> None:
-        await other.partitions.serve_follower(end)
+    async def _served(self, other: Node, end: End, purpose: Purpose) -> None:
+        def answer(_peer: Peer, question: Question) -> Awaitable[Reply]:
+            assert isinstance(question, Borrow), "replicas ask nothing else"
+            assert self.cluster.level >= LENDING_LEVEL, "an older broker would end the stream"
+            return other.partitions.lend(question)
+
+        if purpose is Purpose.REPLICATION:
+            await other.partitions.serve_follower(end)
+        else:
+            await ControlChannel(end, answer).run()
         end.close()
         if end in other.ends:
             other.ends.remove(end)
@@ -151,7 +163,10 @@ class Node:
         self.group_commit = GroupCommit(self.files, directory.partitions)
         self.partitions = Partitions(
             PartitionsOptions(
-                broker_id=self.broker_id, incarnation=self.incarnation, limits=AdmissionLimits()
+                broker_id=self.broker_id,
+                incarnation=self.incarnation,
+                limits=AdmissionLimits(),
+                scrub=ScrubOptions(bytes_per_second=1 << 30),
             ),
             self.files,
             directory,

@@ -12,6 +12,7 @@ from millpond_broker.cluster.controller import Controller
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.peers.control_messages import (
     BootstrapQuery,
+    Borrow,
     Coordinate,
     Failed,
     HandOver,
@@ -68,13 +69,14 @@ class PeerRequests:
             Callable[[Coordinate | PostBatch | SchemaQuery | Transact], Awaitable[Reply]] | None
         ) = None
         self._lag_reader: LagReader | None = None
+        self._partitions: Partitions | None = None
         self._has_left = False
 
     def follow(
         self, metadata: Metadata, controller: Controller, partitions: Partitions | None = None
     ) -> None:
         """Answer from these metadata, this controller and these partitions from now on."""
-        self._metadata, self._controller = metadata, controller
+        self._metadata, self._controller, self._partitions = metadata, controller, partitions
         self._lag_reader = None if partitions is None else LagReader(partitions)
 
     def serve_queues(
@@ -148,6 +150,12 @@ class PeerRequests:
             return Failed("it has no queues") if self._serve_queues is None else self._serve_queues(question)
         if isinstance(question, LagQuery):
             return self._lags(question)
+        if isinstance(question, Borrow):
+            return (
+                Failed("it has no partitions")
+                if self._partitions is None
+                else self._partitions.lend(question)
+            )
         if isinstance(question, HeartbeatRequest):
             if question.heartbeat.broker_id != peer.broker_id:
                 return Failed("the heartbeat has the id of another broker")

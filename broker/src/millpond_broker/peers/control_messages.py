@@ -141,9 +141,18 @@ class Transact:
 
 
 @dataclass(frozen=True, slots=True)
+class Borrow:
+    """Asks another replica for its sound batches from an offset on (`core/storage/mending.py`)."""
+
+    topic_id: bytes
+    partition: int
+    offset: int
+
+
+@dataclass(frozen=True, slots=True)
 class Coordinated:
-    """Answers `Coordinate`, `PostBatch`, `SchemaQuery` and `Transact`: what came of it, or why it was
-    refused.
+    """Answers `Coordinate`, `PostBatch`, `SchemaQuery`, `Transact` and `Borrow`: what came of it, or why it
+    was refused.
     """
 
     reply: bytes
@@ -185,6 +194,7 @@ Question = (
     | Transact
     | LagQuery
     | SchemaQuery
+    | Borrow
 )
 Reply = Proposed | HeartbeatReply | Pong | BootstrapReply | Ready | Coordinated | LagReply | Failed
 

@@ -23,7 +23,15 @@ from millpond.wire.errors import (
     MillpondError,
 )
 from millpond_broker.core.metadata.apply import MetadataImage, PartitionImage, RefusedItem, TopicImage
-from millpond_broker.core.metadata.commands import AlterPartitions, GiveUp, GiveUpPartitions, InSyncChange
+from millpond_broker.core.metadata.commands import (
+    AlterPartitions,
+    Election,
+    ElectionKind,
+    ElectLeaders,
+    GiveUp,
+    GiveUpPartitions,
+    InSyncChange,
+)
 from millpond_broker.core.replication.isr import AlterOutcome, Member, WantedIsr
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.observe.logs import event
@@ -79,6 +87,7 @@ class Requests:
         # The requested changes, one for each partition; at most the partitions of this broker.
         self._wanted: dict[Partition, WantedIsr] = {}
         self._given_up: dict[Partition, _Resignation] = {}
+        self._returning: dict[Partition, int] = {}
         self._wake = asyncio.Event()
 
     def alter(self, partition: Partition, wanted: WantedIsr) -> None:
@@ -94,6 +103,13 @@ class Requests:
             self._keep(partition, _Resignation(leaves, partition.last_epoch, found[1].partition_epoch))
             self._wake.set()
 
+    def lead_again(self, partition: Partition, partition_epoch: int) -> None:
+        """Request the leadership of a partition that is offline in this partition epoch because of this
+        replica, whose log is whole again (rule 50). The request is repeated until that epoch has ended.
+        """
+        self._returning[partition] = partition_epoch
+        self._wake.set()
+
     def _keep(self, partition: Partition, wish: _Resignation) -> None:
         before = self._given_up.get(partition)
         if partition.state is not State.CLOSED and (before is None or wish.leaves or not before.leaves):
@@ -103,12 +119,13 @@ class Requests:
         """Drop the requests of a partition that was removed from this broker."""
         self._wanted.pop(partition, None)
         self._given_up.pop(partition, None)
+        self._returning.pop(partition, None)
 
     async def run(self) -> None:
         """Send requests until cancelled."""
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(AGAIN_SECONDS if self._given_up else None):
+                async with asyncio.timeout(AGAIN_SECONDS if self._given_up or self._returning else None):
                     await self._wake.wait()
             self._wake.clear()
             me = self._me()
@@ -117,6 +134,23 @@ class Requests:
             # First, because it may make requested ISR changes obsolete.
             await self._give_up(me)
             await self._alter(me)
+            await self._return(me)
+
+    async def _return(self, me: Member) -> None:
+        for partition, seen in list(self._returning.items()):
+            state, log = _state_of(self._metadata.image, partition), partition.log
+            if state is None or state.partition_epoch != seen or log is None or log.corruption is not None:
+                del self._returning[partition]
+        # No other kind of election ends that state. It loses nothing here: the replica is the last eligible.
+        elections = tuple(
+            Election(*partition.key, me.broker_id, seen, ElectionKind.UNCLEAN)
+            for partition, seen in list(self._returning.items())[:CHANGES_MAX]
+        )
+        if elections:
+            try:
+                await self._metadata.propose(ElectLeaders(elections), GIVE_UP_SECONDS_MAX)
+            except MillpondError as error:
+                event(_log, logging.WARNING, "not_elected", partitions=len(elections), error=str(error))
 
     async def _alter(self, me: Member) -> None:
         wanted = list(self._wanted.items())[:CHANGES_MAX]

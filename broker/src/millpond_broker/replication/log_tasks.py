@@ -21,6 +21,7 @@ from millpond_broker.storage.directory import DataDirectory, remove_log, topic_i
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.inventory import Inventory, KnownEnd
 from millpond_broker.storage.log import Log, LogOptions
+from millpond_broker.storage.mending import Mending
 from millpond_broker.storage.missing import Missing, go_on, known_of, open_log
 from millpond_broker.system import Blocking
 
@@ -54,6 +55,13 @@ class Clear:
 
 
 @dataclass(frozen=True, slots=True)
+class Mend:
+    """Put a mended segment in the place of the damaged one, and open the log again (rule 50)."""
+
+    mending: Mending
+
+
+@dataclass(frozen=True, slots=True)
 class SkipMissing:
     """Continue without records whose files are missing and that no other replica has."""
 
@@ -63,7 +71,7 @@ class Delete:
     """Delete the log of a partition that was removed from this broker."""
 
 
-Work = Open | Reopen | Truncate | Clear | SkipMissing | Delete
+Work = Open | Reopen | Truncate | Clear | Mend | SkipMissing | Delete
 
 
 class LogWork:
@@ -175,7 +183,7 @@ class LogWork:
         trace.
         """
         for partition in partitions:
-            self.inventory.note(self._directory_of(partition).name, KnownEnd(0, 0, 0))
+            self.inventory.note(self.directory_of(partition).name, KnownEnd(0, 0, 0))
         await self._each(partitions, lambda partition: self._do_one(partition, Open(options)))
 
     async def _each(
@@ -246,6 +254,9 @@ class LogWork:
         if isinstance(work, SkipMissing):
             await self._go_on(partition, log)
             return
+        if isinstance(work, Mend):
+            await self._mend(partition, log, work.mending)
+            return
         try:
             match work:
                 case Reopen():
@@ -263,7 +274,7 @@ class LogWork:
             partition.log = log
 
     async def _open(self, partition: Partition, options: LogOptions) -> None:
-        where, name = self._directory_of(partition), partition.name
+        where, name = self.directory_of(partition), partition.name
         # The result is kept here, so that a log is closed properly even if this task is cancelled.
         opened: list[tuple[Log, Missing | None]] = []
         try:
@@ -291,6 +302,20 @@ class LogWork:
                 corruption=None if report.corruption is None else report.corruption.reason,
             )
 
+    async def _mend(self, partition: Partition, log: Log, mending: Mending) -> None:
+        log.abandon()
+        try:
+            await self._disk.run(mending.put_in_place)
+        except OSError as error:  # opening the log completes it, or finds the damage again
+            event(_log, logging.WARNING, "not_mended", log=str(partition.name), reason=str(error))
+        else:
+            event(
+                _log, logging.WARNING, "log_mended", log=str(partition.name), batches=mending.borrowed_batches
+            )
+        await self._open(partition, log.options)
+        assert partition.log is not None, "it was opened"
+        partition.has_lost |= partition.log.corruption is None and partition.log.log_end < log.log_end
+
     async def _go_on(self, partition: Partition, log: Log) -> None:
         opened: list[Log] = []
         try:
@@ -306,13 +331,14 @@ class LogWork:
             if lost not in known:
                 event(_log, logging.ERROR, "records_lost", log=str(log.directory), **lost._asdict())
 
-    def _directory_of(self, partition: Partition) -> Path:
+    def directory_of(self, partition: Partition) -> Path:
+        """Return where the log of a partition is."""
         return self._directory.log_directory(partition.name, partition.topic_id.hex())
 
     async def _delete(self, partition: Partition, log: Log | None) -> None:
         if log is not None:
             log.abandon()
-        await self._remove(self._directory_of(partition))
+        await self._remove(self.directory_of(partition))
 
     async def close_all(self, partitions: Mapping[Partition, int | None]) -> None:
         """Close the logs. Each becomes durable and is marked as complete under its broker epoch; None leaves

@@ -1,7 +1,7 @@
 """Decides what happens to a replica on this broker whose log is damaged or has failed (rules 15 and 40).
 
-A replica with a damaged log leaves the ISR and the ELR before it deletes any records. The only replica does
-neither. Requests to the controller are repeated until the metadata show the result.
+A replica with a damaged log leaves the ISR and the ELR, and `mender` has the log mended. The only replica
+stays as it is. Requests to the controller are repeated until the metadata show the result.
 """
 
 from __future__ import annotations
@@ -60,6 +60,17 @@ class ReplicaRepair:
         if has_seat and not state.is_offline and self._me() is not None:
             self._requests.give_up(partition, leaves=True)
         return True
+
+    def leads_again(self, partition: Partition, log: Log, state: PartitionImage) -> None:
+        """End the state of a partition that went offline with this replica, if its log was mended since."""
+        is_whole = log.corruption is None and log.failure is None and partition.missing is None
+        if (
+            state.is_offline
+            and state.elr == (self._broker_id,)
+            and is_whole
+            and partition.mended_at is not None
+        ):
+            self._requests.lead_again(partition, state.partition_epoch)
 
     def goes_on_without(self, partition: Partition, log: Log, state: PartitionImage) -> bool:
         """Whether the leader's log lacks records that no replica can provide. It then continues without

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from millpond.wire.errors import (
@@ -26,7 +26,12 @@ from millpond.wire.errors import (
 from millpond.wire.record import TopicPartition
 from millpond_broker.core.cluster.internal_topics import shown_name
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage, PartitionImage, TopicImage
-from millpond_broker.core.metadata.commands import ID_BYTES, TRANSACTIONS_LEVEL, TruncationReport
+from millpond_broker.core.metadata.commands import (
+    ID_BYTES,
+    LENDING_LEVEL,
+    TRANSACTIONS_LEVEL,
+    TruncationReport,
+)
 from millpond_broker.core.metadata.topic_config import TopicConfig
 from millpond_broker.core.replication.follower import Follower
 from millpond_broker.core.replication.isr import Committed, Member, WantedIsr
@@ -36,6 +41,8 @@ from millpond_broker.core.storage.batch_checks import AdmissionLimits
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import BrokerMetrics
+from millpond_broker.peers.control_messages import Borrow, Coordinated
+from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.peers.port import PeerStream, PeerStreams
 from millpond_broker.replication.cleaner import BlockingCleaning, Cleaner, Cleaning
 from millpond_broker.replication.disk_stalls import Stalls
@@ -44,10 +51,12 @@ from millpond_broker.replication.follower_stream import StreamToLeader
 from millpond_broker.replication.group_sync import Syncer
 from millpond_broker.replication.isr_requests import Requests
 from millpond_broker.replication.leader_stream import CatchUpThrottle, StreamsToFollowers
-from millpond_broker.replication.log_tasks import Clear, Delete, LogWork, Open, Truncate, Work
+from millpond_broker.replication.log_tasks import Clear, Delete, LogWork, Mend, Open, Truncate, Work
+from millpond_broker.replication.mender import Mender
 from millpond_broker.replication.partition import Key, Partition, PartitionOptions, State
 from millpond_broker.replication.recovered import Recovered, seats_of
 from millpond_broker.replication.repair import ReplicaRepair
+from millpond_broker.replication.scrubber import Scrubber, ScrubOptions
 from millpond_broker.replication.troubles import Troubles
 from millpond_broker.replication.upkeep import IsNeeded, Upkeep
 from millpond_broker.storage.directory import DataDirectory, partition_of
@@ -74,6 +83,7 @@ class PartitionsOptions:
     """The number of concurrent operations on logs; `disk` must support as many."""
     catch_up_bytes_per_second: int = 64 << 20
     """The total rate at which data are pushed to replicas that are not in sync."""
+    scrub: ScrubOptions = field(default_factory=ScrubOptions)
 
 
 class Partitions:
@@ -130,7 +140,9 @@ class Partitions:
             corrupt=self.corrupt,
             log_failed=self._log_failed,
             place_again=self._place_again,
+            is_in_sync=lambda partition: options.broker_id in self._isr_of(partition),
         )
+        self._mender, self.scrubber = self._make_mender(), self._make_scrubber()
         throttle = CatchUpThrottle(options.catch_up_bytes_per_second, clock)
         self._followers = StreamsToFollowers(
             self._held.get, throttle, lambda: any(broker.rack for broker in self._image.brokers.values())
@@ -150,6 +162,29 @@ class Partitions:
         name, failed = self._options.incarnation.hex(), self._log_failed
         return Cleaner(
             self._files, cleaning, disk=self._disk, clock=self._clock, name=name, log_failed=failed
+        )
+
+    def _make_mender(self) -> Mender:
+        return Mender(
+            self._files,
+            OtherBrokers(self._streams, self._peer_address),
+            work=self._work,
+            cleaner=self.cleaner,
+            disk=self._disk,
+            clock=self._clock,
+            name=self._options.incarnation.hex(),
+            lenders=self._lenders,
+            place_again=self._place_again,
+        )
+
+    def _make_scrubber(self) -> Scrubber:
+        return Scrubber(
+            self._options.scrub,
+            self._files,
+            self._disk,
+            self.troubles,
+            can_be_spared=lambda partition: bool(set(self._isr_of(partition)) - {self._options.broker_id}),
+            damaged=self._damaged,
         )
 
     # --- look-up --------------------------------------------------------------------------------------
@@ -217,6 +252,9 @@ class Partitions:
             tasks.create_task(self._requests.run(), name="requests")
             tasks.create_task(self._tick(), name="ticks")
             tasks.create_task(self.cleaner.run(self._held.values), name="cleaner")
+            tasks.create_task(self._mender.run(), name="mender")
+            first = int.from_bytes(self._options.incarnation)
+            tasks.create_task(self.scrubber.run(self._held.values, first), name="scrubber")
             tasks.create_task(self._ends_when_broken(), name="metadata followed")
             for link in self._leaders.values():
                 tasks.create_task(link.run(), name=f"stream to {link.leader}")
@@ -234,6 +272,10 @@ class Partitions:
     async def serve_follower(self, stream: PeerStream) -> None:
         """Serve a stream of another broker that follows partitions led here, until it is closed."""
         await self._followers.serve(stream)
+
+    async def lend(self, asked: Borrow) -> Coordinated:
+        """Answer another replica that asks for batches to mend its log with."""
+        return await self._mender.lend(self._held.get((asked.topic_id, asked.partition)), asked.offset)
 
     async def reached(self, version: int) -> None:
         """Wait until all partitions have applied this metadata version. The caller sets the time-out."""
@@ -300,6 +342,21 @@ class Partitions:
             return None
         return topic, topic.partitions[key[1]]
 
+    def _isr_of(self, partition: Partition) -> tuple[int, ...]:
+        found = self._state_of(partition.key)
+        return () if found is None else found[1].isr
+
+    def _lenders(self, key: Key) -> list[int]:
+        """Return the other replicas that can be asked for batches, those in sync first. A broker of an older
+        version would end the stream.
+        """
+        if (found := self._state_of(key)) is None:
+            return []
+        state, brokers = found[1], self._image.brokers
+        others = [brokers[at] for at in state.replicas if at != self._options.broker_id and at in brokers]
+        able = [at.broker_id for at in others if at.feature_level >= LENDING_LEVEL and not at.is_lost]
+        return sorted(able, key=lambda member: member not in state.isr)
+
     def _place(self, key: Key, topic: TopicImage, state: PartitionImage) -> None:
         """Assign the role from the metadata to a replica on this broker. While an operation on its log is
         running, the replica can only keep its role; `_log_task_done` calls this again.
@@ -321,6 +378,9 @@ class Partitions:
         elif partition.spoilt_in is not None:
             self._stand_by(partition, state)
             self._repair.start_over(partition, partition.log, state)
+        elif self._is_being_mended(partition, partition.log, state):
+            self._stand_by(partition, state)
+            self._repair.gives_up_as_corrupt(partition, state)
         elif self._repair.lacks_what_it_had(partition, state):
             self._stand_by(partition, state)
         elif state.leader == me:
@@ -330,6 +390,13 @@ class Partitions:
         else:
             self._stand_by(partition, state)
             self._repair.gives_up_as_corrupt(partition, state)
+            self._repair.leads_again(partition, partition.log, state)
+
+    def _is_being_mended(self, partition: Partition, log: Log, state: PartitionImage) -> bool:
+        me = self._options.broker_id
+        if log.corruption is None or log.failure is not None or set(state.replicas) == {me}:
+            return False
+        return self._mender.takes(partition, log, can_copy=state.leader not in (None, me))
 
     def _is_as_before(self, partition: Partition, state: PartitionImage) -> bool:
         following = partition.following
@@ -381,6 +448,8 @@ class Partitions:
         is_member = me.broker_id in state.isr or me.broker_id in state.elr
         if partition.following is not None and partition.following.leader_epoch == state.leader_epoch:
             partition.following.saw(state.partition_epoch, floor, is_member=is_member)
+            if log.corruption is not None and not self._work.is_due(partition):
+                partition.following.log_corrupt()
             return
         name = partition.name
         error = NotLeader(topic=name.topic, partition=name.partition, leader=state.leader)
@@ -496,6 +565,13 @@ class Partitions:
         repair, state = self._repair, found[1]
         return repair.gives_up_as_corrupt(partition, state) or repair.resigns_to_go_on(partition, state)
 
+    def _damaged(self, partition: Partition) -> None:
+        """Handle a log in which the scrubber has found damage."""
+        if partition.log is not None and partition.log.failure is not None:
+            self._log_failed(partition)
+        else:
+            self._place_again(partition.key)
+
     def push(self, partition: Partition, followers: list[int]) -> None:
         """The partition has something to send to these followers."""
         self._followers.push(partition, followers)
@@ -521,7 +597,7 @@ class Partitions:
             if self._held.get(partition.key) is partition:
                 del self._held[partition.key]
         elif log is not None and log.failure is None and partition.state is not State.CLOSED:
-            if isinstance(work, Open) and self._me() is not None:
+            if isinstance(work, Open | Mend) and self._me() is not None:
                 partition.has_lost |= log.recovery.may_have_lost or partition.missing is not None
             partition.spoilt_in = None
             if partition.following is not None:

@@ -40,6 +40,7 @@ class Upkeep:
         corrupt: Callable[[Partition], bool],
         log_failed: Callable[[Partition], None],
         place_again: Callable[[Key], None],
+        is_in_sync: Callable[[Partition], bool],
     ) -> None:
         self._held = held
         self._work = work
@@ -47,6 +48,7 @@ class Upkeep:
         self._corrupt = corrupt
         self._log_failed = log_failed
         self._place_again = place_again
+        self._is_in_sync = is_in_sync
 
     async def run(self, is_needed: IsNeeded) -> None:
         """Do one round, with turns for other tasks in between."""
@@ -56,6 +58,8 @@ class Upkeep:
                 partition.log.note_high_watermark(partition.high_watermark)
                 if self._clock.monotonic() < checkpoints_until:
                     self._checkpoint(partition, partition.log)
+                if partition.log.has_asides:
+                    self._drop_asides(partition, partition.log)
             if partition.state is State.LEADING:
                 self._retain(partition, is_needed)
             elif not self._work.is_due(partition) and partition.state is not State.CLOSED:
@@ -75,6 +79,12 @@ class Upkeep:
             event(_log, logging.WARNING, "not_retained", log=str(partition.name), error=str(error))
             if partition.log is not None and partition.log.failure is not None:
                 self._log_failed(partition)
+
+    def _drop_asides(self, partition: Partition, log: Log) -> None:
+        try:
+            log.drop_asides(is_in_sync=self._is_in_sync(partition))
+        except OSError as error:  # the next round tries again
+            event(_log, logging.WARNING, "asides_not_removed", log=str(partition.name), error=str(error))
 
     def _checkpoint(self, partition: Partition, log: Log) -> None:
         try:

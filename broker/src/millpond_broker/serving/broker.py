@@ -288,6 +288,7 @@ class Broker:
                 incarnation=incarnation,
                 limits=options.limits,
                 logs_at_once=1 if self._logs is None else LOGS_AT_ONCE,
+                scrub=options.scrub,
             ),
             self._files,
             directory,

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from millpond_broker.core.queues.webhook import Network
 from millpond_broker.core.storage.batch_checks import AdmissionLimits
+from millpond_broker.replication.scrubber import ScrubOptions
 from millpond_broker.serving.fetch import FetchLimits
 from millpond_broker.serving.produce import ProduceLimits
 
@@ -33,6 +34,8 @@ class BrokerOptions:
     """How long a consumer group without members is kept."""
     stop_seconds_max: float
     """How long a stopping broker waits for running requests."""
+    scrub: ScrubOptions = field(default_factory=ScrubOptions)
+    """How logs are read in the background."""
     security_required: bool = False
     """Whether callers have to show who they are."""
     administrators: tuple[str, ...] = ()

@@ -245,12 +245,10 @@ def _write(
     """Write a segment with its indexes. Return its size; it is durable then, but not its name."""
     segment = Segment.planned(files, job.output, group[0].base_offset, job.index_interval_bytes).make()
     try:
-        output = _Output(segment, pace)
+        output = SegmentWriter(segment, pace)
         for batch in batches:
             output.add(batch)
-        output.flush()
-        segment.file.sync()
-        segment.flush_indexes()
+        output.finish()
     finally:
         segment.close()
     written = [files.written_ms(segment_path(job.directory, info.base_offset)) for info in group]
@@ -258,10 +256,10 @@ def _write(
     return segment.size_bytes
 
 
-class _Output:
-    """Gathers batches for larger writes."""
+class SegmentWriter:
+    """Fills a new segment, and gathers batches for larger writes."""
 
-    def __init__(self, segment: Segment, pace: Pace) -> None:
+    def __init__(self, segment: Segment, pace: Pace = _unpaced) -> None:
         self._segment = segment
         self._pace = pace
         self._headers: list[BatchHeader] = []
@@ -279,6 +277,12 @@ class _Output:
         self._gathered_bytes += FRAME_BYTES + header.size_bytes
         if self._gathered_bytes >= CHUNK_BYTES:
             self.flush()
+
+    def finish(self) -> None:
+        """Make the segment and its indexes durable, but not their names. Raises OSError."""
+        self.flush()
+        self._segment.file.sync()
+        self._segment.flush_indexes()
 
     def flush(self) -> None:
         """Write what was gathered. Raises OSError."""

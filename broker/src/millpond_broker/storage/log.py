@@ -8,7 +8,7 @@ A log has one owner at a time (an event loop, or the holder of its lock). Only t
     what was reported as durable was confirmed by a sync that returned without an error
 
 Two problems make a log refuse appends, while intact records can still be read: a failed sync (`failure`,
-until `reopen`: rule 40) and proven corruption (`corruption`, permanently: rule 15).
+until `reopen`: rule 40) and proven corruption (`corruption`, until the log is mended: rules 15 and 50).
 """
 
 from __future__ import annotations
@@ -37,7 +37,8 @@ from millpond_broker.storage.log_cleaning import LogCleaning
 from millpond_broker.storage.options import LogOptions
 from millpond_broker.storage.reading import Framed
 from millpond_broker.storage.replica import PushedBatches
-from millpond_broker.storage.scan import StoredBatch
+from millpond_broker.storage.salvage import IndexEntry, aside_paths, drop_asides
+from millpond_broker.storage.scan import BadBatch, StoredBatch
 from millpond_broker.storage.segment import APPEND_BYTES_MAX, RELATIVE_OFFSET_MAX
 from millpond_broker.storage.segments import Appended
 from millpond_broker.storage.sidecars import (
@@ -250,6 +251,13 @@ class Log(LogCleaning):
         """
         return self._reader.find_time(timestamp, below)
 
+    def index_entry_before(self, offset: int) -> IndexEntry | None:
+        """Return where the index places a batch shortly before `offset`; None if it cannot be read."""
+        try:
+            return IndexEntry(*self._segments.entry_before(offset))
+        except (BadBatch, OSError):
+            return None
+
     # --- truncate, trim, and retention ----------------------------------------------------------------
 
     def truncate(self, offset: int) -> int:
@@ -303,7 +311,8 @@ class Log(LogCleaning):
 
     def restart_at(self, offset: int) -> None:
         """Delete everything and start empty at `offset`, which may be any offset. This also ends corruption
-        (rule 15: only after the replica has left the ISR) and a failure.
+        (rule 15: only after the replica has left the ISR) and a failure. The segments of a damaged log are
+        only set aside, since they may have the last sound copy of a batch (rule 50).
 
         Durable when it returns. After a crash, the log is unchanged, truncated or empty: first the checkpoint
         is lowered, then the segments are deleted from the last to the first, then their epochs and producers,
@@ -325,18 +334,28 @@ class Log(LogCleaning):
         with self._health.safely():
             self._segments.complete()
             self.generation += 1
-            start = self.log_start
+            start, asides = self.log_start, {}
+            if self.corruption is not None:
+                asides = aside_paths(self._files, self.directory, self._checkpoint.current, self.log_end)
+                self.has_asides |= bool(asides)
             self.generation_start = min(start, offset)
             self.durable_end = self._noted_high_watermark = start
             # Recorded corruption stays on record until the damaged bytes are deleted.
             self._checkpoint.save(durable_end=start, high_watermark=start, is_cut=True)
-            self._segments.empty(start)
+            self._segments.empty(start, asides)
             self.epochs, self.producers, self.last_epoch = LeaderEpochs(), Producers(), None
             forget_all(self._files, self.directory)
             self._checkpoint.begin_anew(offset)
             self.durable_end = self._noted_high_watermark = offset
             self._segments.begin(offset)
             self._segments.may_have_gaps = False
+
+    def drop_asides(self, *, is_in_sync: bool) -> None:
+        """Delete the segments of a damaged copy that this log has passed. Raises OSError."""
+        if self.has_asides and self.corruption is None:
+            self.has_asides = drop_asides(
+                self._files, self.directory, self.durable_end, is_in_sync=is_in_sync
+            )
 
     def trim(self, log_start: int) -> None:
         """Delete records below `log_start`, which is at most the durable end. Whole segments are removed,

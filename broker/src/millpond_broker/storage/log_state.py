@@ -14,6 +14,7 @@ from millpond_broker.storage.health import Health
 from millpond_broker.storage.options import LogOptions
 from millpond_broker.storage.reading import LogReader, Readable
 from millpond_broker.storage.recovery import Corruption, Recovery, recover
+from millpond_broker.storage.salvage import has_asides
 from millpond_broker.storage.segment import Segment
 from millpond_broker.storage.segments import SegmentInfo, Segments
 from millpond_broker.storage.sidecars import save_producers
@@ -24,6 +25,8 @@ class LogState:
 
     def __init__(self, files: Files, directory: Path, partition: TopicPartition, options: LogOptions) -> None:
         """Open the log in an existing directory. Use `open`, which creates it and translates errors."""
+        # Whether segments of a damaged copy wait until this one has passed them (rule 50).
+        self.has_asides = has_asides(files, directory)
         found = recover(files, directory, options.index_interval_bytes)
         self.directory = directory
         self.partition = partition
@@ -112,8 +115,8 @@ class LogState:
 
     @property
     def corruption(self) -> Corruption | None:
-        """The point from which the log is damaged, if any. It persists over restarts; only `restart_at`
-        clears it. Nothing at or after it can be read, and no appends are accepted (rule 15).
+        """The point from which the log is damaged, if any. It persists over restarts; only mending and
+        `restart_at` end it. Nothing at or after it can be read, and no appends are accepted (rule 15).
         """
         return self._health.corruption
 

@@ -127,18 +127,26 @@ def sound_frame_saw(file: File, position: int, end: int, offset: int) -> bool:
     (`behind`), the search tries every byte, so a payload that contains part of a log can mislead it; bytes
     are then kept unnecessarily.
     """
+    for stored in sound_from(file, position, end):
+        base_offset = stored.batch.header.base_offset
+        if base_offset > offset and stored.frame.durable_end(base_offset) > offset:
+            return True
+    return False
+
+
+def sound_from(file: File, position: int, end: int) -> Iterator[StoredBatch]:
+    """Yield the valid batches that begin at any byte in [position, end)."""
     while position < end:
         chunk = file.read_at(position, min(CHUNK_BYTES, end - position))
         if len(chunk) < PREFIX_BYTES:
-            return False
+            return
         for match in _MAGIC.finditer(chunk, _MAGIC_AT):
             start = match.start() - _MAGIC_AT
             if start + PREFIX_BYTES > len(chunk):
                 break
-            if _is_frame(chunk, start) and _saw(file, position + start, end, offset):
-                return True
+            if _is_frame(chunk, start) and (stored := _batch_at(file, position + start, end)) is not None:
+                yield stored
         position += len(chunk) - PREFIX_BYTES + 1
-    return False
 
 
 def _is_frame(chunk: bytes, start: int) -> bool:
@@ -149,13 +157,11 @@ def _is_frame(chunk: bytes, start: int) -> bool:
     return True
 
 
-def _saw(file: File, position: int, end: int, offset: int) -> bool:
+def _batch_at(file: File, position: int, end: int) -> StoredBatch | None:
     try:
-        stored = next(scan(file, position, end))
+        return next(scan(file, position, end))
     except (BadBatch, UnsupportedFormat):
-        return False
-    base_offset = stored.batch.header.base_offset
-    return base_offset > offset and stored.frame.durable_end(base_offset) > offset
+        return None
 
 
 def first_at(batch: Batch, timestamp: int, from_offset: int) -> tuple[int, int] | None:

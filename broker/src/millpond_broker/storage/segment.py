@@ -414,11 +414,14 @@ class Segment:
         self.file.truncate(self.size_bytes)
         self.file.sync()
 
-    def remove(self) -> None:
-        """Delete the segment. Durable once the caller has synced the directory."""
+    def remove(self, aside: Path | None = None) -> None:
+        """Delete the segment, or move it `aside`. Durable once the caller has synced the directory."""
         self.close()
         self.remove_indexes()
-        self._files.unlink(self.path)
+        if aside is None:
+            self._files.unlink(self.path)
+        else:
+            self._files.rename(self.path, aside)
 
     def remove_indexes(self) -> None:
         """Delete the index files if they exist."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import errno
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -152,6 +152,15 @@ class Segments:
                     yield stored
             return
 
+    def entry_before(self, offset: int) -> tuple[int, int]:
+        """Return the (offset, position) of the index entry before `offset`. Raises BadBatch, OSError."""
+        at = bisect_right(self._list, offset, key=lambda segment: segment.base_offset) - 1
+        segment = self._list[max(0, at)]
+        try:
+            return segment.entry_before(offset)
+        finally:
+            self._note_read(segment)
+
     def end_of_cut(self, offset: int) -> int:
         """Return the log end after all batches that end after `offset` are removed; it is at or before
         `offset`. Raises LogDamaged, OSError.
@@ -246,16 +255,17 @@ class Segments:
         OSError, the disk may contain more than this object knows, until a truncation succeeds.
         """
         kept = [] if keep_none else [segment for segment in self._list if segment.base_offset < end]
-        self._drop_behind(kept, end)
+        self._drop_behind(kept, end, {})
         if not kept:
             self.last.make()
         self.last.cut(end)
 
-    def empty(self, offset: int) -> None:
+    def empty(self, offset: int, asides: Mapping[int, Path]) -> None:
         """Delete all batches. Durable when it returns; after a crash, a start finds a truncated log. The one
-        remaining segment, which begins at `offset`, is not created on disk. Raises OSError as `cut`.
+        remaining segment, which begins at `offset`, is not created on disk. Segments whose base offsets are
+        in `asides` are moved there instead. Raises OSError as `cut`.
         """
-        self._drop_behind([], offset)
+        self._drop_behind([], offset, asides)
 
     def begin(self, offset: int) -> None:
         """Create an empty segment at `offset` after `empty`. Durable when it returns. Raises OSError."""
@@ -263,7 +273,7 @@ class Segments:
         self._list = [self._planned(offset)]
         self.last.make()
 
-    def _drop_behind(self, kept: list[Segment], end: int) -> None:
+    def _drop_behind(self, kept: list[Segment], end: int, asides: Mapping[int, Path]) -> None:
         # List the files, because a failed truncation or roll may have left segments that are not in the list.
         held = {segment.base_offset: segment for segment in self._list}
         doomed = [
@@ -275,7 +285,7 @@ class Segments:
         for segment in doomed:
             self._retire(segment)
         for segment in reversed(doomed):
-            self._drop(segment)
+            self._drop(segment, asides.get(segment.base_offset))
             # One by one from the end, so that no gap appears that could be mistaken for compaction.
             self._files.sync_directory(self._directory)
         if self.last in self._recently_read:
@@ -335,11 +345,11 @@ class Segments:
     def _planned(self, base_offset: int) -> Segment:
         return Segment.planned(self._files, self._directory, base_offset, self._index_interval_bytes)
 
-    def _drop(self, segment: Segment) -> None:
+    def _drop(self, segment: Segment, aside: Path | None = None) -> None:
         if segment in self._recently_read:
             self._recently_read.remove(segment)
         self._retire(segment)
-        segment.remove()
+        segment.remove(aside)
 
     # --- descriptors ----------------------------------------------------------------------------------
 

@@ -32,13 +32,8 @@ def load_epochs(
     the epochs are rebuilt from the batches.
     """
     log_end = segments[-1].next_offset
-    try:
-        content = read_document(files, directory / _LEADER_EPOCHS, _LEADER_EPOCHS)
-    except DocumentDamaged:
-        content = None
-    if content is not None:
-        on_record = [(epoch, start) for epoch, start in content["epochs"]]
-        epochs = LeaderEpochs(on_record)
+    if (epochs := stored_epochs(files, directory)) is not None:
+        on_record = epochs.entries()
         epochs.cut_from(log_end)
         return epochs, on_record
     epochs, end = LeaderEpochs(), segments[0].base_offset
@@ -47,6 +42,15 @@ def load_epochs(
             epochs.begin(header.leader_epoch, end)
         end = header.next_offset
     return epochs, []
+
+
+def stored_epochs(files: Files, directory: Path) -> LeaderEpochs | None:
+    """Return the leader epochs as they are stored; None if the file is missing or damaged."""
+    try:
+        content = read_document(files, directory / _LEADER_EPOCHS, _LEADER_EPOCHS)
+    except DocumentDamaged:
+        return None
+    return None if content is None else LeaderEpochs(content["epochs"])
 
 
 def with_epochs(epochs: LeaderEpochs, log_end: int, headers: Sequence[BatchHeader]) -> LeaderEpochs:

@@ -68,6 +68,8 @@ LEAVING_LEVEL: Final = 8
 OWN_RIGHTS_LEVEL: Final = 8
 """The level from which a principal that leaves a tenant loses its rules and roles, and scheduled messages
 store who has scheduled them."""
+LENDING_LEVEL: Final = 8
+"""A broker that supports this level lends batches to damaged replicas, whatever the level of its cluster."""
 
 Pairs = tuple[tuple[str, str], ...]
 """Settings as pairs of key and text, with unique keys."""

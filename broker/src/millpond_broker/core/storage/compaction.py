@@ -272,6 +272,20 @@ class Compaction:
 _NOTHING: Final = DecodedBatch([], None, None, [], [])
 
 
+def part_of(batch: Batch, start: int, end: int) -> Batch:
+    """Return the part of a joined batch from `start` to `end`. Raises as `decode_batch`."""
+    offsets = decode_batch(batch).offsets
+    records = _records(batch, [index for index, offset in enumerate(offsets) if start <= offset < end])
+    delete_at = delete_at_ms(batch.header) if records.values else None
+    return _rewritten(_covering(batch.header, start, end), records, delete_at)
+
+
+def without_records(start: int, end: int, leader_epoch: int) -> Batch:
+    """Return an empty batch from `start` to `end`."""
+    blank = BatchHeader._make([0] * len(BatchHeader._fields))._replace(leader_epoch=leader_epoch)
+    return _rewritten(_covering(blank, start, end), _NOTHING, None)
+
+
 def _rewritten(header: BatchHeader, records: DecodedBatch, delete_at: int | None) -> Batch:
     return rewritten(header, records, header.codec, delete_at)
 

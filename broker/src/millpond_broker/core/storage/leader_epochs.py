@@ -46,6 +46,11 @@ class LeaderEpochs:
         self._epochs.append(epoch)
         self._starts.append(start)
 
+    def at(self, offset: int) -> int | None:
+        """Return the epoch in which an offset was written; None before the oldest one."""
+        index = bisect_right(self._starts, offset)
+        return self._epochs[index - 1] if index else None
+
     def end_offset_for(self, epoch: int, log_end: int) -> tuple[int, int] | None:
         """Return the greatest epoch up to `epoch` with its exclusive end (rule 3), or None."""
         at = bisect_right(self._epochs, epoch)

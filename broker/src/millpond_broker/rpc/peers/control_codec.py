@@ -24,6 +24,7 @@ from millpond_broker.peers.control_messages import (
     Asked,
     BootstrapQuery,
     BootstrapReply,
+    Borrow,
     Control,
     Coordinate,
     Coordinated,
@@ -304,6 +305,11 @@ ROWS: Final[dict[type, Row]] = {
         lambda m: pb.ControlSchemaQuery(subject=m.subject, id=m.id),
         lambda m: SchemaQuery(m.subject, m.id),
     ),
+    Borrow: Row(
+        "borrow",
+        lambda m: pb.ControlBorrow(topic_id=m.topic_id, partition=m.partition, offset=m.offset),
+        lambda m: Borrow(m.topic_id, m.partition, m.offset),
+    ),
     LagReply: Row("lags", _lags, lambda m: LagReply(tuple(map(_to_lag, m.lags)))),
     Failed: Row("failed", lambda m: pb.ControlFailed(reason=_text(m.reason)), lambda m: Failed(m.reason)),
 }
@@ -322,6 +328,7 @@ _QUESTIONS: Final = (
     Transact,
     LagQuery,
     SchemaQuery,
+    Borrow,
 )
 
 

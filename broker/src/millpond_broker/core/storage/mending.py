@@ -1,0 +1,137 @@
+"""Decides which batches of another replica may fill a hole in a damaged log (rule 50).
+
+Any replica may lend batches, in sync or not. A leader epoch has one leader, who gives no offset twice, so a
+batch belongs into this log if the log's own record of epochs has the batch's epoch at the batch's offsets.
+
+Compaction needs more, because every replica compacts by itself. The lender's range fits between what is left
+here only if neither side has forgotten a deletion or an abort that the other one has yet to carry out.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from millpond.wire.batch import Batch
+from millpond.wire.frame import FRAME_BYTES
+from millpond_broker.core.storage.compaction import part_of, without_records
+from millpond_broker.core.storage.leader_epochs import LeaderEpochs
+
+_MARKS: Final = struct.Struct(">QQ")
+
+
+class Marks(NamedTuple):
+    """How far compaction has got in one replica; zeros if it was never compacted."""
+
+    cleaned_to: int = 0
+    """Below this offset, older values and aborted records are gone."""
+    settled_below: int = 0
+    """Below this offset, tombstones and markers may be gone."""
+
+
+class Loan(NamedTuple):
+    """What a replica lends: batches with their frames, which follow each other in its log."""
+
+    marks: Marks
+    framed: bytes
+
+    def encode(self) -> bytes:
+        """Return the reply to a `Borrow`."""
+        return _MARKS.pack(*self.marks) + self.framed
+
+    @classmethod
+    def decode(cls, reply: bytes) -> Loan:
+        """The reverse of `encode`. A reply that is too short lends nothing."""
+        if len(reply) < _MARKS.size:
+            return NO_LOAN
+        return cls(Marks(*_MARKS.unpack_from(reply)), reply[_MARKS.size :])
+
+
+NO_LOAN: Final = Loan(Marks(), b"")
+
+
+class Hole(NamedTuple):
+    """Offsets for which a segment has no sound batches."""
+
+    first_offset: int
+    next_offset: int
+    size_bytes: int
+    """Of the damaged bytes."""
+    epoch_before: int = 0
+    """The leader epoch of the batch before it in the segment."""
+    checksums: frozenset[int] = frozenset()
+    """If the bytes are one batch: the checksum that it has stored, and the one that its content has. One of
+    them is right unless both parts are damaged."""
+
+
+class Filling(NamedTuple):
+    """Batches for a hole. Nothing else belongs below `next_offset`."""
+
+    batches: list[Batch]
+    next_offset: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class Borrower:
+    """What a damaged log knows of itself."""
+
+    log_start: int
+    epochs: LeaderEpochs
+    marks: Marks
+    may_have_gaps: bool
+
+    def trimmed(self, hole: Hole) -> Filling | None:
+        """Return the filling of a hole below the log start, whose records nobody needs or lends."""
+        if hole.next_offset > self.log_start:
+            return None
+        return Filling([without_records(*hole[:2], hole.epoch_before)], hole.next_offset)
+
+    def filling(self, hole: Hole, offset: int, lent: Sequence[Batch], marks: Marks) -> Filling | None:
+        """Return what `lent` adds to a hole that is filled up to `offset`; None if it does not fit. `lent`
+        begins with the lender's first batch that ends after `offset` and after the log start.
+
+        Raises CorruptBatch and UnsupportedFormat if a batch has to be divided, and cannot be decoded.
+        """
+        if not lent or not (self._is_compacted_alike(hole, marks) or _is_twin(hole, lent[0])):
+            return None
+        batches: list[Batch] = []
+        end, needed_from = offset, max(offset, self.log_start)
+        for batch in lent:
+            header = batch.header
+            last = max(header.base_offset, min(header.next_offset, hole.next_offset) - 1)
+            has_gap = header.base_offset > max(end, needed_from)
+            overlaps = header.base_offset < end or header.base_offset < hole.next_offset < header.next_offset
+            if (
+                header.next_offset <= max(end, needed_from)
+                or self.epochs.at(last) != header.leader_epoch
+                or ((has_gap or overlaps) and not (self.may_have_gaps or any(marks)))
+            ):
+                break
+            if end < (begins := min(header.base_offset, needed_from)):  # trimmed
+                batches.append(without_records(end, begins, hole.epoch_before))
+            if header.base_offset < hole.next_offset:
+                first, stop = max(end, header.base_offset), min(header.next_offset, hole.next_offset)
+                batches.append(part_of(batch, first, stop) if overlaps else batch)
+            end = min(header.next_offset, hole.next_offset)
+            if end == hole.next_offset:
+                break
+        return Filling(batches, end) if end > offset else None
+
+    def _is_compacted_alike(self, hole: Hole, lender: Marks) -> bool:
+        """Whether no deleted key and no aborted record can come back through the lender's batches."""
+        own, forgotten_to = self.marks, max(self.marks)
+        brings_back = hole.first_offset < forgotten_to and lender.cleaned_to < forgotten_to
+        lacks_deletions = max(hole.first_offset, own.cleaned_to) < min(hole.next_offset, lender.settled_below)
+        return not brings_back and not lacks_deletions
+
+
+def _is_twin(hole: Hole, batch: Batch) -> bool:
+    """Whether the hole was this very batch, which fits however far the lender has compacted the rest."""
+    header = batch.header
+    return (
+        FRAME_BYTES + header.size_bytes == hole.size_bytes
+        and header.crc in hole.checksums
+        and hole.first_offset <= header.base_offset < header.next_offset <= hole.next_offset
+    )

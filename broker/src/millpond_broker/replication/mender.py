@@ -1,0 +1,184 @@
+"""Has damaged logs mended from the other replicas, and lends batches to those that ask (rule 50).
+
+A damaged replica neither leads nor follows while it is mended. If that fails and the partition has a leader,
+the replica copies the leader's log instead, and keeps its own segments until the copy has passed them (rule
+15). Without a leader, the attempts go on until a replica with the missing batches is back.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final
+
+from millpond.wire.errors import MillpondError, UnsupportedFormat
+from millpond_broker.core.storage.mending import NO_LOAN, Loan
+from millpond_broker.observe.logs import event
+from millpond_broker.peers.control_messages import Borrow, Coordinated
+from millpond_broker.peers.others import OtherBrokers
+from millpond_broker.replication.cleaner import Cleaner
+from millpond_broker.replication.log_tasks import LogWork, Mend
+from millpond_broker.replication.partition import Key, Partition, State
+from millpond_broker.storage.files import Files
+from millpond_broker.storage.log import Log
+from millpond_broker.storage.mending import Mending, Unmendable
+from millpond_broker.storage.salvage import lend
+from millpond_broker.system import Blocking, Clock
+
+_log: Final = logging.getLogger(__name__)
+
+ATTEMPTS_BEFORE_COPY: Final = 2
+"""After so many failed attempts, a replica that has a leader copies the whole log."""
+AGAIN_SECONDS_MIN: Final = 0.5
+AGAIN_SECONDS_MAX: Final = 15.0
+"""The pause after a failed attempt, which may have copied a segment. It doubles each time."""
+
+
+@dataclass(slots=True)
+class _Case:
+    """One damage of one log."""
+
+    log: Log
+    due_at: float
+    attempts: int = 0
+
+
+class Mender:
+    """`run` is its task, which mends one segment at a time."""
+
+    def __init__(
+        self,
+        files: Files,
+        others: OtherBrokers,
+        *,
+        work: LogWork,
+        cleaner: Cleaner,
+        disk: Blocking,
+        clock: Clock,
+        name: str,
+        lenders: Callable[[Key], Sequence[int]],
+        place_again: Callable[[Key], None],
+    ) -> None:
+        """`name` is one that no other start of this broker has. `lenders` returns the brokers to ask for
+        batches of a partition, and `place_again` gives a replica its role again.
+        """
+        self._files = files
+        self._others = others
+        self._work = work
+        self._cleaner = cleaner
+        self._disk = disk
+        self._clock = clock
+        self._name = name
+        self._lenders = lenders
+        self._place_again = place_again
+        self._cases: dict[Partition, _Case] = {}  # at most the partitions of this broker
+        self._mendings = 0
+        self._wake = asyncio.Event()
+
+    def takes(self, partition: Partition, log: Log, *, can_copy: bool) -> bool:
+        """Whether a damaged log is being mended, which begins now if it has not. `can_copy`: another replica
+        leads.
+        """
+        case = self._cases.get(partition)
+        if case is None or case.log is not log:
+            # Damage at the very offset that was mended last is none that mending cures.
+            assert log.corruption is not None, "only a damaged log is mended"
+            is_in_vain = partition.mended_at == log.corruption.offset and log.recovery.corruption is not None
+            case = _Case(log, self._clock.monotonic())
+            if is_in_vain:
+                case.attempts, case.due_at = ATTEMPTS_BEFORE_COPY, case.due_at + AGAIN_SECONDS_MAX
+            self._cases[partition] = case
+            self._wake.set()
+        return not can_copy or (case.attempts < ATTEMPTS_BEFORE_COPY and bool(self._lenders(partition.key)))
+
+    async def run(self) -> None:
+        """Mend logs until cancelled."""
+        try:
+            while True:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(AGAIN_SECONDS_MIN if self._cases else None):
+                        await self._wake.wait()
+                self._wake.clear()
+                for partition, case in list(self._cases.items()):
+                    await self._look_at(partition, case)
+        finally:
+            await self._others.close()
+
+    async def _look_at(self, partition: Partition, case: _Case) -> None:
+        if self._work.is_due(partition) or self._cases[partition] is not case:
+            return
+        log = case.log
+        if partition.log is not log or log.corruption is None or partition.state is State.CLOSED:
+            del self._cases[partition]
+        elif self._is_idle(partition, log) and case.due_at <= self._clock.monotonic():
+            try:
+                await self._mend(partition, log)
+            except (Unmendable, UnsupportedFormat, OSError) as error:
+                event(_log, logging.WARNING, "not_mended", log=str(partition.name), reason=str(error))
+            pause = AGAIN_SECONDS_MIN * 2 ** min(case.attempts, 10)
+            case.due_at = self._clock.monotonic() + min(pause, AGAIN_SECONDS_MAX)
+            case.attempts += 1
+            self._place_again(partition.key)
+
+    def _is_idle(self, partition: Partition, log: Log) -> bool:
+        """Whether the log is still the damaged one, and nothing else is about to change it."""
+        return (
+            partition.log is log
+            and log.corruption is not None
+            and log.failure is None
+            and partition.state in (State.OPENING, State.OFFLINE)
+            and not self._work.is_due(partition)
+        )
+
+    async def _mend(self, partition: Partition, log: Log) -> None:
+        if not self._lenders(partition.key):
+            raise Unmendable("no other replica runs a version that lends batches")
+        await self._cleaner.forget(partition)
+        if not self._is_idle(partition, log):
+            return
+        self._mendings += 1
+        damage, generation = log.corruption, log.generation
+        mending = Mending(self._files, log, f"{self._name}-mended-{self._mendings}")
+        try:
+            try:
+                await self._disk.run(mending.begin)
+                while (offset := await self._disk.run(mending.wanted)) is not None:
+                    await self._borrow(partition, mending, offset)
+            finally:
+                mending.close()
+        except (Unmendable, UnsupportedFormat, OSError):
+            await self._disk.run(mending.discard)
+            raise
+        if damage is None or log.generation != generation or not self._is_idle(partition, log):
+            await self._disk.run(mending.discard)
+            return
+        partition.mended_at = damage.offset
+        self._work.ask(partition, Mend(mending))
+
+    async def _borrow(self, partition: Partition, mending: Mending, offset: int) -> None:
+        reasons = []
+        for lender in self._lenders(partition.key):
+            try:
+                loan = Loan.decode(await self._others.ask(lender, Borrow(*partition.key, offset)))
+            except MillpondError as error:
+                reasons.append(str(error))
+                continue
+            if await self._disk.run(lambda loan=loan: mending.fill(loan)):  # type: ignore[misc]  # bound now
+                return
+            reasons.append(f"broker {lender} has {'nothing that fits' if loan.framed else 'no sound copy'}")
+        raise Unmendable(f"offset {offset}: {'; '.join(reasons) or 'no other replica runs'}")
+
+    async def lend(self, partition: Partition | None, offset: int) -> Coordinated:
+        """Answer a `Borrow`, whatever the role of this replica and the state of its log."""
+        loan = NO_LOAN
+        if partition is not None:
+            directory = self._work.directory_of(partition)
+            near = None if partition.log is None else partition.log.index_entry_before(offset)
+            try:
+                loan = await self._disk.run(lambda: lend(self._files, directory, offset, near))
+            except (OSError, UnsupportedFormat) as error:
+                event(_log, logging.WARNING, "not_lent", log=str(partition.name), error=str(error))
+        return Coordinated(loan.encode())

@@ -1,0 +1,161 @@
+"""Reads all logs of this broker slowly, so that damage is found while other replicas are whole (rule 50).
+
+Nobody reads the segments of a follower, nor old ones of a leader. The scrubber reads them in another thread,
+with descriptors of its own, and only has the log itself read where something seems wrong.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from millpond.wire.errors import MillpondError, UnsupportedFormat
+from millpond.wire.record import TopicPartition
+from millpond_broker.core.cluster.troubles import TroubleKind
+from millpond_broker.observe.logs import event
+from millpond_broker.replication.partition import Partition
+from millpond_broker.replication.troubles import Troubles
+from millpond_broker.storage.files import Files
+from millpond_broker.storage.log import Log
+from millpond_broker.storage.scan import BadBatch, scan
+from millpond_broker.storage.segment import segment_path
+from millpond_broker.storage.segments import SegmentInfo
+from millpond_broker.system import Blocking
+
+_log: Final = logging.getLogger(__name__)
+
+STEP_BYTES: Final = 256 << 10
+"""How much is read between two pauses."""
+BATCH_COST_BYTES: Final = 1 << 10
+"""Each batch counts as so many bytes more, since small ones cost more CPU time than reading."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ScrubOptions:
+    """How fast and how often the logs are read."""
+
+    bytes_per_second: int = 0
+    """0 means that they are not."""
+    pause_seconds: float = 3600.0
+    """The pause before each round."""
+
+
+class _Step(NamedTuple):
+    """How far a segment is sound, and what is wrong there, if anything."""
+
+    position: int
+    next_offset: int
+    cost_bytes: int = 0
+    damage: str | None = None
+
+
+class Scrubber:
+    """`run` is its task."""
+
+    def __init__(
+        self,
+        options: ScrubOptions,
+        files: Files,
+        disk: Blocking,
+        troubles: Troubles,
+        *,
+        can_be_spared: Callable[[Partition], bool],
+        damaged: Callable[[Partition], None],
+    ) -> None:
+        """`can_be_spared` tells whether a partition can go on without this replica while it is mended, and
+        `damaged` has that done.
+        """
+        self._options = options
+        self._files = files
+        self._disk = disk
+        self._troubles = troubles
+        self._can_be_spared = can_be_spared
+        self._damaged = damaged
+        self._reported: set[TopicPartition] = set()
+
+    async def run(self, partitions: Callable[[], Iterable[Partition]], first: int) -> None:
+        """Read the logs, round after round, until cancelled. The number `first` chooses where rounds begin:
+        a broker that is often restarted must not read the same logs each time.
+        """
+        while self._options.bytes_per_second:
+            await asyncio.sleep(self._options.pause_seconds)
+            held = list(partitions())
+            at = first % max(1, len(held))
+            await self.round(held[at:] + held[:at])
+
+    async def round(self, partitions: Iterable[Partition]) -> None:
+        """Read these logs once."""
+        left_as_they_are: set[TopicPartition] = set()
+        for partition in partitions:
+            if (reason := await self._scrub(partition)) is not None:
+                left_as_they_are.add(partition.name)
+                self._troubles.report(TroubleKind.LOG_DAMAGED, partition.name, reason=reason)
+        for name in self._reported - left_as_they_are:
+            self._troubles.clear(TroubleKind.LOG_DAMAGED, name)
+        self._reported = left_as_they_are
+
+    async def _scrub(self, partition: Partition) -> str | None:
+        """Read one log. Return what is wrong with it, if that is only to be reported."""
+        offset, end = 0, 0 if partition.log is None else partition.log.log_end
+        while offset < end and (log := partition.log) is not None and log.failure is None:
+            info = next((at for at in log.segments() if at.next_offset > offset and at.size_bytes), None)
+            if info is None or log.corruption is not None:
+                break
+            generation = log.generation
+            step = await self._scrub_segment(log.directory, info)
+            offset = info.next_offset
+            if step.damage is None or partition.log is not log or not _is_as_before(log, generation, info):
+                continue
+            # A log that knows of damage takes no more records. That must not befall a partition which has no
+            # other replica in sync, because of records that nobody asks for.
+            if not self._can_be_spared(partition) or not self._lets_find(partition, log, step.next_offset):
+                return f"at offset {step.next_offset}: {step.damage}"
+        return None
+
+    def _lets_find(self, partition: Partition, log: Log, offset: int) -> bool:
+        """Have the log read at the offset. Return whether it has found what is wrong."""
+        try:
+            log.read_framed(max(offset, log.first_offset), 1, log.log_end)
+        except MillpondError:
+            if log.corruption is None and log.failure is None:
+                return False
+            event(_log, logging.WARNING, "damage_found", log=str(partition.name), offset=offset)
+            self._damaged(partition)
+        return True
+
+    async def _scrub_segment(self, directory: Path, info: SegmentInfo) -> _Step:
+        step = _Step(0, info.base_offset)
+        while step.position < info.size_bytes and step.damage is None:
+            step = await self._disk.run(partial(_read_on, self._files, directory, info, step))
+            await asyncio.sleep(step.cost_bytes / self._options.bytes_per_second)
+        return step
+
+
+def _is_as_before(log: Log, generation: int, info: SegmentInfo) -> bool:
+    """Whether a segment was at most appended to: not truncated, compacted or deleted."""
+    now = next((at for at in log.segments() if at.base_offset == info.base_offset), None)
+    if now is None or log.generation != generation:
+        return False
+    return now == info or (log.options.compaction is None and now.size_bytes > info.size_bytes)
+
+
+def _read_on(files: Files, directory: Path, info: SegmentInfo, before: _Step) -> _Step:
+    position, next_offset, cost_bytes = before.position, before.next_offset, BATCH_COST_BYTES
+    try:
+        file = files.open(segment_path(directory, info.base_offset))
+        try:
+            for stored in scan(file, position, info.size_bytes, STEP_BYTES):
+                position, next_offset = stored.end_position, stored.batch.header.next_offset
+                cost_bytes += len(stored.framed) + BATCH_COST_BYTES
+                if cost_bytes >= STEP_BYTES:
+                    break
+        finally:
+            file.close()
+    except (BadBatch, UnsupportedFormat, OSError) as error:
+        return _Step(position, next_offset, cost_bytes, str(error))
+    return _Step(position, next_offset, cost_bytes)

@@ -1,0 +1,212 @@
+"""Writes a damaged segment anew: its own sound batches, and those of other replicas in the holes (rule 50).
+
+The damaged file is only read. The new one is written beside it, and takes its place when it is whole and
+durable, in the steps of `replacing`. So a crash, or a hole that nobody can fill, costs no byte.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import replace
+
+from millpond.wire.batch import Batch
+from millpond.wire.errors import CorruptBatch, UnsupportedFormat
+from millpond.wire.frame import FRAME_BYTES
+from millpond_broker.core.storage.compaction import without_records
+from millpond_broker.core.storage.mending import Borrower, Filling, Hole, Loan
+from millpond_broker.storage import replacing
+from millpond_broker.storage.checkpoint import Checkpoint
+from millpond_broker.storage.cleaning import SegmentWriter
+from millpond_broker.storage.files import File, Files
+from millpond_broker.storage.log import Log
+from millpond_broker.storage.replica import parse_push
+from millpond_broker.storage.salvage import marks_of, walk
+from millpond_broker.storage.scan import StoredBatch
+from millpond_broker.storage.segment import RELATIVE_OFFSET_MAX, Segment, segment_bases, segment_path
+from millpond_broker.storage.sidecars import stored_epochs
+
+
+class Unmendable(Exception):
+    """The segment cannot be made whole now, with the reason."""
+
+
+class Mending:
+    """The mending of the segment in which a log is damaged first. Call `begin`; `fill` for as long as
+    `wanted` returns an offset; `close` in any case; and `put_in_place` once the log is closed.
+
+    All methods but the constructor block, may run in any thread, and raise OSError. A damaged log takes no
+    changes, so its files stay as they are meanwhile.
+    """
+
+    def __init__(self, files: Files, log: Log, unique: str) -> None:
+        """`unique` is a name that no other mending has."""
+        assert log.corruption is not None, "only a damaged log is mended"
+        self._files = files
+        self._directory = log.directory
+        self._output = replacing.output_directory(log.directory, unique)
+        self._durable_end = log.durable_end
+        self._damaged_at = offset = log.corruption.offset
+        # A start that finds damage lets the log end there, so it does not know where the segment ends.
+        self._is_cut_short = log.recovery.corruption is not None
+        segments = log.segments()
+        if log.recovery.corruption != log.corruption:
+            self._is_cut_short &= offset >= segments[-1].base_offset
+            segments = [info for info in segments if info.base_offset <= offset] or segments
+        self._base_offset = segments[-1].base_offset
+        self._next_offset: int | None = segments[-1].next_offset
+        self._segment = Segment.planned(
+            files, self._output, self._base_offset, log.options.index_interval_bytes
+        )
+        self._writer = SegmentWriter(self._segment)
+        self._old: File | None = None
+        self._found: Iterator[StoredBatch | Hole] = iter(())
+        self._hole: Hole | None = None
+        # Up to where the new segment is complete, and where its last batch ends.
+        self._offset = self._written_to = self._base_offset
+        self._filled_bytes = self._size_bytes = 0
+        self.borrowed_batches = 0
+
+    def begin(self) -> None:
+        """Open both files. Raises Unmendable."""
+        files, directory = self._files, self._directory
+        checkpoint, epochs = Checkpoint.read(files, directory), stored_epochs(files, directory)
+        if checkpoint is None or epochs is None:
+            raise Unmendable("its checkpoint or its leader epochs are damaged, too")
+        if self._base_offset > self._damaged_at:
+            raise Unmendable("its first segment is missing")
+        self._checkpoint = replace(checkpoint, durable_end=max(checkpoint.durable_end, self._durable_end))
+        self._borrower = Borrower(
+            log_start=checkpoint.log_start,
+            epochs=epochs,
+            marks=marks_of(checkpoint),
+            may_have_gaps=checkpoint.may_have_gaps,
+        )
+        if self._is_cut_short:
+            later = [
+                at for at, size in segment_bases(files, directory).items() if size and at > self._base_offset
+            ]
+            begins_at = {end: first for first, end in checkpoint.holes}
+            self._next_offset = begins_at.get(later[0], later[0]) if later else None
+        files.make_directory(self._output)
+        self._segment.make()
+        try:
+            self._old = files.open(segment_path(directory, self._base_offset))
+        except FileNotFoundError:
+            self._found = iter([Hole(self._base_offset, self._next_offset or self._base_offset, 0)])
+        else:
+            self._found = walk(
+                self._old, self._base_offset, self._next_offset, may_have_gaps=checkpoint.may_have_gaps
+            )
+
+    def wanted(self) -> int | None:
+        """Copy sound batches up to the next hole, and return the offset to borrow from. None means that the
+        new segment is whole and durable. Raises Unmendable, UnsupportedFormat.
+        """
+        while self._hole is None or self._offset >= self._hole.next_offset:
+            found = next(self._found, None)
+            if found is None:
+                self._finish()
+                return None
+            if isinstance(found, Hole):
+                self._begin_hole(found)
+            else:
+                self._check_filled()
+                self._add(found.batch)
+                self._offset = self._written_to
+        return max(self._offset, self._borrower.log_start)
+
+    def _begin_hole(self, hole: Hole) -> None:
+        self._hole, self._filled_bytes = hole, 0
+        if self._next_offset is None and hole.first_offset == hole.next_offset:
+            self._hole = hole._replace(next_offset=max(hole.first_offset, self._checkpoint.durable_end))
+            if next(self._found, None) is not None:
+                raise Unmendable(f"there are foreign bytes before offset {hole.next_offset}")
+        if self._hole.first_offset < self._hole.next_offset and (
+            filling := self._borrower.trimmed(self._hole)
+        ):
+            self._take(filling)
+
+    def _check_filled(self) -> None:
+        """Where nothing was compacted, the batches that fill a hole are as large as it is. Otherwise the
+        batch at which it seems to end is none of this log, but a value of one of its records.
+        """
+        hole, self._hole = self._hole, None
+        if hole is not None and not self._borrower.may_have_gaps and self._filled_bytes > hole.size_bytes:
+            raise Unmendable(f"the damage from offset {hole.first_offset} on has no certain end")
+
+    def fill(self, loan: Loan) -> bool:
+        """Write what fits of a loan from the offset that is `wanted`. Return whether anything did."""
+        assert self._hole is not None, "something is wanted"
+        try:
+            pushed = parse_push(loan.framed)
+            lent = [Batch(header, view) for header, view in zip(pushed.headers, pushed.views, strict=True)]
+            filling = self._borrower.filling(self._hole, self._offset, lent, loan.marks)
+        except (CorruptBatch, UnsupportedFormat):
+            return False
+        if filling is None:
+            return False
+        self._take(filling)
+        self.borrowed_batches += len(filling.batches)
+        if any(loan.marks):  # this log is compacted from now on, as far as these batches are (rule 43)
+            compacted = self._checkpoint.compacted
+            settled_below = max(compacted.settled_below, min(loan.marks.settled_below, filling.next_offset))
+            compacted = compacted._replace(settled_below=settled_below)
+            self._checkpoint = replace(self._checkpoint, may_have_gaps=True, compacted=compacted)
+        return True
+
+    def _take(self, filling: Filling) -> None:
+        before = self._size_bytes
+        for batch in filling.batches:
+            self._add(batch)
+        self._filled_bytes += self._size_bytes - before
+        self._offset = filling.next_offset
+
+    def _add(self, batch: Batch) -> None:
+        if batch.header.base_offset - self._base_offset > RELATIVE_OFFSET_MAX:
+            raise Unmendable("too many offsets are missing for one segment")
+        self._writer.add(batch)
+        self._written_to = batch.header.next_offset
+        self._size_bytes += FRAME_BYTES + batch.header.size_bytes
+
+    def _finish(self) -> None:
+        if self._next_offset is None and self._offset < self._checkpoint.durable_end:
+            raise Unmendable("the end of the log is missing")
+        if self._written_to < self._offset:  # a segment ends with a batch, where the next one begins
+            epoch = self._borrower.epochs.at(self._offset - 1)
+            self._add(without_records(self._offset - 1, self._offset, epoch or 0))
+        self._writer.finish()
+        if self._old is not None:
+            written_ms = self._files.written_ms(segment_path(self._directory, self._base_offset))
+            self._files.set_written_ms(self._segment.path, written_ms)  # retention goes by it (rule 35)
+        if (
+            self._next_offset is None
+            and self._hole is not None
+            and self._filled_bytes != self._hole.size_bytes
+        ):
+            # Nobody knows what the last bytes were, as after a crash in an append (rule 15).
+            self._checkpoint = replace(self._checkpoint, has_lost=True)
+
+    def close(self) -> None:
+        """Close both files."""
+        self._segment.close()
+        if self._old is not None:
+            self._old.close()
+
+    def discard(self) -> None:
+        """Delete the new file, unless it is in place. Never raises: the next start deletes what is left."""
+        with suppress(OSError):
+            replacing.remove_outputs(self._files, self._directory)
+
+    def put_in_place(self) -> None:
+        """Replace the damaged segment. Durable when it returns. The damage stays on record until then, so a
+        start after a crash verifies whichever file it finds.
+        """
+        files, directory = self._files, self._directory
+        checkpoint = replace(self._checkpoint, clean=None, corrupt_at=self._damaged_at)
+        checkpoint.write(files, directory)
+        replacing.begin(files, self._segment.path, directory, self._offset)
+        replacing.complete(files, directory)
+        with suppress(OSError):  # an index is a cache and can be rebuilt later
+            replacing.keep_indexes(files, self._segment.path, directory)
+        replace(checkpoint, corrupt_at=None).write(files, directory)

@@ -1,0 +1,175 @@
+"""Reads what is sound in segments that may be damaged, for mending here or on other replicas (rule 50).
+
+Everything here works on the files, with descriptors of its own, so it may run in any thread, and also finds
+the batches behind the damage at which an open log ends.
+
+A damaged log that has to be copied anew keeps its segments until the copy has passed them, under the names
+`<first offset>-<next offset>-<cleaned to>-<settled below>-<truncations>.aside`. They are lent, too.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from crc32c import crc32c
+
+from millpond.wire.frame import PREFIX_BYTES
+from millpond_broker.core.storage.mending import NO_LOAN, Hole, Loan, Marks
+from millpond_broker.storage.checkpoint import Checkpoint
+from millpond_broker.storage.files import File, Files
+from millpond_broker.storage.scan import BadBatch, StoredBatch, behind, scan, sound_from
+from millpond_broker.storage.segment import follows, segment_bases, segment_path
+
+LOAN_BYTES_MAX: Final = 1 << 20
+"""How much is lent at a time, and at least one batch."""
+TWIN_BYTES_MAX: Final = 32 << 20
+"""More damaged bytes than this are not a single batch."""
+_ASIDE: Final = re.compile(r"(\d+)-(\d+)-(\d+)-(\d+)-\d+\.aside")
+
+
+def walk(
+    file: File, offset: int, next_offset: int | None, *, may_have_gaps: bool, position: int = 0
+) -> Iterator[StoredBatch | Hole]:
+    """Yield the sound batches of a segment from `offset` at `position` on, and the holes between them. If the
+    end of the segment is not known, a hole at the end of the file has no offsets.
+
+    Raises OSError, UnsupportedFormat.
+    """
+    size_bytes, epoch, sound_to = file.size(), 0, position
+    while position < size_bytes:
+        try:
+            for stored in scan(file, position, size_bytes):
+                header, is_resumed = stored.batch.header, stored.position > sound_to
+                is_beyond = next_offset is not None and header.next_offset > next_offset
+                if is_beyond or not follows(header, offset, gap_ok=may_have_gaps or is_resumed):
+                    raise BadBatch(stored.position, "out of order")
+                if is_resumed:
+                    yield _hole(
+                        file, Hole(offset, header.base_offset, stored.position - sound_to, epoch), sound_to
+                    )
+                yield stored
+                offset, epoch, sound_to = header.next_offset, header.leader_epoch, stored.end_position
+            break
+        except BadBatch as bad:
+            found = next(
+                sound_from(file, max(bad.position + 1, behind(file, bad.position)), size_bytes), None
+            )
+            position = size_bytes if found is None else found.position
+    end = offset if next_offset is None else next_offset
+    if sound_to < size_bytes or offset < end:
+        yield _hole(file, Hole(offset, end, max(0, size_bytes - sound_to), epoch), sound_to)
+
+
+def _hole(file: File, hole: Hole, position: int) -> Hole:
+    if not PREFIX_BYTES < hole.size_bytes <= TWIN_BYTES_MAX:
+        return hole
+    damaged = file.read_at(position, hole.size_bytes)
+    stored = int.from_bytes(damaged[PREFIX_BYTES - 4 : PREFIX_BYTES])
+    return hole._replace(checksums=frozenset({stored, crc32c(damaged[PREFIX_BYTES:])}))
+
+
+def marks_of(checkpoint: Checkpoint) -> Marks:
+    """Return how far the log of this checkpoint is compacted."""
+    return Marks(checkpoint.compacted.cleaned_to, checkpoint.compacted.settled_below)
+
+
+# --- lending -------------------------------------------------------------------------------------------
+
+
+class IndexEntry(NamedTuple):
+    """Where a batch is said to begin. It saves reading a segment from its start, and is not relied on."""
+
+    offset: int
+    position: int
+
+
+def lend(files: Files, directory: Path, offset: int, near: IndexEntry | None = None) -> Loan:
+    """Return sound batches from the one that contains `offset`, or from the next one after a gap that
+    compaction has left; none if this replica does not have it whole. Raises OSError, UnsupportedFormat.
+    """
+    before = Checkpoint.read(files, directory)
+    bases = [base for base, size in segment_bases(files, directory).items() if size and base <= offset]
+    if bases and before is not None and before.log_start <= offset:
+        framed = _sound_run(files, segment_path(directory, bases[-1]), offset, near)
+        # A pass may have ended meanwhile. It records `settled_below` first, and `cleaned_to` last.
+        after = Checkpoint.read(files, directory)
+        if framed and after is not None:
+            return Loan(Marks(before.compacted.cleaned_to, after.compacted.settled_below), framed)
+    for aside in _asides(files, directory):
+        is_within = aside.first_offset <= offset and (offset < aside.next_offset or aside.is_last)
+        if is_within and (framed := _sound_run(files, aside.path, offset, None)):
+            return Loan(aside.marks, framed)
+    return NO_LOAN
+
+
+def _sound_run(files: Files, path: Path, offset: int, near: IndexEntry | None) -> bytes:
+    file = files.open(path)
+    try:
+        position = 0
+        if near is not None and near.offset <= offset:
+            with suppress(BadBatch, StopIteration):
+                if next(scan(file, near.position, file.size(), 1)).batch.header.base_offset == near.offset:
+                    position = near.position
+        run = bytearray()
+        for found in walk(file, 0, None, may_have_gaps=True, position=position):
+            if isinstance(found, Hole):
+                if run or found.next_offset > offset:
+                    break
+            elif found.batch.header.next_offset > offset:
+                if run and len(run) + len(found.framed) > LOAN_BYTES_MAX:
+                    break
+                run += found.framed
+        return bytes(run)
+    finally:
+        file.close()
+
+
+# --- segments that are set aside -------------------------------------------------------------------------
+
+
+class _Aside(NamedTuple):
+    path: Path
+    first_offset: int
+    next_offset: int
+    marks: Marks
+    is_last: bool
+    """It may reach further than its log knew."""
+
+
+def _asides(files: Files, directory: Path) -> list[_Aside]:
+    matches = filter(None, map(_ASIDE.fullmatch, sorted(files.list(directory))))
+    named = {directory / match[0]: [int(number) for number in match.groups()] for match in matches}
+    last = max((numbers[1] for numbers in named.values()), default=0)
+    return [
+        _Aside(path, first, end, Marks(*marks), end == last) for path, (first, end, *marks) in named.items()
+    ]
+
+
+def has_asides(files: Files, directory: Path) -> bool:
+    """Whether a log has segments that are set aside. Raises OSError."""
+    return bool(_asides(files, directory))
+
+
+def aside_paths(files: Files, directory: Path, checkpoint: Checkpoint, log_end: int) -> dict[int, Path]:
+    """Return, by base offset, the names under which the segments of a log are set aside. Raises OSError."""
+    bases = [base for base, size in segment_bases(files, directory).items() if size]
+    ends = [*bases[1:], max(log_end, checkpoint.durable_end, *bases[-1:])]
+    cleaned_to, settled_below = marks_of(checkpoint)
+    rest = f"{cleaned_to}-{settled_below}-{checkpoint.cuts or 0}.aside"
+    return {
+        base: directory / f"{max(base, checkpoint.log_start):020d}-{end:020d}-{rest}"
+        for base, end in zip(bases, ends, strict=False)
+    }
+
+
+def drop_asides(files: Files, directory: Path, durable_end: int, *, is_in_sync: bool) -> bool:
+    """Delete the segments that the new copy has passed. Return whether any are left. Raises OSError."""
+    asides = _asides(files, directory)
+    passed = [at for at in asides if at.next_offset <= durable_end and (is_in_sync or not at.is_last)]
+    for aside in passed:
+        files.unlink(aside.path)
+    return len(passed) < len(asides)

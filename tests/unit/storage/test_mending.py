@@ -1,0 +1,250 @@
+"""A damaged segment is written anew from its own sound batches and those that others lend (rule 50)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from millpond.wire.batch import Producer, decode_batch, encode_batch
+from millpond.wire.errors import CorruptBatch
+from millpond.wire.frame import FRAME_BYTES
+from millpond_broker.core.transactions.log import Transaction, marker
+from millpond_broker.storage.cleaning import CleaningReport, clean
+from millpond_broker.storage.log import Log
+from millpond_broker.storage.mending import Mending, Unmendable
+from millpond_broker.storage.options import CompactionOptions, LogOptions
+from millpond_broker.storage.salvage import lend
+from tests.sim.disk import SimFiles, SimulatedCrash
+from tests.unit.storage.builders import (
+    DIRECTORY,
+    EPOCH,
+    EVERYTHING,
+    STORED_BYTES,
+    VALUE_BYTES,
+    batch,
+    disk,
+    expected,
+    fill,
+    open_log,
+    per_segment,
+    read,
+    segment_path,
+    sync,
+    tiny,
+)
+
+BATCH_BYTES = STORED_BYTES + VALUE_BYTES
+OPTIONS = per_segment(4, VALUE_BYTES)
+COUNT = 11
+
+
+def replica(seed: int = 0, options: LogOptions = OPTIONS) -> tuple[SimFiles, Log]:
+    files = disk(seed)
+    log = open_log(files, options)
+    fill(log, COUNT)
+    sync(log)
+    return files, log
+
+
+def spoil(files: SimFiles, offset: int, byte: int = BATCH_BYTES - 1) -> None:
+    files.flip_bit(segment_path(offset - offset % 4), 8 * (offset % 4 * BATCH_BYTES + byte))
+
+
+def is_damaged(log: Log) -> bool:
+    with suppress(CorruptBatch):
+        log.read_framed(log.first_offset, EVERYTHING, EVERYTHING)
+    return log.corruption is not None
+
+
+def mended(files: SimFiles, log: Log, *lenders: SimFiles) -> Log:
+    """What the mender does, for one segment. Raises Unmendable."""
+    assert is_damaged(log)
+    mending = Mending(files, log, "test")
+    try:
+        mending.begin()
+        while (offset := mending.wanted()) is not None:
+            if not any(mending.fill(lend(lender, DIRECTORY, offset)) for lender in lenders):
+                raise Unmendable(f"offset {offset}")
+    finally:
+        mending.close()
+    log.abandon()
+    mending.put_in_place()
+    return open_log(files, log.options)
+
+
+def restarted(files: SimFiles, log: Log) -> Log:
+    log.abandon()
+    return open_log(files, log.options)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("offset", [0, 3, 5, COUNT - 1])
+def test_any_byte_of_a_batch_is_mended(offset: int, *, restarts: bool) -> None:
+    lender, _ = replica()
+    for byte in range(0, BATCH_BYTES, 3):
+        files, log = replica()
+        log.note_high_watermark(COUNT)
+        log.checkpoint()
+        spoil(files, offset, byte)
+        assert is_damaged(log)
+        log = mended(files, restarted(files, log) if restarts else log, lender)
+        assert read(log, 0) == expected(0, COUNT)
+        assert not log.recovery.may_have_lost
+
+
+def test_one_hole_is_filled_from_two_replicas_that_are_damaged_themselves() -> None:
+    (files, log), (second, _), (third, _) = replica(), replica(), replica()
+    for where, offset in ((files, 5), (files, 6), (second, 5), (third, 6)):
+        spoil(where, offset)
+    assert read(mended(files, log, second, third), 0) == expected(0, COUNT)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_missing_segment_is_borrowed(*, restarts: bool) -> None:
+    (files, log), (lender, _) = replica(), replica(options=per_segment(3, VALUE_BYTES))
+    files.unlink(segment_path(4))
+    log = restarted(files, log)
+    assert is_damaged(log)
+    assert read(mended(files, restarted(files, log) if restarts else log, lender), 0) == expected(0, COUNT)
+
+
+def test_a_replica_that_has_diverged_lends_in_vain_and_nothing_changes() -> None:
+    files, log = replica()
+    lender = disk()
+    other = open_log(lender, OPTIONS)
+    fill(other, 5)
+    other.append([batch(b"stranger")], EPOCH + 1)
+    spoil(files, 5)
+    before = files.open(segment_path(4)).read_at(0, EVERYTHING)
+    with pytest.raises(Unmendable):
+        mended(files, log, lender)
+    assert files.open(segment_path(4)).read_at(0, EVERYTHING) == before
+
+
+@pytest.mark.parametrize("spoilt", [(4,), (5, 6)])
+def test_trimmed_records_need_no_lender(spoilt: tuple[int, ...]) -> None:
+    (files, log), (lender, other) = replica(), replica()
+    log.trim(6)
+    other.trim(6)
+    for offset in spoilt:
+        spoil(files, offset)
+    log = mended(files, log, lender)
+    assert not is_damaged(log)
+    assert read(log, 6) == expected(6, COUNT)
+
+
+def test_segments_that_were_set_aside_lend() -> None:
+    (files, log), (lender, other) = replica(), replica()
+    spoil(lender, 1)
+    assert is_damaged(other)
+    restarted(lender, other).restart_at(0)
+    spoil(files, 9)
+    assert read(mended(files, log, lender), 0) == expected(0, COUNT)
+
+
+def test_a_value_that_looks_like_a_batch_is_not_taken_for_one() -> None:
+    """The length of the damaged batch is unknown, and the search for the next one finds its value."""
+    inner, _ = replica()
+    forged = inner.open(segment_path(0)).read_at(BATCH_BYTES, BATCH_BYTES)
+    disks = disk(), disk()
+    logs = [open_log(files) for files in disks]
+    for log in logs:
+        log.append([batch(forged), batch(b"the true one")], EPOCH)
+        sync(log)
+    disks[0].flip_bit(segment_path(0), 8 * FRAME_BYTES)
+    with pytest.raises(Unmendable, match="no certain end"):
+        mended(disks[0], logs[0], disks[1])
+
+
+@pytest.mark.parametrize("offset", [5, 9])
+def test_a_crash_at_any_step_leaves_the_damaged_segment_or_the_mended_one(offset: int) -> None:
+    lender, _ = replica()
+    for steps in range(200):
+        files, log = replica(steps)
+        log.note_high_watermark(COUNT)
+        log.checkpoint()
+        spoil(files, offset)
+        assert is_damaged(log)
+        files.crash_after(steps)
+        with suppress(SimulatedCrash):
+            mended(files, log, lender)
+            assert steps > 10
+            return
+        files.crash()
+        log = open_log(files, OPTIONS)
+        assert read(mended(files, log, lender) if is_damaged(log) else log, 0) == expected(0, COUNT)
+    pytest.fail("mending does not end")
+
+
+# --- compacted logs ----------------------------------------------------------------------------------------
+
+
+def compact(files: SimFiles, log: Log, *, settled_below: int, now_ms: int) -> None:
+    job = log.plan_cleaning(
+        below=log.log_end, settled_below=settled_below, now_ms=now_ms, unique=str(now_ms), is_forced=True
+    )
+    assert job is not None
+    for result in clean(files, job):
+        if isinstance(result, CleaningReport):
+            log.note_cleaned(result)
+        else:
+            assert log.put_cleaned(job, result)
+
+
+def table(log: Log) -> dict[bytes | None, bytes]:
+    """What a reader of committed records makes of the log."""
+    latest = {
+        record.key: record.value
+        for stored in log.read(0, EVERYTHING, EVERYTHING)
+        if stored.batch.header.record_count and not log.producers.transactions.is_aborted(stored.batch.header)
+        for record in decode_batch(stored.batch).records("t", 0)
+    }
+    return {key: value for key, value in latest.items() if value is not None}
+
+
+def write(random: Random, logs: Sequence[Log], number: int) -> None:
+    """Values and deletions of a few keys; some in transactions, of which half are aborted."""
+    keys = [b"%d" % random.randrange(12) for _ in range(random.randint(1, 3))]
+    values = [None if random.random() < 0.4 else b"%d" % number for _ in keys]
+    batches = [encode_batch(values, 1000, keys=keys)]
+    if random.random() < 0.3:
+        producer = Producer(number + 1, 0, 0)
+        batches = [
+            encode_batch(values, 1000, keys=keys, producer=producer, is_transactional=True),
+            marker(Transaction(number + 1, 0), is_committed=random.random() < 0.5),
+        ]
+    for log in logs:
+        log.append(batches, EPOCH + number // 15)
+        sync(log)
+
+
+def test_no_deleted_key_and_no_aborted_record_comes_back_from_a_replica_that_is_compacted_otherwise() -> None:
+    options = replace(tiny(segment_bytes=600), compaction=CompactionOptions(delete_retention_ms=1))
+    outcomes = []
+    for seed in range(250):
+        random, disks = Random(seed), (disk(), disk())
+        logs = [open_log(files, options) for files in disks]
+        for number in range(30):
+            write(random, logs, number)
+            for files, log in zip(disks, logs, strict=True):
+                if random.random() < 0.12:
+                    compact(files, log, settled_below=log.log_end, now_ms=2000 + 10 * number)
+        wanted = table(logs[0])
+        info = random.choice([info for info in logs[0].segments() if info.size_bytes])
+        for _ in range(random.choice((1, 4))):
+            disks[0].flip_bit(segment_path(info.base_offset), random.randrange(8 * info.size_bytes))
+        try:
+            log = mended(disks[0], logs[0], disks[1])
+        except Unmendable:
+            outcomes.append(False)
+            continue
+        outcomes.append(True)
+        assert table(log) == wanted, seed
+        for now_ms in (9000, 9010):
+            compact(disks[0], log, settled_below=log.log_end, now_ms=now_ms)
+        assert table(log) == wanted, seed
+    assert sum(outcomes) > len(outcomes) / 2
