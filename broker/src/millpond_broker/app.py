@@ -120,13 +120,16 @@ def _raise_descriptor_limit() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
+def _descriptors_max() -> int:
+    descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return DESCRIPTORS_MAX if descriptors == resource.RLIM_INFINITY else descriptors
+
+
 def _connections_max(partitions_max: int) -> int:
     """Return how many clients may be connected. Logs need descriptors as well, and strangers must not take
     all.
     """
-    descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if descriptors == resource.RLIM_INFINITY:
-        descriptors = DESCRIPTORS_MAX
+    descriptors = _descriptors_max()
     connections = max(descriptors * 3 // 4, descriptors - FILES_OF_PARTITION * partitions_max)
     if connections < FEW_CONNECTIONS:
         event(
@@ -141,7 +144,7 @@ async def serve(config: Config, *, parent: int | None = None) -> None:
     """
     metrics = BrokerMetrics()
     syncs, disk, logs = DiskThread("syncs"), DiskThread("disk"), DiskThread("logs", LOGS_AT_ONCE)
-    files = WatchedFiles(OsFiles())
+    files = WatchedFiles(OsFiles(), _descriptors_max())
     tls = _tls_setup(config)
     setup = _cluster_setup(config, disk, files, Encryption() if tls is None else tls.peers)
     broker = assemble(

@@ -45,6 +45,9 @@ class FollowerHost(Protocol):
     def empty(self, partition: Partition, offset: int) -> None:
         """Empty the log in another thread so that it starts at the offset, then call `log_ready`."""
 
+    def cannot_write(self, partition: Partition) -> None:
+        """An operation was refused for lack of space or descriptors."""
+
     def give_up(self, partition: Partition, *, leaves: bool) -> None:
         """Ask the controller to remove this replica from the ISR and the ELR."""
 
@@ -285,6 +288,8 @@ class Following:
             self.log_failed()
             self._host.request_sync(self._partition)  # this also schedules the repair of failed logs
         else:
+            if isinstance(error, StorageFull | StorageFailed):
+                self._host.cannot_write(self._partition)
             self._interrupt()
 
     def _log_trouble(self, name: str, error: object) -> None:

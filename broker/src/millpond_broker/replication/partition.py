@@ -24,6 +24,7 @@ from millpond.wire.errors import (
     OffsetOutOfRange,
     Outcome,
     StorageFailed,
+    StorageFull,
     UnsupportedFormat,
 )
 from millpond.wire.header import Attributes
@@ -213,8 +214,18 @@ class Partition:
 
     def fail(self, error: MillpondError) -> None:
         """Take the partition out of service until its log is opened again."""
+        error = self._located(error)
         self._enter(State.OFFLINE, error)
         self._step_down(error)
+
+    def _located(self, error: MillpondError) -> MillpondError:
+        """Return an error of the disk with this broker in it, since all brokers may have the same paths."""
+        if isinstance(error, StorageFull | StorageFailed):
+            path = f"{error.path} on broker {self._host.broker_id}"
+            if isinstance(error, StorageFull):
+                return StorageFull(path=path, outcome=error.outcome)
+            return StorageFailed(path=path, reason=error.reason, outcome=error.outcome)
+        return error
 
     def close(self, error: MillpondError) -> None:
         """Close the partition permanently. The caller closes the log."""
@@ -315,10 +326,13 @@ class Partition:
         began = self._clock.monotonic()
         try:
             appended = log.append((batch,), leader.reign.leader_epoch)
-        except StorageFailed as error:
-            self.fail(error)
-            self._host.request_sync(self)  # this also schedules the repair of failed logs
-            raise
+        except (StorageFull, StorageFailed) as error:
+            if log.failure is None:
+                self._host.cannot_write(self)
+            else:
+                self.fail(error)
+                self._host.request_sync(self)  # this also schedules the repair of failed logs
+            raise self._located(error) from None
         except CorruptBatch as error:
             raise self._unreadable(error) from None
         self._latest.add(*appended, log.last_append)
@@ -438,7 +452,7 @@ class Partition:
         if self.leader is not None and (followers := self.leader.owe(high_watermark)):
             self._host.push(self, followers)
 
-    def _unreadable(self, error: StorageFailed | CorruptBatch) -> StorageFailed | CorruptBatch:
+    def _unreadable(self, error: StorageFailed | CorruptBatch) -> MillpondError:
         """Handle a damaged log: the replica resigns if there are others (rule 15), and the damaged part is
         not read. Return the error for the caller, which may retry if another replica can lead soon.
         """
@@ -447,11 +461,11 @@ class Partition:
         if log.corruption is not None:
             if self._host.corrupt(self):
                 reason = log.corruption.reason
-                return StorageFailed(path=str(log.directory), reason=reason, outcome=Outcome.NOT_WRITTEN)
+                error = StorageFailed(path=str(log.directory), reason=reason, outcome=Outcome.NOT_WRITTEN)
         elif log.failure is not None:
             self.fail(error)
             self._host.request_sync(self)
-        return error
+        return self._located(error)
 
     def _monotonic_ms(self) -> int:
         return int(self._clock.monotonic() * 1000)

@@ -88,6 +88,8 @@ class PartitionOptions:
 class PartitionHost(Protocol):
     """What a partition needs from its broker. None of these methods block."""
 
+    broker_id: int
+
     def has_lease(self) -> bool:
         """Whether this broker may act as a leader now (rule 39)."""
 
@@ -99,6 +101,9 @@ class PartitionHost(Protocol):
 
     def corrupt(self, partition: Partition) -> bool:
         """Handle a damaged log. Return whether this replica resigns because other replicas exist."""
+
+    def cannot_write(self, partition: Partition) -> None:
+        """An append was refused for lack of space or descriptors. Other replicas may have both."""
 
     def push(self, partition: Partition, followers: list[int]) -> None:
         """The partition has something to send to these followers."""

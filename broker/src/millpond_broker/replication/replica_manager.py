@@ -11,6 +11,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 from millpond.wire.errors import (
@@ -48,6 +49,7 @@ from millpond_broker.replication.cleaner import BlockingCleaning, Cleaner, Clean
 from millpond_broker.replication.disk_stalls import Stalls
 from millpond_broker.replication.follower import Following
 from millpond_broker.replication.follower_stream import StreamToLeader
+from millpond_broker.replication.full_disk import FullDisk
 from millpond_broker.replication.group_sync import Syncer
 from millpond_broker.replication.isr_requests import Requests
 from millpond_broker.replication.leader_stream import CatchUpThrottle, StreamsToFollowers
@@ -105,8 +107,13 @@ class Partitions:
         streams: PeerStreams | None,
         troubles: Troubles | None = None,
         cleaning: Cleaning | None = None,
+        lacks_descriptors: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`cleaning` does the work of compaction; by default, that takes turns with other calls of `disk`."""
+        """`cleaning` does the work of compaction; by default, that takes turns with other calls of `disk`.
+        While it `lacks_descriptors`, the broker closes the files of idle logs.
+        """
+        self.broker_id = options.broker_id
+        self._lacks_descriptors = lacks_descriptors
         self.syncer = Syncer(group_commit, syncs, clock, metrics, self._log_failed)
         self.has_lease = has_lease
         self.troubles = troubles or Troubles()
@@ -121,9 +128,9 @@ class Partitions:
         at_once, done = options.logs_at_once, self._log_task_done
         self._work = LogWork(files, directory, disk, self.syncer, done, cleaner=self.cleaner, at_once=at_once)
         self._requests = Requests(metadata, self._me, self._state_of)
-        self._stalls = Stalls(
-            self.syncer, lambda: list(self), lambda partition: self.give_up(partition, leaves=False)
-        )
+        resign = partial(self.give_up, leaves=False)
+        self._stalls = Stalls(self.syncer, lambda: list(self), resign)
+        self._full_disk = FullDisk(clock, resign, self._follow_again)
         self._repair = ReplicaRepair(
             options.broker_id,
             clock,
@@ -266,8 +273,16 @@ class Partitions:
         while True:
             await asyncio.sleep(TICK_SECONDS)
             self._stalls.tick()
+            self._full_disk.tick()
+            self._spare_descriptors()
             for partition in list(self._held.values()):
                 partition.tick()
+
+    def _spare_descriptors(self) -> None:
+        if self._lacks_descriptors():
+            for partition in self._held.values():
+                if partition.log is not None:
+                    partition.log.rest()
 
     async def serve_follower(self, stream: PeerStream) -> None:
         """Serve a stream of another broker that follows partitions led here, until it is closed."""
@@ -385,7 +400,7 @@ class Partitions:
             self._stand_by(partition, state)
         elif state.leader == me:
             self._lead(partition, partition.log, topic, state)
-        elif state.leader is not None:
+        elif state.leader is not None and not self._full_disk.is_out(partition):
             self._follow(partition, partition.log, state)
         else:
             self._stand_by(partition, state)
@@ -565,6 +580,19 @@ class Partitions:
         repair, state = self._repair, found[1]
         return repair.gives_up_as_corrupt(partition, state) or repair.resigns_to_go_on(partition, state)
 
+    def cannot_write(self, partition: Partition) -> None:
+        """Handle a replica that lacks space or descriptors: others go on without it, if they are enough."""
+        found = self._state_of(partition.key)
+        if found is not None and self.broker_id in found[1].isr:
+            self._full_disk.step_aside(partition, *found)
+
+    def _follow_again(self, partition: Partition) -> None:
+        if self._held.get(partition.key) is partition and partition.state is not State.CLOSED:
+            if partition.following is not None:
+                partition.following.resume()
+                self._stalls.meet(partition)
+            self._place_again(partition.key)
+
     def _damaged(self, partition: Partition) -> None:
         """Handle a log in which the scrubber has found damage."""
         if partition.log is not None and partition.log.failure is not None:
@@ -618,6 +646,7 @@ class Partitions:
             self._repair.reopen(partition)
         elif log is None and found is not None:
             self._repair.gives_up(partition, found[1])  # the log could not be opened
+        self._spare_descriptors()
         self._has_progressed()
 
     def _place_again(self, key: Key) -> None:

@@ -101,6 +101,8 @@ def _name(partition: TopicPartition | None) -> str:
 def _of_disk(syncer: Syncer, files: WatchedFiles) -> Iterator[Problem]:
     if (full_at := files.full_at) is not None:
         yield Problem(TroubleKind.DISK_FULL, "", f"no space left for {full_at}")
+    if (not_opened := files.not_opened) is not None:
+        yield Problem(TroubleKind.OPEN_FILES, "", f"no descriptor left for {not_opened}")
     if syncer.pending_seconds > FLUSH_STALL_SECONDS:
         yield Problem(TroubleKind.DISK_HANGS, "", f"a sync has taken more than {FLUSH_STALL_SECONDS:g} s")
 

@@ -5,6 +5,7 @@ them.
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Final, TypeVar
@@ -22,7 +23,13 @@ from millpond_broker.core.cluster.admin_requests import new_partitions, new_topi
 from millpond_broker.core.cluster.companions import companions_of, new_companion, passed_on
 from millpond_broker.core.cluster.internal_topics import check_not_internal, is_internal, topic_id_of
 from millpond_broker.core.metadata.apply import MetadataImage, TopicImage
-from millpond_broker.core.metadata.commands import Command, CreateTopic, DeleteTopic, SetTopicConfig
+from millpond_broker.core.metadata.commands import (
+    AddPartitions,
+    Command,
+    CreateTopic,
+    DeleteTopic,
+    SetTopicConfig,
+)
 from millpond_broker.core.metadata.queues import check_no_queue
 from millpond_broker.core.metadata.topic_config import TopicConfig, needs_level
 from millpond_broker.metadata.feed import Feed
@@ -33,6 +40,7 @@ from millpond_broker.replication.replica_manager import Partitions
 from millpond_broker.serving.admin_replicas import Replicas
 
 C = TypeVar("C", bound=Command)
+Placed = TypeVar("Placed", CreateTopic, AddPartitions)
 
 Admit = Callable[[MetadataImage, int, int], None]
 """Raises QuotaExceeded if there may not be this many more topics and partitions."""
@@ -56,6 +64,7 @@ class Topics:
         new_id: Callable[[], bytes],
         record_bytes_max: int,
         partitions_max: int,
+        replicas_max: int,
     ) -> None:
         self.replicas = Replicas(metadata)
         """Administers the replicas and leaders of the partitions."""
@@ -67,6 +76,8 @@ class Topics:
         self._record_bytes_max = record_bytes_max
         # The limit for all topics together: each partition costs this broker files, memory and startup time.
         self._partitions_max = partitions_max
+        # The limit for each broker, from the limit of open files of this one.
+        self._replicas_max = replicas_max
         # Held from counting the partitions until the new ones are in the image; otherwise, concurrent
         # requests could exceed the limit together.
         self._adding = asyncio.Lock()
@@ -108,6 +119,7 @@ class Topics:
                 )
             # Checked last: a repeated request must be told that the topic exists, even if there is no room.
             self._check_room(len(command.assignments))
+            self._check_files(command)
             if admit is not None:
                 admit(image, 1, len(command.assignments))
             return command
@@ -190,7 +202,9 @@ class Topics:
                 self._check_room(partitions - there)
                 if admit is not None:
                     admit(image, 0, partitions - there)
-                await self._place(lambda image: new_partitions(image, topic_id, partitions))
+                await self._place(
+                    lambda image: self._check_files(new_partitions(image, topic_id, partitions))
+                )
 
     async def _place(self, plan: Callable[[MetadataImage], C]) -> C:
         """Propose new partitions on running brokers. If the chosen brokers have all failed by the time the
@@ -281,13 +295,30 @@ class Topics:
             )
 
     def _check_room(self, added: int) -> None:
-        held = sum(len(topic.partitions) for topic in self._metadata.image.topics.values())
+        held = _partitions_of(self._metadata.image)
         if held + added > self._partitions_max:
             raise InvalidConfig(
                 key="partitions",
                 reason=f"{held} existing and {added} new partitions exceed limits.partitions_max,"
                 f" {self._partitions_max}",
             )
+
+    def _check_files(self, command: Placed) -> Placed:
+        """Refuse replicas for which a broker would lack descriptors if all were written to."""
+        image = self._metadata.image
+        if _partitions_of(image) + len(command.assignments) <= self._replicas_max:
+            return command
+        added = Counter(member for replicas in command.assignments for member in replicas)
+        states = (state for topic in image.topics.values() for state in topic.partitions)
+        held = Counter(member for state in states for member in state.replicas)
+        for broker_id, count in sorted(added.items()):
+            if held[broker_id] + count > self._replicas_max:
+                raise InvalidConfig(
+                    key="partitions",
+                    reason=f"broker {broker_id} would have {held[broker_id] + count} replicas, and the limit of"
+                    f" open files allows {self._replicas_max}; raise it (ulimit -n) for all brokers",
+                )
+        return command
 
     async def _wait_for_leaders(self, topic_id: bytes, name: str) -> tuple[TopicImage, int]:
         """Wait until every partition of the topic has a leader, and those led by this broker accept records.
@@ -312,6 +343,10 @@ class Topics:
             raise UnknownTopic(topic=name)
         check_not_internal(topic_id)
         return image.topics[topic_id]
+
+
+def _partitions_of(image: MetadataImage) -> int:
+    return sum(len(topic.partitions) for topic in image.topics.values())
 
 
 def _accept_losses(

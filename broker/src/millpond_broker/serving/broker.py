@@ -302,6 +302,7 @@ class Broker:
             streams=streams,
             troubles=self.troubles,
             cleaning=self._cleaning,
+            lacks_descriptors=self._files.is_crowded,
         )
         peer_requests.follow(metadata, controller, partitions)
         if streams is not None:
@@ -320,6 +321,7 @@ class Broker:
             new_id=self._new_id,
             record_bytes_max=options.limits.record_bytes_max,
             partitions_max=options.partitions_max,
+            replicas_max=self._files.logs_max,
         )
         self._producer_ids = ProducerIds(metadata, options.broker_id)
         self._voters = Voters(metadata, options.broker_id, streams, self._voter_role)

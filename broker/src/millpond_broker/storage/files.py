@@ -28,6 +28,8 @@ BUFFERS_PER_WRITE_MAX: Final = 1024
 """The IOV_MAX of Linux, which limits the buffers of one vectored write."""
 DISK_FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 """The error numbers of a full disk or an exhausted quota, which are temporary."""
+NO_DESCRIPTORS: Final = frozenset({errno.EMFILE, errno.ENFILE})
+"""Those of a process or a machine that has too many files open, which are temporary as well."""
 
 
 class File(Protocol):

@@ -11,7 +11,7 @@ from pathlib import Path
 from millpond.wire.errors import CorruptBatch, Outcome, StorageFailed, StorageFull
 from millpond.wire.record import TopicPartition
 from millpond_broker.storage.checkpoint import CheckpointFile
-from millpond_broker.storage.files import DISK_FULL
+from millpond_broker.storage.files import DISK_FULL, NO_DESCRIPTORS
 from millpond_broker.storage.recovery import Corruption
 from millpond_broker.storage.scan import LogDamaged
 
@@ -81,8 +81,8 @@ class Health:
 
     @contextmanager
     def safely(self) -> Iterator[None]:
-        """Translate errors. A full disk can be retried by the caller; other disk errors make the log refuse
-        changes.
+        """Translate errors. After a full disk or a lack of descriptors, the caller can retry; other errors
+        make the log refuse changes.
         """
         try:
             yield
@@ -92,4 +92,9 @@ class Health:
         except OSError as error:
             if error.errno in DISK_FULL:
                 raise StorageFull(path=str(self.directory)) from error
+            if error.errno in NO_DESCRIPTORS:
+                reason = f"{error.strerror}; raise the limit of open files (ulimit -n)"
+                raise StorageFailed(
+                    path=str(self.directory), reason=reason, outcome=Outcome.NOT_WRITTEN
+                ) from error
             raise self.fail(error) from error

@@ -119,6 +119,7 @@ class Log(LogCleaning):
             raise RecordTooLarge(size_bytes=added_bytes, limit_bytes=APPEND_BYTES_MAX)
         try:
             with self._health.safely():
+                self._segments.last.open()
                 self._checkpoint.mark_in_use()
                 if self._segments.is_due(headers, added_bytes, self.options):
                     self._roll()
@@ -430,6 +431,13 @@ class Log(LogCleaning):
                     self._save_checkpoint(clean=clean)
         finally:
             self.abandon()
+
+    def rest(self) -> None:
+        """Give back the descriptors that are not needed now. A file with unsynced bytes keeps its own, since
+        only that is sure to learn of a failed write (rule 40).
+        """
+        if self.failure is None and self.corruption is None:
+            self._segments.rest(keeps_last=self.is_dirty)
 
     def abandon(self) -> None:
         """Close the files without any mark, as a crash would."""

@@ -22,6 +22,7 @@ from millpond_broker.storage.files import (
     File,
     Files,
     check_there,
+    removed,
 )
 from millpond_broker.storage.index import OFFSET_KEY, TIME_KEY, SparseIndex
 from millpond_broker.storage.scan import CHUNK_BYTES, BadBatch, LogDamaged, StoredBatch, scan
@@ -97,6 +98,7 @@ class Segment:
         self._files = files
         self._index_interval_bytes = index_interval_bytes
         self._file: File | None = None
+        self._has_rested = False
         self._first_timestamp: int | None = None
         self._set_indexes()
 
@@ -137,9 +139,25 @@ class Segment:
     @property
     def file(self) -> File:
         """The open file of the segment."""
+        return self._file or self.open()
+
+    def open(self) -> File:
+        """Open the file unless it is open. Raises OSError; FileNotFoundError also if another file has taken
+        its place while it was resting.
+        """
         if self._file is None:
-            self._file = FailStopFile(self._files.open(self.path))
+            file = self._files.open(self.path)
+            if self._has_rested and file.size() != self.size_bytes:
+                file.close()
+                raise removed(self.path)
+            self._file, self._has_rested = FailStopFile(file), False
         return self._file
+
+    def rest(self) -> None:
+        """Close the file, of which everything is durable, until its next use."""
+        if self._file is not None:
+            self.close()
+            self._has_rested = True
 
     def sync(self) -> None:
         """Make everything written durable. Raises OSError, also if the file was removed, since a start would

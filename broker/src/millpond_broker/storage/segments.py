@@ -389,6 +389,12 @@ class Segments:
         for segment in self._list:
             self._retire(segment)
 
+    def rest(self, *, keeps_last: bool) -> None:
+        """Close files until their next use. With `keeps_last`, the one that takes appends stays open."""
+        if not self._lent:
+            for segment in self._recently_read if keeps_last else (*self._recently_read, self.last):
+                segment.rest()
+
     def close(self) -> None:
         """Close all files."""
         for segment in self._list:

@@ -1,38 +1,61 @@
-"""A file layer that notices when the disk is full.
+"""A file layer that notices when the disk is full, and when descriptors run short.
 
-All writes of a broker pass through it, so it notices a full disk whether records, metadata or other files are
+All files of a broker pass through it, so it notices both whether records, metadata or other files are
 written.
 """
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from millpond_broker.storage.files import DISK_FULL, Buffer, File, Files, FileSystem, Lock
+from millpond_broker.storage.files import DISK_FULL, NO_DESCRIPTORS, Buffer, File, Files, FileSystem, Lock
 
 FREE_BYTES_MIN: Final = 16 << 20
 """The free space at which a full disk counts as usable again: room for several of the largest batches. With a
 lower value, the state could change back and forth."""
+OTHER_DESCRIPTORS_MIN: Final = 64
+"""What a broker needs beside those of its logs: for its ports, other brokers, metadata and a few clients."""
 
 
 class WatchedFiles:
     """Implements `Files` and remembers whether the disk was full. Thread-safe."""
 
-    def __init__(self, files: Files) -> None:
+    def __init__(self, files: Files, descriptors_max: int = sys.maxsize) -> None:
+        """`descriptors_max` is the limit of open files of this process."""
         self._files = files
+        self.descriptors_max = descriptors_max
+        self.open_files: set[int] = set()
+        """The ids of the files that are open."""
+        self.not_opened: Path | None = None
+        """The file that could not be opened for lack of descriptors, or None."""
         self.full_at: Path | None = None
         """The file that could not be written because the disk is full, or None."""
         self.free: int | None = None
         """The free space in bytes when it was looked at last."""
 
+    @property
+    def logs_max(self) -> int:
+        """How many logs can be written at the same time, each of which then needs one descriptor."""
+        return self.descriptors_max - max(OTHER_DESCRIPTORS_MIN, self.descriptors_max // 8)
+
+    def is_crowded(self) -> bool:
+        """Whether files have more than their share of the descriptors, so that idle logs should close theirs.
+        Clients may take three quarters.
+        """
+        return self.not_opened is not None or len(self.open_files) > self.descriptors_max // 4
+
     def look(self, path: Path) -> None:
-        """Check how much space there is: a disk that was full may have some again. `path` is any existing
-        path on it.
+        """Check how much space there is: a disk that was full may have some again, and so may there be
+        descriptors. `path` is any existing directory on the disk.
         """
         try:
+            if self.not_opened is not None:
+                self._files.list(path)  # which takes a descriptor
+                self.not_opened = None
             self.free = self._files.free_bytes(path)
         except OSError:
             return  # another problem of the disk, which the next write reports
@@ -41,12 +64,14 @@ class WatchedFiles:
 
     @contextmanager
     def noticing(self, path: Path) -> Iterator[None]:
-        """Remember an error that means that the disk is full, and raise it again."""
+        """Remember an error that means that the disk is full or descriptors lack, and raise it again."""
         try:
             yield
         except OSError as error:
             if error.errno in DISK_FULL:
                 self.full_at = path
+            elif error.errno in NO_DESCRIPTORS:
+                self.not_opened = path
             raise
 
     def open(self, path: Path, *, create: bool = False) -> File:
@@ -107,7 +132,11 @@ class _WatchedFile:
         self.size = file.size
         self.device = file.device
         self.is_at = file.is_at
-        self.close = file.close
+        files.open_files.add(id(self))
+
+    def close(self) -> None:
+        self._files.open_files.discard(id(self))
+        self._file.close()
 
     def write_at(self, position: int, buffers: Sequence[Buffer]) -> int:
         try:

@@ -21,6 +21,7 @@ class TroubleKind(enum.StrEnum):
     """
 
     DISK_FULL = "disk_full"
+    OPEN_FILES = "open_files"
     DISK_HANGS = "disk_hangs"
     LOG_FAILED = "log_failed"
     LOG_DAMAGED = "log_damaged"
@@ -51,6 +52,7 @@ class Trouble(NamedTuple):
 _SAYS: Final[Mapping[TroubleKind, str]] = MappingProxyType(
     {
         TroubleKind.DISK_FULL: "the disk is full, so no records are accepted",
+        TroubleKind.OPEN_FILES: "the limit of open files is reached",
         TroubleKind.DISK_HANGS: "the disk does not finish writing",
         TroubleKind.LOG_FAILED: "the disk failed",
         TroubleKind.LOG_DAMAGED: "the log is damaged",

@@ -1,0 +1,60 @@
+"""Takes replicas that cannot write out of the way of those that can (rule 40).
+
+A replica that lacks space or descriptors resigns if it leads, and leaves the ISR at once if it follows,
+provided that enough others are in sync to go on without it. Then it stays out for a while. Otherwise it would
+be in sync again, and the preferred leader, before the next record shows that it is not. Afterwards it follows
+like any replica that lags: it trims its log with the leader, and joins the ISR when it has caught up.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Final
+
+from millpond_broker.core.metadata.apply import PartitionImage, TopicImage
+from millpond_broker.observe.logs import event
+from millpond_broker.replication.partition import Partition
+from millpond_broker.system import Clock
+
+_log: Final = logging.getLogger(__name__)
+
+OUT_SECONDS: Final = 3.0
+"""How long such a replica stays out: longer than producers wait before they send again."""
+
+
+class FullDisk:
+    """Call `tick` several times a second. `follow_again` is called for each replica whose time is over."""
+
+    def __init__(
+        self, clock: Clock, resign: Callable[[Partition], None], follow_again: Callable[[Partition], None]
+    ) -> None:
+        self._clock = clock
+        self._resign = resign
+        self._follow_again = follow_again
+        self._out_until: dict[Partition, float] = {}  # at most the partitions of this broker
+
+    def step_aside(self, partition: Partition, topic: TopicImage, state: PartitionImage) -> None:
+        """A member of the ISR could not write. If the others are too few to accept records, it stays: clients
+        then learn the true cause, and it can still be read and trimmed.
+        """
+        if len(state.isr) <= topic.min_insync_of(len(state.replicas)):
+            return
+        if partition not in self._out_until:
+            event(_log, logging.WARNING, "stepped_aside", log=str(partition.name))
+        self._out_until[partition] = self._clock.monotonic() + OUT_SECONDS
+        if partition.following is not None:
+            partition.following.withdraw()
+        else:
+            self._resign(partition)
+
+    def is_out(self, partition: Partition) -> bool:
+        """Whether the replica must not follow now."""
+        return partition in self._out_until
+
+    def tick(self) -> None:
+        """Let the replicas follow again whose time is over."""
+        now = self._clock.monotonic()
+        for partition in [at for at, until in self._out_until.items() if until <= now]:
+            del self._out_until[partition]
+            self._follow_again(partition)
