@@ -60,6 +60,8 @@ class SimFiles:
         whole_system_sync: bool = True,
     ) -> None:
         self.capacity_bytes = capacity_bytes
+        self.lacked_room: set[Path] = set()
+        """The files that could not be written, or only in part, for lack of room."""
         self.operations = 0
         self.all_written_ms = 0
         self._random = random
@@ -294,6 +296,8 @@ class SimFiles:
         growth = position + len(data) - len(pages.cached)
         missing = 0 if self.capacity_bytes is None else growth - self._room()
         fitting = len(data) - missing if growth > 0 < missing else len(data)
+        if fitting < len(data):
+            self.lacked_room.add(path)
         if fitting <= 0:
             raise _error(errno.ENOSPC, path)
         pages.write(position, data[:fitting])

@@ -91,12 +91,12 @@ class Channel:
         return call
 
     def stream_stream(self, path: str, **codec: Any) -> Callable[..., Call]:
-        return lambda metadata: self._call(path, codec, None)
+        return lambda metadata, timeout=None: self._call(path, codec, timeout)
 
     def unary_stream(self, path: str, **codec: Any) -> Callable[..., Call]:
-        def call(request: Any, *, metadata: Any) -> Call:
+        def call(request: Any, *, metadata: Any, timeout: float | None = None) -> Call:
             del metadata
-            return self._call(path, codec, None, request)
+            return self._call(path, codec, timeout, request)
 
         return call
 

@@ -6,6 +6,7 @@ it; the same seed is clean without it.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -20,8 +21,9 @@ from millpond_broker.core.replication import follower, follower_progress, leader
 from millpond_broker.core.replication import isr as in_sync
 from millpond_broker.core.replication.messages import Acknowledgement, Serving
 from millpond_broker.core.storage import producer_state
-from millpond_broker.replication import partition, replica_manager
+from millpond_broker.replication import full_disk, mender, partition, replica_manager, scrubber
 from millpond_broker.storage import group_commit, missing
+from tests.sim.cluster.disks import ROT, STAYS_FULL
 from tests.sim.cluster.nemesis import Mix
 from tests.sim.cluster.run import Plan, Report, Run, run
 
@@ -293,6 +295,35 @@ MUTANTS: Final = (
         _eligible_for_ever,
         ("isr-reaches-hw", "leader-completeness", "maximal-isr"),
         found_by=3,
+    ),
+    Mutant(
+        "a damaged replica is not mended, but copies the leader's log (rule 50)",
+        mender.Mender,
+        "takes",
+        lambda *_, can_copy: False,
+        ("stuck",),
+        found_by=0,
+        kinds=(ROT,),
+        seconds=4.0,
+    ),
+    Mutant(
+        "nobody reads old segments (rule 50)",
+        scrubber.Scrubber,
+        "_scrub",
+        lambda *_: asyncio.sleep(0),
+        ("stuck",),
+        found_by=0,
+        kinds=(ROT,),
+        seconds=4.0,
+    ),
+    Mutant(
+        "a replica without room keeps its place (rule 40)",
+        full_disk.FullDisk,
+        "step_aside",
+        lambda *_: None,
+        ("held-up",),
+        found_by=0,
+        kinds=(STAYS_FULL,),
     ),
     Mutant(
         "a damaged replica gives up its bytes before its seat (rule 15)",

@@ -15,6 +15,7 @@ from millpond_broker.core.metadata.commands import AlterPartitions
 from millpond_broker.peers.port import Purpose
 from millpond_broker.storage.directory import remove_log
 from millpond_broker.storage.log import Log
+from tests.sim.cluster.disks import ROT, STAYS_FULL, Disks
 from tests.sim.cluster.metadata import Ambush
 from tests.sim.cluster.process import BrokerHost
 from tests.sim.cluster.topics import CHANGES
@@ -46,15 +47,17 @@ OTHERS: Final = (
     "slow disk",
     "sync fails",
     "sync hangs",
+    STAYS_FULL,
     "read fails",
     "disk full",
     "clock",
     "client dies",
 )
-BAD_DISKS: Final = ("flip", "truncate", "remove")
+OF_ONE_REPLICA: Final = ("flip", "truncate", "remove")
 """They spoil what was synced. Of each partition only one replica is ever struck, its victim: what is below
 the high watermark is on another one at least, since a minimum of two is in sync: nothing may be lost to them.
 """
+BAD_DISKS: Final = (*OF_ONE_REPLICA, ROT)
 TAKE_UNSYNCED: Final = ("power", "power all", "crash inside", "sync fails", *BAD_DISKS)
 """Those that may take bytes that were not synced, which flush=interval has not promised to keep."""
 CYCLE_SECONDS: Final = 6.0
@@ -100,6 +103,7 @@ class Nemesis:
         self._is_over = False
         # Logs of which files are removed before their broker starts again.
         self._doomed: dict[BrokerHost, Path] = {}
+        self._disks = Disks(world, mix.kinds, shares=not set(mix.kinds).isdisjoint(OF_ONE_REPLICA))
         self._actions: dict[str, Callable[[BrokerHost], None]] = {
             "partition": lambda host: self._cut_off(host, both=True),
             "isolate leader": lambda host: self._cut_off(self._a_leader() or host, both=True),
@@ -120,6 +124,8 @@ class Nemesis:
             "slow disk": self._slow_disk,
             "sync fails": self._sync_fails,
             "disk full": self._disk_full,
+            STAYS_FULL: self._disks.fill,
+            ROT: lambda _host: self._disks.rot(),
             "sync hangs": self._sync_hangs,
             "read fails": self._read_fails,
             "rolling": lambda _host: self._roll(sorted(world.hosts)),
@@ -421,6 +427,7 @@ class Nemesis:
             for partition in partitions or ()
             if partition.log is not None
             and self._victim(partition.key) == host.broker_id
+            and not self._disks.may_rot(partition.key)
             and host.disk.exists(partition.log.directory)
         ]
 

@@ -23,6 +23,7 @@ from millpond_broker.metadata.member_log import MemberLog, MemberOptions, VoterL
 from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.serving.broker import LOGS_AT_ONCE, ROLE, Broker
 from millpond_broker.storage.directory import DataDirectory
+from millpond_broker.storage.space import WatchedFiles
 from tests.sim.cluster.calls import CALL, Seen, client_address_of, methods_of, serve_calls, unseen
 from tests.sim.cluster.metadata_log import SimMetadataLog
 from tests.sim.cluster.peers import SimPeerStreams, address_of
@@ -38,10 +39,17 @@ ACKS: Final = {produce_pb2.ACKS_ALL: Acks.ALL, produce_pb2.ACKS_LEADER: Acks.LEA
 DATA_DIR: Final = Path("/data")
 REAP_SECONDS: Final = 1.0
 """After a death: what is left of its tasks is cancelled once more."""
+CROWDED_EVERY: Final = 7
+"""In one world of so many, brokers are short of descriptors, so that idle logs close their files."""
+
+
+class _Crowded(WatchedFiles):
+    def is_crowded(self) -> bool:
+        return True
 
 
 @cache
-def config_of(broker_id: int) -> Config:
+def config_of(broker_id: int, scrub_pause_ms: int | None) -> Config:
     """Bounds are to be met, and so some are smaller than a file could set them."""
     usual = load(None, {}, {"broker.id": str(broker_id), "broker.data_dir": str(DATA_DIR)})
     return replace(
@@ -55,6 +63,7 @@ def config_of(broker_id: int) -> Config:
             streams_max=1000,
             partitions_max=200,
             upkeep_ms=500,
+            scrub_pause_ms=scrub_pause_ms or usual.limits.scrub_pause_ms,
             stop_timeout_ms=3000,
         ),
     )
@@ -114,8 +123,8 @@ class BrokerHost:
             return await self._open_subscribed(directory, files, streams, disk)
 
         broker = self.broker = assemble(
-            config_of(self.broker_id),
-            files,
+            config_of(self.broker_id, world.scrub_pause_ms),
+            _Crowded(files) if world.seed % CROWDED_EVERY == 1 else files,
             syncs=SimBlocking(loop, owner, random, self.speed),
             disk=disk,
             logs=SimBlocking(loop, owner, random, self.speed, threads=LOGS_AT_ONCE),

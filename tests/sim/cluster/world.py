@@ -72,6 +72,10 @@ class World:
         """Called after each round of callbacks; may raise Anomaly."""
         self.may_be_logged: Callable[[str], bool] = lambda _message: False
         """Whether the SDK has a reason to log this as an error."""
+        self.scrub_pause_ms: int | None = None
+        """Between two rounds of the scrubbers of brokers that start from now on; None for the usual."""
+        self.is_mended: Callable[[], bool] = lambda: True
+        """Whether all damage is gone that the brokers have to find by themselves."""
         self.network = Network(loop, Random(f"network {seed}"), self.note)
         if seed % CODECS_EVERY == 0:
             self.network.passed = through_codecs
@@ -129,17 +133,20 @@ class World:
         return all(host.is_ready for host in self._machines)
 
     def is_whole(self) -> bool:
-        """Every broker is unfenced, and every replica in sync."""
+        """Every broker is unfenced, and every replica in sync and mended."""
         if not self.is_ready():
             return False
         if any(broker.state is not BrokerState.RUNNING for broker in self.image.brokers.values()):
             return False
-        return all(
-            state.leader is not None
-            and len(state.isr) == len(state.replicas)
-            and not (state.adding or state.removing)
-            for topic in self.image.topics.values()
-            for state in topic.partitions
+        return (
+            all(
+                state.leader is not None
+                and len(state.isr) == len(state.replicas)
+                and not (state.adding or state.removing)
+                for topic in self.image.topics.values()
+                for state in topic.partitions
+            )
+            and self.is_mended()
         )
 
     def look(self) -> None:
