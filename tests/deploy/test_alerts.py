@@ -22,8 +22,8 @@ MINUTES: Final = 80
 BUCKETS: Final = ("0.001", "0.25", "0.5", "1.0", "+Inf")
 
 TROUBLES: Final = (
-    "disk_full disk_hangs log_failed log_damaged records_lost address_unreachable certificate".split()
-)
+    "disk_full open_files disk_hangs log_failed log_damaged records_lost address_unreachable certificate"
+).split()
 QUEUE: Final = 'topic="emails",group="mailers"'
 BY_BROKER: Final = {
     "up": "1",

@@ -88,10 +88,10 @@ async def cold(load: Load) -> None:
 
 
 @pytest.mark.parametrize("controls", [False, True], ids=["leader", "leader-and-controller"])
-async def test_a_leader_without_room_refuses_writes_until_there_is_some(
+async def test_a_leader_without_room_refuses_a_write_and_hands_over(
     three: FaultyCluster, client: Client, topic: str, *, controls: bool
 ) -> None:
-    """Rule 40: retriable, and nothing of it is written. What others lead goes on without it."""
+    """Rule 40: retriable, and nothing of it is written. Then all partitions go on without it."""
     needs_a_small_disk(three)
     load = Load(topic, range(3), value_bytes=VALUE_BYTES, pause_s=PAUSE_S)
     async with Reading(client, topic) as reading, load.running(client):
@@ -108,7 +108,8 @@ async def test_a_leader_without_room_refuses_writes_until_there_is_some(
                 assert answer.retriable
                 assert isinstance(answer, StorageFull), str(answer)
                 assert answer.outcome is Outcome.NOT_WRITTEN
-            await load.progress(*{0, 1, 2} - {partition}, timeout=LAG_S + AGAIN_S)
+                assert f"on broker {leader}" in str(answer)
+            await load.progress(timeout=LAG_S + AGAIN_S)
             assert (await client.admin.describe_topic(topic)).partitions
         finally:
             ballast.unlink()

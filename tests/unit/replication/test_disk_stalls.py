@@ -129,6 +129,7 @@ async def trimming(cluster: Brokers, node: Node) -> Topics:
         new_id=lambda: b"",
         record_bytes_max=1 << 20,
         partitions_max=10,
+        replicas_max=10,
     )
 
 

@@ -315,8 +315,8 @@ class Topics:
             if held[broker_id] + count > self._replicas_max:
                 raise InvalidConfig(
                     key="partitions",
-                    reason=f"broker {broker_id} would have {held[broker_id] + count} replicas, and the limit of"
-                    f" open files allows {self._replicas_max}; raise it (ulimit -n) for all brokers",
+                    reason=f"broker {broker_id} would have {held[broker_id] + count} replicas, and the limit"
+                    f" of open files allows {self._replicas_max}; raise it (ulimit -n) for all brokers",
                 )
         return command
 

@@ -363,9 +363,10 @@ _TOLD: Final = {
         "with a full disk",
         "free space, or let topics keep less (millpond topic alter TOPIC --config retention_ms=MS{b})",
     ),
+    "open_files": ("out of file descriptors", "raise the limit of open files (ulimit -n), and restart it"),
     "disk_hangs": ("whose disk does not finish writing", "check the disk and the system log of that machine"),
-    "log_failed": ("whose disk failed", 'see "When a disk fails" in the manual on operations'),
-    "log_damaged": ("with a damaged log", 'see "When a disk fails" in the manual on operations'),
+    "log_failed": ("whose disk failed", 'see "When a disk fails" in the manual on disks'),
+    "log_damaged": ("with a damaged log", 'see "When a disk fails" in the manual on disks'),
     "records_lost": (
         "that lost records",
         "when that is dealt with, clear it: millpond topic trim TOPIC --partition N --before OFFSET{b}",
