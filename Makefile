@@ -135,7 +135,8 @@ sim-cluster: $(VENV)/.installed-dev ## likewise of replication, judged on the wi
 failover: $(VENV)/.installed-dev ## KILLS=n times SIGKILL of a leader: until the next acknowledged write, and is all read; to tests/proofs.txt
 	$(BIN)/python -m tests.bench.failover --kills $(KILLS)
 
-deploy-check: $(VENV)/.installed-dev .tools/.installed ## the Helm chart and the alerts, by the programs that read them
+deploy-check: $(VENV)/.installed-dev .tools/.installed ## the Helm chart and the alerts, by the programs that read them; upgrades and drains on Kubernetes' control plane
+	@$(MAKE) --no-print-directory .tools/.kubernetes || echo "NOT TESTED on Kubernetes' control plane: etcd and its servers cannot be had here"
 	PATH="$(CURDIR)/.tools/bin:$$PATH" $(BIN)/python -m pytest --quiet tests/deploy
 
 kafka-check: $(VENV)/.installed-dev .kafka/.installed .kafka/kcat/.installed ## Kafka's own tools, Kafka Connect and kcat against the Kafka gateway: needs Java 17 and Maven
@@ -234,6 +235,16 @@ $(VENV)/.installed-test: $(VENV)/.created pyproject.toml
 	@command -v helm >/dev/null || ln -sf ../conda/bin/helm .tools/bin/helm
 	@command -v promtool >/dev/null || { cd .tools && apt-get download prometheus && dpkg -x prometheus_*.deb debian && \
 		ln -sf ../debian/usr/bin/promtool ../debian/usr/bin/prometheus bin; }
+	@touch $@
+
+# Kubernetes' control plane, which needs no nodes: this machine's own, or else that of conda-forge.
+CONTROL_PLANE := etcd kube-apiserver kube-controller-manager
+.tools/.kubernetes:
+	@mkdir -p .tools/bin
+	@for program in $(CONTROL_PLANE); do command -v $$program >/dev/null && continue; \
+		[ -x .tools/kubernetes/bin/$$program ] || micromamba create --yes --quiet --prefix '$(CURDIR)/.tools/kubernetes' \
+			--channel conda-forge etcd kubernetes-server || exit 1; \
+		ln -sf ../kubernetes/bin/$$program .tools/bin/$$program; done
 	@touch $@
 
 .peers/.nats:

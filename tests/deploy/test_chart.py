@@ -13,11 +13,13 @@ import kubernetes_validate
 import pytest
 import yaml
 
+from millpond.cli.commands import gateway
+
 CHART = Path(__file__).parents[2] / "deploy" / "helm" / "millpond"
 VERSIONS = ("1.28", "1.33")
 """The oldest that the chart allows, and a later one."""
-OF_PROMETHEUS = "monitoring.coreos.com/v1"
-"""Kinds that its operator defines, which the API's schemas do not have."""
+OF_OPERATORS = ("monitoring.coreos.com/v1", "cert-manager.io/v1")
+"""Kinds that operators define, which the API's schemas do not have."""
 SECRET = {"clusterSecret": "s"}
 EVERYTHING: dict[str, Any] = {
     **SECRET,
@@ -33,9 +35,12 @@ EVERYTHING: dict[str, Any] = {
         "tolerations": [{"key": "log", "operator": "Exists"}],
         "podAnnotations": {"a": "b"},
         "priorityClassName": "high",
+        "rack": "topology.kubernetes.io/zone",
     },
     "imagePullSecrets": [{"name": "registry"}],
-    "tls": {"secretName": "certificates"},
+    "tls": {"secretName": "certificates", "issuerRef": {"name": "ours"}, "extraNames": ["mqtt.example"]},
+    "mqtt": {"enabled": True, "service": {"type": "LoadBalancer"}},
+    "kafka": {"enabled": True, "tokenSecret": "token"},
     "security": {"required": True, "administrators": ["ann", "bob"]},
     "monitoring": {"serviceMonitor": True, "rules": True, "dashboard": True, "labels": {"release": "p"}},
 }
@@ -69,7 +74,7 @@ def test_everything_that_it_makes_is_valid(tmp_path: Path, values: dict[str, Any
     found = rendered(tmp_path, values)
     assert ("StatefulSet", "log-millpond") in found
     for each in found.values():
-        if each["apiVersion"] != OF_PROMETHEUS:
+        if each["apiVersion"] not in OF_OPERATORS:
             kubernetes_validate.validate(each, version, strict=True)
 
 
@@ -118,6 +123,9 @@ def test_an_upgrade_without_a_change_restarts_nothing(tmp_path: Path) -> None:
         ({}, "clusterSecret"),
         ({**SECRET, "broker": {"replica": 5}}, "replica"),
         ({**SECRET, "broker": {"replicas": 1}}, "the cluster would never start"),
+        ({**SECRET, "tls": {"issuerRef": {"name": "ours"}}}, "needs tls.secretName"),
+        ({**SECRET, "kafka": {"enabled": True}, "security": {"required": True}}, "kafka.tokenSecret"),
+        ({**SECRET, "broker": {"rack": "zone", "config": {"broker": {"rack": "a"}}}}, "the same rack"),
     ],
 )
 def test_values_that_cannot_work_are_refused(tmp_path: Path, values: dict[str, Any], why: str) -> None:
@@ -145,3 +153,35 @@ def test_names_and_tags_of_digits_stay_text(tmp_path: Path) -> None:
         kubernetes_validate.validate(each, VERSIONS[-1], strict=True)
     (container,) = found["StatefulSet", "log"]["spec"]["template"]["spec"]["containers"]
     assert container["image"] == "millpond:3108617"
+
+
+def test_with_tls_every_gateway_serves_it_under_a_name_of_the_certificate(tmp_path: Path) -> None:
+    found = rendered(tmp_path, EVERYTHING, release="millpond")
+    names = found["Certificate", "millpond"]["spec"]["dnsNames"]
+    for name in ("tls.crt", "tls.key"):
+        (tmp_path / name).touch()
+    for kind, name, protocol in (
+        ("Deployment", "gateway", "http"),
+        ("Deployment", "mqtt", "mqtt"),
+        ("StatefulSet", "kafka", "kafka"),
+    ):
+        pod = found[kind, f"millpond-{name}"]["spec"]["template"]["spec"]
+        (container,) = pod["containers"]
+        arguments = [each.replace("/run/millpond/tls", str(tmp_path)) for each in container["args"][1:]]
+        gateway.command.make_context("gateway", list(arguments))  # raises for what the command does not take
+        given = dict(each.split("=") for each in arguments if "=" in each)
+        assert given[f"--{protocol}-certificate"] == str(tmp_path / "tls.crt")
+        assert given[f"--{protocol}-key"] == str(tmp_path / "tls.key")
+        assert pod["volumes"][0]["secret"] == {"secretName": "certificates", "defaultMode": 0o400}
+        assert container["readinessProbe"].get("httpGet", {"scheme": "HTTPS"})["scheme"] == "HTTPS"
+        assert f"millpond-{name}.shop.svc.cluster.local" in names
+    told = environment(found["StatefulSet", "millpond"])
+    for address in (
+        given["--kafka-advertise"],
+        told["MILLPOND_BROKER__ADVERTISE"],
+        told["MILLPOND_BOOTSTRAP"],
+    ):
+        assert address.replace("$(POD_NAME)", "*").partition(":")[0] in names
+    manual = (CHART.parents[2] / "docs" / "kubernetes.md").read_text(encoding="utf-8")
+    in_manual = set(re.findall(r"\b(millpond[\w.-]*):\d{4}\b", manual))
+    assert {"millpond", "millpond-gateway"} <= in_manual <= set(names)

@@ -26,6 +26,7 @@ from millpond.wire.errors import InvalidConfig, MillpondError
 from millpond_broker.cluster.own_address import watch_own_address
 from millpond_broker.config import Config, load
 from millpond_broker.config_address import Address
+from millpond_broker.core.cluster.rollout import Rollout
 from millpond_broker.core.storage.batch_checks import AdmissionLimits
 from millpond_broker.metadata.log import MetadataLogFailed
 from millpond_broker.observe.http import HttpServer, Routes
@@ -176,7 +177,7 @@ async def serve(config: Config, *, parent: int | None = None) -> None:
         port = await server.start()
         _tell_exposure(config)
         cleanup.push_async_callback(server.stop, 0)
-        http = HttpServer(_routes(broker, metrics), config.http.listen)
+        http = HttpServer(_routes(broker, metrics, Rollout(config.broker.id)), config.http.listen)
         http_address = await http.start()
         cleanup.push_async_callback(http.stop)
         stopping = _stop_on_signals()
@@ -286,16 +287,23 @@ def _broker_options(config: Config) -> BrokerOptions:
     )
 
 
-def _routes(broker: Broker, metrics: BrokerMetrics) -> Routes:
+def _routes(broker: Broker, metrics: BrokerMetrics, rollout: Rollout) -> Routes:
     def healthz() -> tuple[int, str, bytes]:
         return 200, "text/plain", b"alive\n"
 
-    def readyz() -> tuple[int, str, bytes]:
+    def readyz(*, in_sync: bool = False) -> tuple[int, str, bytes]:
         is_ready, how = broker.readiness()
+        if in_sync and is_ready and (why_wait := rollout.why_wait(broker.metadata())) is not None:
+            is_ready, how = False, why_wait
         lines = (how, *(trouble.text for trouble in broker.troubles.current))
         return 200 if is_ready else 503, "text/plain", "".join(f"{line}\n" for line in lines).encode()
 
-    return {"/metrics": lambda: render(metrics), "/healthz": healthz, "/readyz": readyz}
+    return {
+        "/metrics": lambda: render(metrics),
+        "/healthz": healthz,
+        "/readyz": readyz,
+        "/readyz?in_sync": lambda: readyz(in_sync=True),
+    }
 
 
 async def _tell_readiness(broker: Broker, server: RpcServer) -> None:

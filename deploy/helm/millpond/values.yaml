@@ -34,14 +34,23 @@ broker:
   tolerations: []
   podAnnotations: {}
   priorityClassName: ""
-  # After a broker is ready, how long an update waits until it restarts the next one, so that replicas catch up.
-  settleSeconds: 30
+  # The label of nodes whose value is a broker's rack, such as topology.kubernetes.io/zone. The replicas of a partition
+  # are then put in different racks. With it, the chart makes a ClusterRole that may read nodes.
+  rack: ""
+  # The least time from the start of a broker until its pod is ready, and an upgrade or a drain takes the next one. They
+  # also wait until its replicas have caught up, however long that takes.
+  settleSeconds: 10
+  # With OnDelete an upgrade restarts nothing: a broker gets the change when you delete its pod.
+  updateStrategy: RollingUpdate
 
-# Encryption. The Secret has the keys tls.crt, tls.key and ca.crt, as cert-manager makes them. Its certificate needs
-# these names: *.NAME-brokers.NAMESPACE.svc.cluster.local and NAME.NAMESPACE.svc.cluster.local. NAME is that of the
-# StatefulSet: "millpond" for a release of that name, else "RELEASE-millpond".
+# Encryption, for brokers and all gateways.
 tls:
+  # A Secret with the keys tls.crt, tls.key and ca.crt. docs/kubernetes.md has the names that its certificate needs.
   secretName: ""
+  # Have cert-manager make that Secret, with all the names: {name: my-authority, kind: ClusterIssuer}.
+  issuerRef: {}
+  # Further names, such as that of a load balancer.
+  extraNames: []
 
 # Whether callers have to show a token. Each broker has the first one in /var/lib/millpond/admin-token.
 security:
@@ -58,6 +67,34 @@ gateway:
   service:
     type: ClusterIP
     annotations: {}
+  nodeSelector: {}
+  tolerations: []
+  podAnnotations: {}
+
+# MQTT, on port 1883, or 8883 with TLS. Clients show their own passwords or tokens.
+mqtt:
+  enabled: false
+  replicas: 2
+  resources:
+    requests: {cpu: 100m, memory: 128Mi}
+    limits: {memory: 512Mi}
+  service:
+    type: ClusterIP
+    annotations: {}
+  nodeSelector: {}
+  tolerations: []
+  podAnnotations: {}
+
+# Kafka's protocol, on port 9092, for clients within Kubernetes.
+kafka:
+  enabled: false
+  replicas: 2
+  # With security.required, several gateways need a token to find each other: a Secret with the key `token`, of a
+  # principal that may administer 'topic:kafka.*' and nothing else. Clients that do not sign in have its rights.
+  tokenSecret: ""
+  resources:
+    requests: {cpu: 250m, memory: 256Mi}
+    limits: {memory: 1Gi}
   nodeSelector: {}
   tolerations: []
   podAnnotations: {}

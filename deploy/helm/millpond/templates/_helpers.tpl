@@ -49,6 +49,49 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- join "," $voters }}
 {{- end }}
 
+{{- /*
+Refuses an upgrade that would stop a broker while another one is not ready: Kubernetes stops the last broker at once,
+whatever the others do. If none is ready, there is nothing to protect. Without a cluster (`helm template`), it sees nothing.
+*/ -}}
+{{- define "millpond.checkNoneDown" -}}
+{{- $root := first . }}
+{{- $name := include "millpond.fullname" $root }}
+{{- $running := lookup "apps/v1" "StatefulSet" $root.Release.Namespace $name }}
+{{- if and $running (ne (last .) (dig "metadata" "annotations" "millpond/rollout" "" $running)) }}
+{{- $ready := 0 }}
+{{- $down := list }}
+{{- range $number := untilStep 1 (int (add1 (min $running.spec.replicas $root.Values.broker.replicas))) 1 }}
+{{- $pod := lookup "v1" "Pod" $root.Release.Namespace (printf "%s-%d" $name $number) }}
+{{- $isReady := false }}
+{{- range dig "status" "conditions" list $pod }}
+{{- if and (eq .type "Ready") (eq .status "True") (not $pod.metadata.deletionTimestamp) }}
+{{- $isReady = true }}
+{{- end }}
+{{- end }}
+{{- if $isReady }}
+{{- $ready = add1 $ready }}
+{{- else if lt $number (int $root.Values.broker.replicas) }}
+{{- $down = append $down (printf "%s-%d" $name $number) }}
+{{- end }}
+{{- end }}
+{{- if and $ready $down }}
+{{- fail (printf "not ready: %s. This upgrade would stop another broker. Wait, or set broker.updateStrategy=OnDelete and delete pods yourself" (join ", " $down)) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- /* Every name by which brokers and gateways are reached, with commas. */ -}}
+{{- define "millpond.certificateNames" -}}
+{{- $name := include "millpond.fullname" . }}
+{{- $namespace := .Release.Namespace }}
+{{- $names := list }}
+{{- range $service := list $name (print $name "-gateway") (print $name "-mqtt") (print $name "-kafka") }}
+{{- $names = concat $names (list $service (print $service "." $namespace) (print $service "." $namespace ".svc") (print $service "." $namespace ".svc." $.Values.clusterDomain)) }}
+{{- end }}
+{{- $ofPods := list (print "*." (include "millpond.domain" .)) (print "*." $name "-kafka." $namespace ".svc." .Values.clusterDomain) }}
+{{- concat $names $ofPods (list "localhost") (.Values.tls.extraNames | default list) | join "," }}
+{{- end }}
+
 {{- define "millpond.job" -}}
 {{ .Values.monitoring.job | default (include "millpond.fullname" .) }}
 {{- end }}

@@ -1,36 +1,56 @@
-{{- if .Values.gateway.enabled }}
+{{- /*
+The gateways for HTTP, MQTT and Kafka's protocol, each with the values below its `component`. Clients of Kafka connect to
+every gateway by its own name, so those are a StatefulSet.
+*/ -}}
+{{- $tls := .Values.tls.secretName }}
+{{- range $each := list (list "gateway" "http" 7075) (list "mqtt" "mqtt" (ternary 1883 8883 (empty $tls))) (list "kafka" "kafka" 9092) }}
+{{- $component := index $each 0 }}
+{{- $protocol := index $each 1 }}
+{{- $port := index $each 2 }}
+{{- $its := get $.Values $component | default dict }}
+{{- $name := printf "%s-%s" (include "millpond.fullname" $) $component }}
+{{- $isKafka := eq $protocol "kafka" }}
+{{- if $its.enabled }}
+{{- if and $isKafka $.Values.security.required (gt (int $its.replicas) 1) (not $its.tokenSecret) }}
+{{- fail "kafka.tokenSecret is missing: with security.required, several Kafka gateways need a token to find each other" }}
+{{- end }}
+---
 apiVersion: apps/v1
-kind: Deployment
+kind: {{ ternary "StatefulSet" "Deployment" $isKafka }}
 metadata:
-  name: {{ include "millpond.fullname" . }}-gateway
+  name: {{ $name }}
   labels:
-    {{- include "millpond.labels" . | nindent 4 }}
-    app.kubernetes.io/component: gateway
+    {{- include "millpond.labels" $ | nindent 4 }}
+    app.kubernetes.io/component: {{ $component }}
 spec:
-  replicas: {{ .Values.gateway.replicas }}
+  replicas: {{ $its.replicas }}
+  {{- if $isKafka }}
+  serviceName: {{ $name }}
+  podManagementPolicy: Parallel
+  {{- end }}
   selector:
     matchLabels:
-      {{- include "millpond.selector" . | nindent 6 }}
-      app.kubernetes.io/component: gateway
+      {{- include "millpond.selector" $ | nindent 6 }}
+      app.kubernetes.io/component: {{ $component }}
   template:
     metadata:
       labels: # no versions: a new chart alone restarts nothing
-        {{- include "millpond.selector" . | nindent 8 }}
-        app.kubernetes.io/component: gateway
-      {{- with .Values.gateway.podAnnotations }}
+        {{- include "millpond.selector" $ | nindent 8 }}
+        app.kubernetes.io/component: {{ $component }}
+      {{- with $its.podAnnotations }}
       annotations: {{- toYaml . | nindent 8 }}
       {{- end }}
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false # variables that begin with MILLPOND_ are settings
-      securityContext: {{- include "millpond.podSecurity" . | nindent 8 }}
-      {{- with .Values.imagePullSecrets }}
+      securityContext: {{- include "millpond.podSecurity" $ | nindent 8 }}
+      {{- with $.Values.imagePullSecrets }}
       imagePullSecrets: {{- toYaml . | nindent 8 }}
       {{- end }}
-      {{- with .Values.gateway.nodeSelector }}
+      {{- with $its.nodeSelector }}
       nodeSelector: {{- toYaml . | nindent 8 }}
       {{- end }}
-      {{- with .Values.gateway.tolerations }}
+      {{- with $its.tolerations }}
       tolerations: {{- toYaml . | nindent 8 }}
       {{- end }}
       topologySpreadConstraints:
@@ -39,72 +59,109 @@ spec:
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels:
-              {{- include "millpond.selector" . | nindent 14 }}
-              app.kubernetes.io/component: gateway
+              {{- include "millpond.selector" $ | nindent 14 }}
+              app.kubernetes.io/component: {{ $component }}
       containers:
         - name: gateway
-          image: {{ include "millpond.image" . }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
-          args: [gateway, --http, "0.0.0.0:7075"]
-          securityContext: {{- include "millpond.containerSecurity" . | nindent 12 }}
+          image: {{ include "millpond.image" $ }}
+          imagePullPolicy: {{ $.Values.image.pullPolicy }}
+          args:
+            - gateway
+            - --{{ $protocol }}
+            - 0.0.0.0:{{ $port }}
+            {{- if $isKafka }}
+            - --kafka-advertise=$(POD_NAME).{{ $name }}.{{ $.Release.Namespace }}.svc.{{ $.Values.clusterDomain }}:{{ $port }}
+            {{- end }}
+            {{- if $tls }}
+            - --{{ $protocol }}-certificate=/run/millpond/tls/tls.crt
+            - --{{ $protocol }}-key=/run/millpond/tls/tls.key
+            {{- end }}
+          securityContext: {{- include "millpond.containerSecurity" $ | nindent 12 }}
           env:
             - name: MILLPOND_BOOTSTRAP
-              value: {{ include "millpond.bootstrap" . }}
-            {{- if .Values.tls.secretName }}
+              value: {{ include "millpond.bootstrap" $ }}
+            {{- if $tls }}
             - name: MILLPOND_CA
               value: /run/millpond/tls/ca.crt
             {{- end }}
+            {{- if $isKafka }}
+            - name: POD_NAME
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            {{- end }}
+            {{- if $its.tokenSecret }}
+            - name: MILLPOND_TOKEN_FILE
+              value: /run/millpond/token/token
+            {{- end }}
           ports:
-            - {name: http, containerPort: 7075}
+            - {name: {{ $protocol }}, containerPort: {{ $port }}}
           livenessProbe:
-            tcpSocket: {port: http}
+            tcpSocket: {port: {{ $protocol }}}
             initialDelaySeconds: 5
           readinessProbe:
-            httpGet: {path: /readyz, port: http}
+            {{- if eq $protocol "http" }}
+            httpGet: {path: /readyz, port: http{{ if $tls }}, scheme: HTTPS{{ end }}}
+            {{- else }}
+            tcpSocket: {port: {{ $protocol }}}
+            {{- end }}
             periodSeconds: 3
             timeoutSeconds: 3
-          resources: {{- toYaml .Values.gateway.resources | nindent 12 }}
-          {{- if .Values.tls.secretName }}
+          resources: {{- toYaml $its.resources | nindent 12 }}
+          {{- if or $tls $its.tokenSecret }}
           volumeMounts:
+            {{- if $tls }}
             - {name: tls, mountPath: /run/millpond/tls, readOnly: true}
-          {{- end }}
-      {{- with .Values.tls.secretName }}
+            {{- end }}
+            {{- if $its.tokenSecret }}
+            - {name: token, mountPath: /run/millpond/token, readOnly: true}
+            {{- end }}
       volumes:
+        {{- with $tls }}
         - name: tls
-          secret: {secretName: {{ quote . }}, items: [{key: ca.crt, path: ca.crt}]}
-      {{- end }}
+          secret: {secretName: {{ quote . }}, defaultMode: 0400}
+        {{- end }}
+        {{- with $its.tokenSecret }}
+        - name: token
+          secret: {secretName: {{ quote . }}, defaultMode: 0400, items: [{key: token, path: token}]}
+        {{- end }}
+          {{- end }}
 ---
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ include "millpond.fullname" . }}-gateway
+  name: {{ $name }}
   labels:
-    {{- include "millpond.labels" . | nindent 4 }}
-    app.kubernetes.io/component: gateway
-  {{- with .Values.gateway.service.annotations }}
+    {{- include "millpond.labels" $ | nindent 4 }}
+    app.kubernetes.io/component: {{ $component }}
+  {{- with dig "service" "annotations" dict $its }}
   annotations: {{- toYaml . | nindent 4 }}
   {{- end }}
 spec:
-  type: {{ .Values.gateway.service.type }}
+  {{- if $isKafka }}
+  clusterIP: None
+  publishNotReadyAddresses: true # a gateway tells its name to clients as soon as it runs
+  {{- else }}
+  type: {{ $its.service.type }}
+  {{- end }}
   selector:
-    {{- include "millpond.selector" . | nindent 4 }}
-    app.kubernetes.io/component: gateway
+    {{- include "millpond.selector" $ | nindent 4 }}
+    app.kubernetes.io/component: {{ $component }}
   ports:
-    - {name: http, port: 7075, targetPort: http}
-{{- if gt (int .Values.gateway.replicas) 1 }}
+    - {name: {{ $protocol }}, port: {{ $port }}, targetPort: {{ $protocol }}}
+{{- if gt (int $its.replicas) 1 }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ include "millpond.fullname" . }}-gateway
+  name: {{ $name }}
   labels:
-    {{- include "millpond.labels" . | nindent 4 }}
-    app.kubernetes.io/component: gateway
+    {{- include "millpond.labels" $ | nindent 4 }}
+    app.kubernetes.io/component: {{ $component }}
 spec:
   maxUnavailable: 1
   selector:
     matchLabels:
-      {{- include "millpond.selector" . | nindent 6 }}
-      app.kubernetes.io/component: gateway
+      {{- include "millpond.selector" $ | nindent 6 }}
+      app.kubernetes.io/component: {{ $component }}
+{{- end }}
 {{- end }}
 {{- end }}

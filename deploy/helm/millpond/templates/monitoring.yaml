@@ -42,6 +42,12 @@ spec:
   endpoints:
     - port: http
       interval: {{ .Values.monitoring.interval }}
+      {{- with .Values.tls.secretName }}
+      scheme: https
+      tlsConfig:
+        ca: {secret: {name: {{ quote . }}, key: ca.crt}}
+        serverName: {{ include "millpond.fullname" $ }}-gateway
+      {{- end }}
 {{- end }}
 {{- if .Values.monitoring.rules }}
 ---

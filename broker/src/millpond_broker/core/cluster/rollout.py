@@ -1,0 +1,70 @@
+"""Whether another broker may be stopped, as far as this one is concerned: the answer of `/readyz?in_sync`.
+
+Kubernetes has one signal for each pod. An upgrade goes from the highest id to the lowest, and stops a broker
+once all higher ones are ready; it does not look at the lower ones. A drain stops one if all others are ready.
+New clients come only to brokers that are ready. So:
+
+- A broker is not ready while one of its replicas is out of sync.
+- A broker that has just started also waits for the lower brokers, except for the next one to be stopped.
+  Once it has been ready, the faults of others no longer count: they must not take it away from clients.
+- If these rules could leave no broker ready, the lowest one that runs is. Another one is then down or not
+  ready, which holds up upgrades and drains.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from millpond_broker.core.metadata.image import BrokerState, MetadataImage
+
+
+class Rollout:
+    """The answers of one start of one broker."""
+
+    def __init__(self, broker_id: int) -> None:
+        self._broker_id = broker_id
+        self._is_new = True
+        """Whether it has never been ready by the first two rules."""
+
+    def why_wait(self, image: MetadataImage) -> str | None:
+        """Return why no other broker should be stopped now, or None."""
+        behind = _behind(image)
+        reason = _why_wait(image, behind, self._broker_id, is_new=self._is_new)
+        if reason is None:
+            self._is_new = False
+            return None
+        running = [each for each in sorted(image.brokers) if _is_running(image, each)]
+        is_lowest = running[:1] == [self._broker_id]
+        if is_lowest and all(_why_wait(image, behind, each, is_new=True) for each in running):
+            return None
+        return reason
+
+
+def _why_wait(image: MetadataImage, behind: Counter[int], broker_id: int, *, is_new: bool) -> str | None:
+    lower = [each for each in sorted(image.brokers) if each < broker_id]
+    # If the next broker is down already, an upgrade loses nothing by replacing it, and then waits for it.
+    awaited = lower[:-1] if is_new and lower and _is_running(image, lower[-1]) else []
+    for each in (broker_id, *awaited):
+        if not _is_running(image, each):
+            return f"waiting for broker {each}, which is down"
+        if behind[each]:
+            return f"waiting for broker {each}, which has {behind[each]:,} of its replicas out of sync"
+    return None
+
+
+def _is_running(image: MetadataImage, broker_id: int) -> bool:
+    return broker_id in image.brokers and image.brokers[broker_id].state is BrokerState.RUNNING
+
+
+def _behind(image: MetadataImage) -> Counter[int]:
+    """Count the replicas of each broker that have to catch up. Those that a reassignment is adding do not
+    count, nor those without a leader to catch up with.
+    """
+    return Counter(
+        replica
+        for topic in image.topics.values()
+        for partition in topic.partitions
+        if partition.leader is not None and len(partition.isr) < len(partition.replicas)
+        for replica in partition.replicas
+        if replica not in partition.isr and replica not in partition.adding
+    )
