@@ -212,7 +212,7 @@ FENCES: Final = (
     Fence("prometheus_client", ("millpond_broker.observe",)),
     Fence("cryptography", ("millpond._local.certificates", "millpond_broker.security.certificates")),
     Fence("h11", ("millpond_broker.observe.http",)),
-    Fence("obstore", ("millpond.backup.store",)),
+    Fence("obstore", ("millpond.backup.bucket",)),
     Fence("cronsim", ("millpond_broker.core.schedules.cron",)),
     Fence("pysyncobj", ("millpond_broker.metadata.raft.library",)),
     Fence("google.protobuf", _PROTOBUF_USERS),

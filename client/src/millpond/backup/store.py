@@ -12,23 +12,21 @@ import os
 import re
 import secrets
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from pathlib import Path
-from typing import Any, Final, Protocol, runtime_checkable
+from typing import Final, Protocol, runtime_checkable
+from urllib.parse import unquote
 
-from millpond.wire.errors import DirectoryInUse, NotADataDirectory
+from millpond.backup.bucket import AWAY_SECONDS, ObjectStore
+from millpond.backup.bucket_lock import LOCK
+from millpond.wire.errors import DirectoryInUse, InvalidConfig, NotADataDirectory
 
 SNAPSHOTS: Final = "snapshots"
 FILES: Final = "files"
 UNFINISHED: Final = "unfinished"
 """What a run has copied so far. The next one goes on from there."""
-LOCK: Final = "lock"
 BESIDE: Final = ".new"
 """What the names of files end in until they are whole."""
-PARTS_AT_ONCE: Final = 4
-"""Of a file that is uploaded. Each has 5 MiB, and by default 30 seconds: fewer suit slow links."""
-_MESSAGE: Final = re.compile(r"<Message>([^<]+)</Message>")
-"""What S3 and its like say themselves in the answer."""
 _OURS: Final = frozenset((SNAPSHOTS, FILES, UNFINISHED, LOCK, UNFINISHED + BESIDE))
 _EVERYWHERE: Final = frozenset(
     ("lost+found", ".DS_Store", "Thumbs.db", "@eaDir", "#recycle", "#snapshot", ".snapshot", ".zfs")
@@ -73,14 +71,22 @@ async def sizes_in(store: Store, folder: str) -> dict[str, int | None]:
 
 
 @asynccontextmanager
-async def opened(where: str, *, is_new: bool = False, is_dry: bool = False) -> AsyncIterator[Store]:
-    """Open the backups at a path or URL. With `is_new`, to add one: the directory is made if it is missing,
-    unless `is_dry` says that nothing will be written.
+async def opened(
+    where: str, *, is_new: bool = False, is_dry: bool = False, timeout: float = AWAY_SECONDS
+) -> AsyncIterator[Store]:
+    """Open the backups at a path or URL. With `is_new`, to add one: other backups are locked out, and the
+    directory is made if it is missing, unless `is_dry` says that nothing will be written. An object store
+    that is away is asked again for `timeout` seconds.
 
-    Raises NotADataDirectory for a directory with other things in it, and DirectoryInUse.
+    Raises NotADataDirectory for a directory with other things in it, DirectoryInUse, InvalidConfig for a URL
+    or settings that cannot work, and OSError.
     """
-    if "://" in where:
-        yield ObjectStore(where)
+    if where.lower().startswith("file:/"):
+        where = _path_in(where)
+    elif "://" in where:
+        bucket = ObjectStore(where, timeout=timeout)
+        async with bucket.locked() if is_new and not is_dry else nullcontext():
+            yield bucket
         return
     root = _root(where, is_new=is_new, is_dry=is_dry)
     lock = _lock(root, is_writing=is_new and not is_dry)
@@ -91,6 +97,13 @@ async def opened(where: str, *, is_new: bool = False, is_dry: bool = False) -> A
     finally:
         if lock is not None:
             os.close(lock)
+
+
+def _path_in(url: str) -> str:
+    found = re.fullmatch(r"file:(?://(?:localhost)?|(?!//))(/.*)", url, re.IGNORECASE)
+    if found is None:
+        raise InvalidConfig(key="URL", reason=f"{url} names a host; a directory is file:///ABSOLUTE/PATH")
+    return unquote(found[1], errors="surrogateescape")
 
 
 def _root(where: str, *, is_new: bool, is_dry: bool) -> Path:
@@ -205,66 +218,6 @@ def _sync(directory: Path) -> None:
             os.fsync(descriptor)
     finally:
         os.close(descriptor)
-
-
-class ObjectStore:
-    """Implements `Store` with obstore, which knows S3, Google Cloud Storage and Azure. Keys and endpoints
-    come from the environment, under the names that the tools of each have.
-    """
-
-    def __init__(self, url: str) -> None:
-        try:
-            import obstore  # noqa: PLC0415 - in an extra
-            from obstore.store import from_url  # noqa: PLC0415 - likewise
-        except ImportError:
-            raise ModuleNotFoundError(
-                f"{url} needs the extra backup: pip install 'millpond[backup,cli]'"
-            ) from None
-        self.where = url
-        self._api: Any = obstore
-        self._store: Any = from_url(url)
-
-    async def names(self, folder: str) -> list[str]:
-        return sorted(await self.sizes(folder))
-
-    async def sizes(self, folder: str) -> dict[str, int]:
-        found: dict[str, int] = {}
-        async with self._failing():
-            async for some in self._api.list(self._store, prefix=folder):
-                found |= {meta["path"]: meta["size"] for meta in some}
-        return found
-
-    async def read(self, name: str, at: int = 0, size: int | None = None) -> bytes:
-        async with self._failing():
-            if size is None:
-                return bytes(await (await self._api.get_async(self._store, name)).bytes_async())[at:]
-            return bytes(await self._api.get_range_async(self._store, name, start=at, length=size))
-
-    async def write(self, name: str, data: bytes) -> None:
-        async with self._failing():
-            await self._api.put_async(self._store, name, data, max_concurrency=PARTS_AT_ONCE)
-
-    async def remove(self, name: str) -> None:
-        with suppress(FileNotFoundError):
-            async with self._failing():
-                await self._api.delete_async(self._store, name)
-
-    @asynccontextmanager
-    async def _failing(self) -> AsyncIterator[None]:
-        """Raise errors of the store in one line, as OSError."""
-        try:
-            yield
-        except FileNotFoundError as error:
-            raise FileNotFoundError(errno.ENOENT, _reason(error), self.where) from None
-        except self._api.exceptions.BaseError as error:
-            raise OSError(errno.EIO, _reason(error), self.where) from None
-
-
-def _reason(error: Exception) -> str:
-    """The answer of a store without what surrounds it, or else the first line."""
-    text = str(error)
-    found = _MESSAGE.search(text)
-    return text.partition("\n")[0] if found is None else found[1]
 
 
 def new_name(prefix: str) -> str:

@@ -1,0 +1,175 @@
+"""The lock by which backups in one bucket keep each other out.
+
+The lock is an object that is only written on condition that it has not changed since it was read. Its holder
+rewrites it every few seconds. Another backup watches it: if it changes, the holder is alive, and if it stays
+the same for a whole lease, the holder was killed and the lock is taken over. No two clocks are compared.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import secrets
+import socket
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from typing import Any, Final, Protocol
+
+from millpond.wire.errors import DirectoryInUse
+
+_log: Final = logging.getLogger(__name__)
+
+LOCK: Final = "lock"
+RENEW_SECONDS: Final = 5.0
+LEASE_SECONDS: Final = 30.0
+"""A lock that has not changed for this long is taken over. Its holder relies on it for half as long."""
+LOOK_SECONDS: Final = 1.0
+RELEASE_SECONDS: Final = 10.0
+"""How long the holder tries to release the lock. After that it expires by itself."""
+ATTEMPTS_MAX: Final = 3
+"""Of one conditional write, which fails if an earlier one without an answer was carried out."""
+_FREE: Final = b"free"
+_HOLDER_CHARACTERS_MAX: Final = 200
+
+
+class Conditional(Protocol):
+    """Objects with versions, which only the store interprets."""
+
+    where: str
+
+    async def read_version(self, name: str) -> tuple[bytes, Any]:
+        """Return an object and its version. Raises FileNotFoundError."""
+
+    async def write_if(self, name: str, data: bytes, version: Any) -> Any:
+        """Replace this version of an object, or create the object if `version` is None. Return the new
+        version, or None if the condition does not hold. Raises NotImplementedError if the store cannot.
+        """
+
+
+class BucketLock:
+    """The lock of one backup run. Use `held`, and call `check` before every change of the bucket."""
+
+    def __init__(self, store: Conditional) -> None:
+        self._store = store
+        self._token = secrets.token_hex(8).encode()
+        self._version: Any = None
+        self._writes = 0
+        self._renewed_at = (0.0, 0.0)
+        self._is_held = False
+        self._turn = asyncio.Lock()
+
+    @asynccontextmanager
+    async def held(self) -> AsyncIterator[None]:
+        """Hold the lock inside the block. Raises DirectoryInUse and OSError."""
+        try:
+            await self._take()
+        except NotImplementedError:
+            self._warn_unlocked()
+        if not self._is_held:
+            yield
+            return
+        failure = None
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                renewing = tasks.create_task(self._renew_forever(), name="bucket lock")
+                try:
+                    yield
+                except Exception as error:  # raised below as it is: the task group would wrap it
+                    failure = error
+                renewing.cancel()
+        finally:
+            with suppress(OSError):  # which includes TimeoutError
+                async with asyncio.timeout(RELEASE_SECONDS):
+                    await self._write(_FREE)
+        if failure is not None:
+            raise failure
+
+    async def check(self) -> None:
+        """Return if nobody can take the lock over for half a lease. Raises DirectoryInUse if somebody has."""
+        await self._renew(after_seconds=LEASE_SECONDS / 2)
+
+    async def _take(self) -> None:
+        loop = asyncio.get_running_loop()
+        data, self._version = first = await self._read()
+        since, is_told = loop.time(), False
+        while not data.startswith(_FREE) and loop.time() - since < LEASE_SECONDS:
+            await asyncio.sleep(LOOK_SECONDS)
+            data, self._version = now = await self._read()
+            if now != first and not data.startswith(_FREE):
+                raise self._in_use(data)
+            if not is_told and loop.time() - since > 2 * RENEW_SECONDS:
+                is_told = True
+                _log.warning("%s does not renew its lock; waiting for it to expire", _holder(data))
+        await self._claim()
+        self._is_held = True
+        # Some stores accept conditions and ignore them.
+        if (version := await self._store.write_if(LOCK, self._content(b"held"), None)) is not None:
+            self._version = version
+            self._warn_unlocked()
+
+    def _warn_unlocked(self) -> None:
+        _log.warning("%s has no conditional writes: run only one backup at a time there", self._store.where)
+
+    async def _renew_forever(self) -> None:
+        while True:
+            await asyncio.sleep(RENEW_SECONDS)
+            with suppress(OSError, DirectoryInUse):  # `check` finds the same, and raises it
+                await self._renew(after_seconds=0.0)
+
+    async def _renew(self, *, after_seconds: float) -> None:
+        def is_due() -> bool:
+            ages = (now - then for now, then in zip(_now(), self._renewed_at, strict=True))
+            return self._is_held and max(ages) >= after_seconds
+
+        if is_due():
+            async with self._turn:
+                if is_due():
+                    await self._claim()
+
+    async def _claim(self) -> None:
+        began = _now()
+        if (other := await self._write(b"held")) is not None:
+            self._renewed_at = (0.0, 0.0)
+            raise self._in_use(other)
+        self._renewed_at = began
+
+    async def _write(self, state: bytes) -> bytes | None:
+        """Write the lock, unless somebody else has written it. In that case return what it says."""
+        data = b""
+        for _ in range(ATTEMPTS_MAX):
+            version = await self._store.write_if(LOCK, self._content(state), self._version)
+            if version is not None:
+                self._version = version
+                return None
+            data, version = await self._read()
+            if self._token not in data:
+                break
+            self._version = version
+        return data
+
+    def _content(self, state: bytes) -> bytes:
+        """Each write differs from all others, because the version may be a hash of the content."""
+        self._writes += 1
+        holder = f"process {os.getpid()} on {socket.gethostname()}".encode()
+        return b"%b %b-%d\n%b\n" % (state, self._token, self._writes, holder)
+
+    async def _read(self) -> tuple[bytes, Any]:
+        try:
+            return await self._store.read_version(LOCK)
+        except FileNotFoundError:
+            return _FREE, None
+
+    def _in_use(self, data: bytes) -> DirectoryInUse:
+        return DirectoryInUse(path=self._store.where, holder=_holder(data))
+
+
+def _holder(data: bytes) -> str:
+    who = data.partition(b"\n")[2].decode(errors="replace").strip()[:_HOLDER_CHARACTERS_MAX]
+    return f"another backup ({who})" if who else "another backup"
+
+
+def _now() -> tuple[float, float]:
+    """Both clocks: the monotonic one stands still while a machine sleeps, and the other can be set back."""
+    return asyncio.get_running_loop().time(), time.time()
