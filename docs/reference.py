@@ -172,6 +172,7 @@ PAGES: Final = (
             Part("backup.store.opened", "millpond.backup"),
             Part("backup.writing.back_up", "millpond.backup"),
             Part("backup.restoring.restore", "millpond.backup"),
+            Part("backup.restoring.restore_rights", "millpond.backup"),
             Part("backup.writing.list_snapshots", "millpond.backup"),
         ),
         ("backup.writing", "backup.restoring"),

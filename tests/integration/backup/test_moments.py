@@ -193,7 +193,7 @@ async def test_a_backup_outlasts_a_topic_that_is_made_anew_with_fewer_partitions
         monkeypatch.undo()
         await client.admin.delete_topic("shrinks")
         await client.admin.create_topic("shrinks", partitions=1)
-        await copy_all(run, *arguments)
+        return await copy_all(run, *arguments)
 
     monkeypatch.setattr(writing._Run, "_copy_all", too_late)
     async with opened(str(tmp_path / "store"), is_new=True) as store:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import fcntl
 from pathlib import Path
 
+import millpond.sync
 from tests.integration.cli.conftest import Cli
 
 
@@ -15,15 +17,44 @@ def test_a_topic_is_backed_up_deleted_and_restored(cli: Cli, tmp_path: Path) -> 
     assert not Path(where).exists()
     (saved,) = cli.json("backup", where, "--topic", topic)
     assert (saved["records"], saved["new_records"], saved["notes"]) == (2, 2, [])
-    assert cli.json("restore", where, "--list") == [{"snapshot": saved["id"], "topics": 1, "records": 2}]
+    assert cli.json("restore", where, "--list") == [
+        {"snapshot": saved["id"], "topics": 1, "records": 2, "missing": []}
+    ]
 
     assert "already exists" in cli.refusal("restore", where)
     assert "no snapshot has the topic 'other'" in cli.refusal("restore", where, "--topic", "other")
     cli.run("topic", "delete", topic)
-    assert cli.text("restore", where) == (
+    assert cli.text("restore", where, "--topic", topic) == (
         "restored 1 topic with 2 records, 0 groups, 0 queues, 0 scheduled messages\n"
     )
     assert cli.text("consume", topic, "--no-follow") == "one\ntwo\n"
+    cli.run("restore", where, "--topic", topic, "--as", f"{topic}-old")
+    assert cli.text("consume", f"{topic}-old", "--no-follow") == "one\ntwo\n"
+    assert "exactly one --topic" in cli.refusal("restore", where, "--as", "other", status=2)
+    assert "do not go together" in cli.refusal("restore", where, "--rights", "--topic", topic, status=2)
+
+
+def test_a_deleted_user_comes_back_only_when_rights_are_asked_for(cli: Cli, tmp_path: Path) -> None:
+    topic, where = cli.topic(), str(tmp_path)
+    with millpond.sync.connect(cli.bootstrap) as client:
+        client.admin.create_user(topic, "a long password")
+        cli.run("backup", where, "--topic", topic)
+        client.admin.delete_user(topic)
+        assert cli.text("restore", where, "--rights", "--dry-run") == f"would restore user {topic}\n"
+        assert cli.text("restore", where, "--rights") == f"restored user {topic}\n"
+        client.admin.delete_user(topic)
+
+
+def test_a_file_url_is_a_directory_with_its_modes_and_memory_is_refused(cli: Cli, tmp_path: Path) -> None:
+    topic, where = cli.topic(), tmp_path / "with space"
+    cli.run("produce", topic, stdin=b"a card number\n")
+    cli.run("backup", where.as_uri(), "--topic", topic)
+    assert {path.stat().st_mode & 0o777 for path in (where, *where.rglob("*"))} == {0o700, 0o600}
+    with (where / "lock").open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        assert "in use" in cli.refusal("backup", where.as_uri(), "--topic", topic)
+    assert "keeps nothing" in cli.refusal("backup", "memory:///")
+    assert "names a host" in cli.refusal("backup", "file://backups/today")
 
 
 def test_places_without_a_backup_are_refused_in_one_line(cli: Cli, tmp_path: Path) -> None:

@@ -82,7 +82,7 @@ def test_every_field_with_a_name_of_a_topic_or_group_is_known() -> None:
                     "transactional_id",
                     "groups",
                 )
-                or (field.name == "subject" and "Schema" in name)  # others are principals
+                or (field.name in ("subject", "subjects") and "Schema" in name)  # others are principals
             )
         }
         if left := fields - OTHERS.get(name, set()):

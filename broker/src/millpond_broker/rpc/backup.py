@@ -45,6 +45,7 @@ class BackupService:
         return pb.StoredMetadata(
             cluster_id=image.cluster_id or b"",
             version=image.version,
+            has_withdrawals=image.access.has_withdrawals,
             topics=[pb.StoredTopic(topic_id=topic.topic_id, request=_topic(topic)) for topic in topics],
             queues=_queues(topics),
             queue_defaults=[

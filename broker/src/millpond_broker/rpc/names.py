@@ -53,6 +53,7 @@ NAMES: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
         "ResetOffsetsRequest": ("group",),
         "RestoreProgressRequest": ("group",),
         "SchemaReference": ("subject",),
+        "SchemaSettings": ("subjects",),
         "SchemaVersion": ("subject",),
         "SettleRequest": ("group",),
         "TakeTransactionalIdRequest": ("transactional_id",),

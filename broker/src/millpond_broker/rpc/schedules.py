@@ -11,6 +11,7 @@ from millpond.v1 import schedules_pb2 as pb
 from millpond.wire.batch import Producer, encode_batch
 from millpond.wire.errors import InvalidRecord, InvalidRequest, MillpondError
 from millpond_broker.coordinators.schedules import Guard, Listed, RefusedMessage
+from millpond_broker.core.access.rules import CLUSTER, Operation
 from millpond_broker.core.schedules.messages import NORMAL
 from millpond_broker.core.schedules.requests import NewMessage
 from millpond_broker.core.transactions.machine import EPOCH_MAX
@@ -55,7 +56,8 @@ class ScheduleService:
         messages = [_new_message(message) for message in request.messages]
         checks = self._broker.queues().record_checks
         for position, message in enumerate(request.messages):
-            if message.HasField("value") and checks.are_needed(message.topic_id):
+            is_checked = message.HasField("value") and checks.are_needed(message.topic_id)
+            if is_checked and not self._is_restored(message.topic_id):
                 try:
                     batch = encode_batch([message.value], 0).data
                     await checks.check(message.topic_id, bytes(batch))
@@ -70,6 +72,12 @@ class ScheduleService:
         except RefusedMessage as refused:
             return pb.ScheduleResponse(refused=refused.position, error=error_detail(refused.error))
         return pb.ScheduleResponse(scheduled=[pb.ScheduledId(**each._asdict()) for each in found])
+
+    def _is_restored(self, topic_id: bytes) -> bool:
+        """Whether a message comes from a backup. It was accepted once, maybe under an earlier schema."""
+        topic, its = self._broker.metadata().topics.get(topic_id), gate()
+        is_administrator = its is None or its.caller.decide(Operation.ADMINISTER, CLUSTER).allowed
+        return topic is not None and topic.config.restoring > 0 and is_administrator
 
     async def _cancel(self, request: pb.CancelScheduledRequest) -> pb.CancelScheduledResponse:
         cancelled = await self._broker.schedules().cancel(

@@ -108,7 +108,11 @@ class SchemaService:
 
     async def _describe(self, request: pb.DescribeSchemaSettingsRequest) -> pb.SchemaSettings:
         subject = request.subject
-        return _settings(await self._schemas.read(lambda schemas: schemas.settings.get(subject, Settings())))
+        found = _settings(await self._schemas.read(lambda schemas: schemas.settings.get(subject, Settings())))
+        if request.with_subjects:
+            subjects = await self._schemas.read(lambda schemas: sorted(schemas.settings))
+            found.subjects.extend(each for each in subjects if each and sees_topic(topic_of(each)))
+        return found
 
     async def _change(self, request: pb.ChangeSchemaSettingsRequest) -> pb.SchemaSettings:
         settings = await self._schemas.configure(

@@ -1,12 +1,23 @@
 """Copies a cluster to a directory or an object store while it works, and restores it: `millpond backup` and
 `millpond restore`.
 
-`store` is where backups are, `writing` makes snapshots, and `restoring` reads them. What a snapshot consists
-of is in `_core/backup/snapshot.py`.
+`store` and `bucket` are where backups are, `writing` makes snapshots, and `restoring` reads them. What a
+snapshot consists of is in `_core/backup/snapshot.py`.
 """
 
-from millpond.backup.restoring import Restored, restore
+from millpond.backup.restoring import Restored, RestoredRights, restore, restore_rights
 from millpond.backup.store import Store, opened
 from millpond.backup.writing import Listed, Saved, back_up, list_snapshots
 
-__all__ = ["Listed", "Restored", "Saved", "Store", "back_up", "list_snapshots", "opened", "restore"]
+__all__ = [
+    "Listed",
+    "Restored",
+    "RestoredRights",
+    "Saved",
+    "Store",
+    "back_up",
+    "list_snapshots",
+    "opened",
+    "restore",
+    "restore_rights",
+]

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import time
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
@@ -17,11 +18,14 @@ from typing import Any, Final
 from crc32c import crc32c
 
 from millpond._core.backup.batches import Part, nothing_in, parts_of
-from millpond._core.backup.snapshot import PartitionCopy, Piece, Snapshot, TopicCopy
+from millpond._core.backup.renaming import renamed
+from millpond._core.backup.rights import RIGHTS, absent
+from millpond._core.backup.snapshot import GroupPosition, PartitionCopy, Piece, Snapshot, TopicCopy
 from millpond._transport.admin import topics as admin
 from millpond._transport.admin.groups import list_groups
 from millpond._transport.admin.metadata import catch_up
 from millpond._transport.backup import restoring as calls
+from millpond._transport.backup.calls import read_metadata
 from millpond.backup.schemas import restore_schemas, stranger
 from millpond.backup.store import Store
 from millpond.backup.writing import Progress, Silent, read_snapshot, side_by_side, snapshots
@@ -36,13 +40,12 @@ from millpond.wire.errors import (
     UnknownTopic,
     UnsupportedFormat,
 )
+from millpond.wire.names import check_topic_name
 from millpond.wire.record import TopicPartition
 from millpond.wire.schemas import SCHEMAS_TOPIC
 
-RIGHTS: Final = ("queue_defaults", "members", "rules", "quotas", "users", "tokens")
-"""What belongs to no topic."""
 NAMED_MAX: Final = 10
-"""Topics in an error."""
+"""Topics in an error, and rights in a note."""
 OF_GATEWAYS: Final = ("mqtt.", "kafka.")
 """How the names of topics begin that gateways create when they start."""
 
@@ -59,10 +62,25 @@ class Restored:
     scheduled: int
     notes: tuple[str, ...] = ()
     """What is not as it was."""
+    missing: tuple[str, ...] = ()
+    """What the snapshot lacks, or the cluster has refused. If there is any, the restore is incomplete."""
 
     def as_dict(self) -> dict[str, Any]:
         """Return the object that the command line prints as JSON."""
-        return {**asdict(self), "notes": list(self.notes)}
+        return {**asdict(self), "notes": list(self.notes), "missing": list(self.missing)}
+
+
+@dataclass(frozen=True, kw_only=True)
+class RestoredRights:
+    """The users, tokens, rules, members and quotas that were `added` to the cluster, or would be."""
+
+    id: str
+    added: tuple[str, ...]
+    notes: tuple[str, ...] = ()
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the object that the command line prints as JSON."""
+        return {"id": self.id, "added": list(self.added), "notes": list(self.notes)}
 
 
 async def restore(
@@ -71,27 +89,81 @@ async def restore(
     *,
     snapshot: str | None = None,
     topics: Sequence[str] = (),
+    as_name: str | None = None,
     dry_run: bool = False,
     progress: Progress | None = None,
 ) -> Restored:
     """Restore a snapshot: all of it, or only some topics with what belongs to them. By default it is the last
-    one that has these topics. With `dry_run`, only check that everything can be read, and note what is in its
-    way.
+    one that has these topics. A single topic can get another name, `as_name`. With `dry_run`, only check that
+    everything can be read, and note what is in its way.
+
+    Users, tokens, rules and quotas come only with a whole snapshot, and only to another cluster, in which no
+    access was ever withdrawn. They are those of the last snapshot. Otherwise `restore_rights` brings them.
 
     The client needs the right to administer the cluster. Raises TopicExists for a topic that exists,
     GroupNotEmpty for a group with members, CorruptBatch for a damaged backup, UnsupportedFormat for one of a
     later version, and OSError.
     """
-    found = await snapshots(store)
-    if not found or snapshot not in (None, *found):
-        wanted = "a snapshot" if snapshot is None else f"the snapshot {snapshot}"
-        raise NotADataDirectory(path=store.where, reason=f"it does not have {wanted}")
+    if as_name is not None and len({*topics}) != 1:
+        raise InvalidRequest(reason="exactly one topic can be restored under another name")
+    found = await _snapshots_with(store, snapshot)
     chosen, notes = await _last_with(store, [snapshot] if snapshot else found, topics)
     if snapshot is None and not topics and chosen.choice and (whole := await _last_of_all(store, found)):
         only = ", ".join(chosen.choice)
         notes.append(f"the last snapshot was made only of {only}; the last of the whole cluster is {whole}")
-    restored = await _Restore(client, store, chosen, progress or Silent()).run(topics, is_dry=dry_run)
+    if as_name is not None:
+        names = {old: as_name + old.removeprefix(topics[0]) for old in _chosen(chosen, topics)}
+        for name in names.values():
+            check_topic_name(name)
+        chosen, topics = renamed(chosen, names), [as_name]
+    run = _Restore(client, store, chosen, progress or Silent(), is_beside=as_name is not None)
+    restored = await run.run(topics, is_dry=dry_run)
     return replace(restored, notes=(*notes, *restored.notes))
+
+
+async def restore_rights(
+    client: Client, store: Store, *, snapshot: str | None = None, dry_run: bool = False
+) -> RestoredRights:
+    """Restore the users, tokens, rules, members and quotas of a snapshot, by default the last, and nothing
+    else. This also brings back what was revoked or deleted since; `dry_run` only names it. Users and tokens
+    that exist keep their secrets. Raises as `restore`.
+    """
+    found = await _snapshots_with(store, snapshot)
+    chosen, connection = await read_snapshot(store, snapshot or found[-1]), client.connection
+    present = await read_metadata(connection, connection.deadline(None))
+    added = absent(chosen.requests, present.requests, _now_ms())
+    notes = [] if dry_run else await _repeat(client, chosen.requests, RIGHTS)
+    if not dry_run:
+        present = await read_metadata(connection, connection.deadline(None))
+        refused = {*absent(chosen.requests, present.requests, _now_ms())}
+        added = [name for name in added if name not in refused]
+    return RestoredRights(id=chosen.id, added=tuple(added), notes=tuple(notes))
+
+
+async def _snapshots_with(store: Store, snapshot: str | None) -> list[str]:
+    found = await snapshots(store)
+    if not found or snapshot not in (None, *found):
+        wanted = "a snapshot" if snapshot is None else f"the snapshot {snapshot}"
+        raise NotADataDirectory(path=store.where, reason=f"it does not have {wanted}")
+    return found
+
+
+async def _repeat(client: Client, requests: Mapping[str, Any], kinds: Sequence[str]) -> list[str]:
+    """Send the requests of these kinds. Return a note for each that was refused."""
+    return [
+        f"left as it was: {refusal}"
+        for kind in kinds
+        for request in requests.get(kind, ())
+        if (refusal := await calls.repeat(client.connection, kind, request, _now_ms()))
+    ]
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
+def _some(names: Sequence[str]) -> str:
+    return ", ".join(names[:NAMED_MAX]) + (" and others" if len(names) > NAMED_MAX else "")
 
 
 async def _last_with(store: Store, ids: Sequence[str], topics: Sequence[str]) -> tuple[Snapshot, list[str]]:
@@ -116,12 +188,39 @@ async def _last_of_all(store: Store, ids: Sequence[str]) -> str | None:
     return None
 
 
+def _chosen(snapshot: Snapshot, names: Sequence[str]) -> dict[str, TopicCopy]:
+    """The topics of these names with their companions, or all, each after the one that it belongs to."""
+    found = snapshot.topics
+    if missing := [name for name in names if name not in found]:
+        raise UnknownTopic(topic=missing[0])
+    return {
+        name: found[name]
+        for name in sorted(found, key=lambda name: (name.count("."), name))
+        if not names or any(owner in names for owner in (name, *_owners(snapshot, name)))
+    }
+
+
+def _owners(snapshot: Snapshot, name: str) -> Iterator[str]:
+    """The topic that a companion belongs to, and so on."""
+    topics = snapshot.topics
+    owner = name.rpartition(".")[0]
+    if owner in topics:
+        topic_id = bytes.fromhex(topics[name].id)
+        if companion_id(topic_id, bytes.fromhex(topics[owner].id)) == topic_id:
+            yield owner
+            yield from _owners(snapshot, owner)
+
+
 def _number_of(name: str) -> str:
     return str(int.from_bytes(hashlib.blake2b(name.encode(), digest_size=6).digest()) + 1)
 
 
 class _Restore:
-    def __init__(self, client: Client, store: Store, snapshot: Snapshot, progress: Progress) -> None:
+    def __init__(
+        self, client: Client, store: Store, snapshot: Snapshot, progress: Progress, *, is_beside: bool
+    ) -> None:
+        """`is_beside`: the topic has another name, and the original may be in use."""
+        self._is_beside = is_beside
         self._client = client
         self._connection = client.connection
         self._store = store
@@ -129,6 +228,7 @@ class _Restore:
         self._progress = progress
         self._topics: dict[str, TopicCopy] = {}
         self._notes: list[str] = []
+        self._missing: list[str] = []
 
     def _number(self, topic: TopicCopy) -> str:
         """The value of `restoring`: by it, topics that this snapshot has begun to fill are known again."""
@@ -141,7 +241,8 @@ class _Restore:
 
     async def run(self, topics: Sequence[str], *, is_dry: bool) -> Restored:
         snapshot = self._snapshot
-        self._topics = self._chosen(topics)
+        self._topics = _chosen(snapshot, topics)
+        self._missing = [gap.text for gap in snapshot.missing if gap.topic in ("", *self._topics)]
         positions = {
             group: found
             for group, its in snapshot.groups.items()
@@ -171,18 +272,18 @@ class _Restore:
             for group, its in positions.items():
                 await calls.set_positions(self._connection, group, its)
             await side_by_side(lambda key: self._fill(key, copies[key]), copies)
-            await self._repeat(
-                "queues", [each for each in self._requests("queues") if each["topic"] in self._topics]
-            )
+            settings = [each for each in snapshot.requests.get("queues", ()) if each["topic"] in self._topics]
+            self._notes += await _repeat(self._client, {"queues": settings}, ["queues"])
             await side_by_side(lambda each: calls.set_progress(self._connection, each), queues)
-        scheduled = await self._schedule(is_dry=is_dry or is_filled)
-        if not is_dry and not is_filled:
-            for kind in RIGHTS if not topics else ():
-                await self._repeat(kind, self._requests(kind))
             refusals = await restore_schemas(
                 self._client.admin, snapshot.requests, self._topics if topics else ()
             )
-            self._notes += [f"a schema was refused: {refusal}" for refusal in refusals]
+            self._missing += [f"a schema was refused: {refusal}" for refusal in refusals]
+        if is_filled:
+            self._notes.append("an earlier run has filled the topics, and has told of scheduled messages")
+        scheduled = 0 if is_filled else await self._schedule(is_dry=is_dry)
+        if not topics and not is_filled:
+            await self._restore_the_rest(is_dry=is_dry)
         if not is_dry:
             await self._open()
         return Restored(
@@ -193,6 +294,7 @@ class _Restore:
             queues=len({(each.topic, each.group) for each in queues}),
             scheduled=scheduled,
             notes=tuple(self._notes),
+            missing=tuple(self._missing),
         )
 
     def _is_filled(self) -> bool:
@@ -209,34 +311,10 @@ class _Restore:
         for name in self._topics:
             await alter(name, unset=["restoring"])
 
-    def _requests(self, kind: str) -> Sequence[Mapping[str, Any]]:
-        found: Sequence[Mapping[str, Any]] = self._snapshot.requests.get(kind, ())
-        return found
-
     # --- what is in the way ---------------------------------------------------------------------------
 
-    def _chosen(self, names: Sequence[str]) -> dict[str, TopicCopy]:
-        """The topics of these names with their companions, or all, each after the one that it belongs to."""
-        found = self._snapshot.topics
-        if missing := [name for name in names if name not in found]:
-            raise UnknownTopic(topic=missing[0])
-        return {
-            name: found[name]
-            for name in sorted(found, key=lambda name: (name.count("."), name))
-            if not names or any(owner in names for owner in (name, *self._owners(name)))
-        }
-
-    def _owners(self, name: str) -> Iterator[str]:
-        """The topic that a companion belongs to, and so on."""
-        topics = self._snapshot.topics
-        owner = name.rpartition(".")[0]
-        if owner in topics:
-            topic_id = bytes.fromhex(topics[name].id)
-            if companion_id(topic_id, bytes.fromhex(topics[owner].id)) == topic_id:
-                yield owner
-                yield from self._owners(owner)
-
-    async def _check(self, positions: Mapping[str, object]) -> None:
+    async def _check(self, positions: dict[str, list[GroupPosition]]) -> None:
+        """Raise what is in the way. Groups that go on reading the original are taken out of `positions`."""
         await catch_up(self._connection, self._connection.deadline(None))
         known = self._connection.view.topics
         there = [
@@ -250,16 +328,22 @@ class _Restore:
         if there:
             if len(there) == 1:
                 raise TopicExists(topic=there[0])
-            some = ", ".join(there[:NAMED_MAX]) + (" and others" if len(there) > NAMED_MAX else "")
             advice = (
                 "gateways have created them: stop those, and delete these topics"
                 if all(name.startswith(OF_GATEWAYS) for name in there)
                 else "delete them, or choose the topics to restore"
             )
-            raise InvalidRequest(reason=f"{len(there)} of these topics exist already: {some}; {advice}")
+            raise InvalidRequest(
+                reason=f"{len(there)} of these topics exist already: {_some(there)}; {advice}"
+            )
         for listing in await list_groups(self._connection, self._connection.deadline(None)):
             if listing.group in positions and listing.members:
-                raise GroupNotEmpty(group=listing.group, members=f"{listing.members} of them")
+                if not self._is_beside:
+                    raise GroupNotEmpty(group=listing.group, members=f"{listing.members} of them")
+                del positions[listing.group]
+                self._notes.append(
+                    f"the group {listing.group} has members, and gets no offsets in the new topic"
+                )
 
     async def _check_schemas(self, topics: Sequence[str]) -> None:
         if SCHEMAS_TOPIC in self._connection.view.topics:
@@ -300,7 +384,7 @@ class _Restore:
             if replicas < request["replicas"]:
                 min_insync = min(min_insync, replicas // 2 + 1)
                 self._notes.append(f"{name} has {replicas} replicas instead of {request['replicas']}")
-            owner = next(self._owners(name), None)
+            owner = next(_owners(self._snapshot, name), None)
             if owner is None:
                 await admin.create_topic(
                     connection,
@@ -371,13 +455,37 @@ class _Restore:
         found = calls.waiting(pages, ids, names)
         # Once for these topics: they may be deleted, and restored again.
         once = b"".join((self._snapshot.id.encode(), *sorted(ids.values())))
+        refusals = Counter[str]()
         for partition, messages in () if is_dry else found.items():
-            for refusal in await calls.schedule(self._connection, partition, messages, once):
-                self._notes.append(f"a scheduled message was refused: {refusal}")
-        return sum(map(len, found.values()))
+            refusals.update(await calls.schedule(self._connection, partition, messages, once))
+        self._missing += [
+            f"scheduled messages were refused ({count}): {why}" for why, count in refusals.items()
+        ]
+        return sum(map(len, found.values())) - refusals.total()
 
-    async def _repeat(self, kind: str, requests: Sequence[Mapping[str, Any]]) -> None:
-        now_ms = time.time_ns() // 1_000_000
-        for request in requests:
-            if refusal := await calls.repeat(self._connection, kind, request, now_ms):
-                self._notes.append(f"left as it was: {refusal}")
+    async def _restore_the_rest(self, *, is_dry: bool) -> None:
+        """Restore what belongs to no topic, but no access that may have been withdrawn since."""
+        connection, snapshot = self._connection, self._snapshot
+        present = await read_metadata(connection, connection.deadline(None))
+        rights: Mapping[str, Any] = {}
+        if present.cluster.hex() != snapshot.cluster and not present.has_withdrawals:
+            rights = (await self._last_of_cluster()).requests
+        kept = {kind: [*rights.get(kind, ()), *present.requests.get(kind, ())] for kind in RIGHTS}
+        if left := absent(snapshot.requests, kept, _now_ms()):
+            self._notes.append(
+                f"not restored, because they may have been withdrawn since the snapshot: {_some(left)};"
+                " `millpond restore --rights` brings them back"
+            )
+        if not is_dry:
+            self._notes += await _repeat(self._client, snapshot.requests, ["queue_defaults"])
+            self._notes += await _repeat(self._client, rights, RIGHTS)
+
+    async def _last_of_cluster(self) -> Snapshot:
+        """The last snapshot of the same cluster that can be read. Each has all the rights of its time."""
+        for name in reversed(await snapshots(self._store)):
+            if name == self._snapshot.id:
+                break
+            with suppress(CorruptBatch, UnsupportedFormat):
+                if (later := await read_snapshot(self._store, name)).cluster == self._snapshot.cluster:
+                    return later
+        return self._snapshot

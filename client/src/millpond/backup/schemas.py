@@ -6,23 +6,28 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
+from millpond._core.backup.renaming import SIDES
+from millpond._transport.backup.calls import subjects_with_settings
 from millpond.admin import Admin
+from millpond.client import Client
 from millpond.schema_admin import Schema, SchemaReference
 from millpond.wire.errors import InvalidSchema, SchemaProtected, UnknownSchema
 
-SIDES: Final = ("key", "value")
+COMPATIBILITY_DEFAULT: Final = "BACKWARD"
 
 Stored = Mapping[str, Any]
 """A version of a subject, as `SchemaVersion.as_dict` has it."""
 
 
-async def read_schemas(admin: Admin) -> dict[str, Any]:
+async def read_schemas(client: Client) -> dict[str, Any]:
     """Return all versions, by id, and the settings by subject; an empty one is for all others."""
-    found = []
+    admin, found = client.admin, []
     for each in await admin.list_schemas(deleted=True):
         with suppress(UnknownSchema):  # deleted for good meanwhile
             found.append((await admin.get_schema(each.subject, each.version, deleted=True)).as_dict())
-    subjects = sorted({"", *(each["subject"] for each in found)})
+    subjects = sorted(
+        {"", *(each["subject"] for each in found), *await subjects_with_settings(client.connection)}
+    )
     return {
         "schemas": sorted(found, key=lambda each: (each["id"], each["subject"])),
         "schema_settings": {
@@ -43,17 +48,31 @@ async def stranger(admin: Admin, stored: Mapping[str, Any], topics: Collection[s
 
 
 async def restore_schemas(admin: Admin, stored: Mapping[str, Any], topics: Collection[str]) -> list[str]:
-    """Register schemas with the ids that they had: all, or those of messages of some topics. Return why some
-    were refused. Subjects that were there keep their settings.
+    """Register schemas with the ids that they had, and restore settings: all, or those of some topics. Return
+    why some schemas were refused. Subjects that were there keep their settings, as does the cluster.
     """
     schemas, settings = _chosen(stored, topics), stored.get("schema_settings", {})
-    there = {each.subject for each in await admin.list_schemas(deleted=True)} if schemas else set()
-    after = {} if topics or there else {"": settings.get("", {})}
-    for subject in {each["subject"] for each in schemas}:
-        before = await admin.schema_settings(subject)
-        is_ours = subject not in there or before.mode == "IMPORT"  # an earlier run was killed
-        after[subject] = settings.get(subject, {}) if is_ours else before.as_dict()
-        await admin.set_schema_settings(subject, mode="IMPORT", force=True)
+    if not settings:
+        return []
+    there = {each.subject for each in await admin.list_schemas(deleted=True)}
+    old, common = settings[""], (await admin.schema_settings()).as_dict()
+    after = {}
+    if not topics and not any(common.values()) and there <= {each["subject"] for each in schemas}:
+        after[""] = common = old
+    # A subject that has inherited its compatibility keeps it in a cluster with another default.
+    was, now = (its.get("compatibility") or COMPATIBILITY_DEFAULT for its in (old, common))
+    inherited = None if was == now else was
+    with_versions = {each["subject"] for each in schemas}
+    for subject in sorted(
+        with_versions | (settings.keys() & _subjects(topics) if topics else settings.keys() - {""})
+    ):
+        after[subject] = before = (await admin.schema_settings(subject)).as_dict()
+        is_new = subject not in there and not any(before.values())
+        if is_new or before["mode"] == "IMPORT":  # an earlier run was killed
+            own = settings.get(subject, {})
+            after[subject] = {**own, "compatibility": own.get("compatibility") or inherited}
+        if subject in with_versions:
+            await admin.set_schema_settings(subject, mode="IMPORT", force=True)
     refusals = []
     try:
         for each in schemas:
@@ -78,9 +97,13 @@ def _chosen(stored: Mapping[str, Any], topics: Collection[str]) -> Sequence[Stor
     return _schemas_of(topics, schemas) if topics else schemas
 
 
+def _subjects(topics: Iterable[str]) -> set[str]:
+    return {f"{topic}-{side}" for topic in topics for side in SIDES}
+
+
 def _schemas_of(topics: Iterable[str], schemas: Sequence[Stored]) -> list[Stored]:
     """Those that messages of these topics can have, with all that they use."""
-    wanted = {f"{topic}-{side}" for topic in topics for side in SIDES}
+    wanted = _subjects(topics)
     for each in reversed(schemas):  # what one uses was there before, and has a lower id
         if each["subject"] in wanted:
             wanted |= {reference["subject"] for reference in each["references"]}

@@ -3,15 +3,16 @@
 What groups and queues have committed is read first, then where the logs end, and then the records up to
 there. So no position of a snapshot lies past its records. Only what earlier snapshots lack is copied, and a
 run that was interrupted goes on where it was. If a topic is created, or compaction passes an end meanwhile,
-all of this is done again, for what has come since (rule 25).
+all of this is done again, for what has come since (rule 25). A partition that is down does not stop a backup:
+the snapshot has what earlier ones had of it, and says that it is incomplete.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
@@ -19,8 +20,10 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from crc32c import crc32c
 
-from millpond._core.backup.planning import durable, lacking, merged, usable, within
+from millpond._core.backup.planning import durable, lacking, merged, stand_in, usable, within
 from millpond._core.backup.snapshot import (
+    Gap,
+    GroupPosition,
     PartitionCopy,
     Piece,
     QueueProgress,
@@ -33,7 +36,9 @@ from millpond._core.queue_lanes import dead_letters, lanes
 from millpond._transport.admin.offsets import OffsetQuestion
 from millpond._transport.backup import calls
 from millpond._transport.backup.cut import Cut, find_cut
+from millpond._transport.backup.outage import Outage
 from millpond._transport.backup.records import Diverged, RecordReader
+from millpond._transport.consumer.membership import GROUPS_TOPIC
 from millpond.backup.schemas import read_schemas
 from millpond.backup.store import (
     FILE_NAME,
@@ -46,7 +51,14 @@ from millpond.backup.store import (
     sizes_in,
 )
 from millpond.client import Client
-from millpond.wire.errors import BrokerNotReady, CorruptBatch, OffsetOutOfRange, UnknownTopic
+from millpond.wire.errors import (
+    BrokerNotReady,
+    CorruptBatch,
+    DirectoryInUse,
+    MillpondError,
+    OffsetOutOfRange,
+    UnknownTopic,
+)
 from millpond.wire.record import TopicPartition
 from millpond.wire.schedules import PARTITIONS, SCHEDULED_TOPIC
 from millpond.wire.schemas import SCHEMAS_TOPIC
@@ -62,6 +74,8 @@ LAST_NOTE_SECONDS: Final = 10.0
 """That a run which has failed may take to save how far it was."""
 ROUNDS_MAX: Final = 20
 """How often a run reads on because compaction has passed its ends. Each round has less to copy."""
+QUEUES_TOPIC: Final = "__queues"
+"""The internal topic in which brokers store how far work queues are."""
 
 
 class Progress(Protocol):
@@ -98,10 +112,12 @@ class Saved:
     scheduled: int
     notes: tuple[str, ...] = ()
     """What is not as one may expect."""
+    missing: tuple[str, ...] = ()
+    """What the snapshot lacks, because it could not be read. If there is any, the snapshot is incomplete."""
 
     def as_dict(self) -> dict[str, Any]:
         """Return the object that the command line prints as JSON."""
-        return {**asdict(self), "notes": list(self.notes)}
+        return {**asdict(self), "notes": list(self.notes), "missing": list(self.missing)}
 
 
 async def snapshots(store: Store) -> list[str]:
@@ -118,12 +134,17 @@ async def read_snapshot(store: Store, snapshot_id: str) -> Snapshot:
         raise CorruptBatch(reason=f"snapshot {snapshot_id} is damaged: {error.reason}") from None
 
 
-class Listed(NamedTuple):
-    """A snapshot, and what is in it; None: it is damaged."""
-
+class _Counts(NamedTuple):
     snapshot: str
     topics: int | None
     records: int | None
+
+
+class Listed(_Counts):
+    """A snapshot, and how many topics and records are in it; None: it is damaged."""
+
+    missing: tuple[str, ...] = ()
+    """What an incomplete snapshot lacks. It is no item of the tuple, which programs unpack."""
 
 
 async def list_snapshots(store: Store) -> list[Listed]:
@@ -133,6 +154,7 @@ async def list_snapshots(store: Store) -> list[Listed]:
         try:
             snapshot = await read_snapshot(store, name)
             found.append(Listed(name, len(snapshot.topics), snapshot.records))
+            found[-1].missing = tuple(gap.text for gap in snapshot.missing)
         except CorruptBatch:
             found.append(Listed(name, None, None))
     return found
@@ -149,7 +171,11 @@ async def back_up(
 ) -> Saved:
     """Add a snapshot of the cluster, or only of some topics with what belongs to them. With `keep`, only so
     many snapshots stay of those with the same topics; earlier ones go first, which makes room on a full disk.
-    With `dry_run`, nothing is written, and the result says what would be.
+    The last complete snapshot always stays. With `dry_run`, nothing is written, and the result says what
+    would be.
+
+    Partitions that have no leader for the client's time-out, or are damaged, do not stop the backup: check
+    `missing` of the result.
 
     The client needs the right to administer the cluster. Raises UnknownTopic, OSError, what the brokers
     report, and OperationTimeout if committed records wait behind a transaction that does not end.
@@ -168,26 +194,27 @@ def _choice(topics: Iterable[str]) -> tuple[str, ...]:
 
 async def prune(store: Store, keep: int, choice: tuple[str, ...] = ()) -> None:
     """Remove all but the last snapshots of these topics, and what only they had. Nothing is removed if a
-    later one is damaged, because nobody knows what belongs to it.
+    later one is damaged, because nobody knows what belongs to it. The last complete one stays in any case.
     """
     needed: set[str] = set()
     with suppress(FileNotFoundError, CorruptBatch):
         needed |= decode(await store.read(UNFINISHED)).files
-    old = []
+    old, has_complete = [], False
     for name in reversed(await snapshots(store)):
         try:
             snapshot = await read_snapshot(store, name)
         except CorruptBatch:
-            if keep > 0:
+            if keep > 0 or not has_complete:
                 return
             old.append(name)
             continue
         if snapshot.choice == choice:
             keep -= 1
-        if snapshot.choice == choice and keep < 0:
+        if snapshot.choice == choice and keep < 0 and (has_complete or snapshot.missing):
             old.append(name)
         else:
             needed |= snapshot.files
+        has_complete |= snapshot.choice == choice and not snapshot.missing
     for name in old:
         await store.remove(f"{SNAPSHOTS}/{name}")
     for file in await store.names(FILES):
@@ -216,18 +243,27 @@ class _Run:
         self._choice: tuple[str, ...] = ()
         self._notes: list[str] = []
         self._noted_at = time.monotonic()
+        self._earlier: list[Snapshot] = []
+        self._before: Mapping[str, TopicCopy] = {}
+        """The copies to go on from, by topic id."""
+        self._files: set[str] = set()
+        """Those of earlier runs that are whole."""
+        self._outage = Outage(client.connection)
+        self._damaged: dict[TopicPartition, str] = {}
+        self._lacks: set[str] = set()
+        """What is missing beside records."""
 
     async def run(self, topics: Sequence[str], *, is_dry: bool) -> Saved:
         self._choice = _choice(topics)
-        before, files = await self._before()
+        await self._read_earlier()
         connection = self._connection
         stored = await calls.read_metadata(connection, connection.deadline(None))
         self._topics = self._chosen(stored.topics, topics)
         new_records, rounds, has_begun = 0, 0, False
         while True:
             rounds += 1
-            # In this order: see the module.
-            positions = await calls.read_positions(connection, connection.deadline(None))
+            # Positions before ends, so that none lies past the records.
+            positions = await self._read_positions()
             queues = await self._read_queues(stored.requests.get("queues", ()))
             scheduled, waiting = ((), 0) if is_dry else await self._read_scheduled()
             cut = await self._cut()
@@ -236,14 +272,14 @@ class _Run:
                     raise BrokerNotReady(reason="topics are created faster than the backup finds their ends")
                 stored = later
                 continue
-            wanted = self._plan(cut, before, files)
+            wanted = self._plan(cut)
             new_records += sum(max(0, each.end - each.copy.end) for each in wanted.values())
             if is_dry:
                 break
             if not has_begun:
                 has_begun = True
                 self._progress.begin(new_records)
-            await self._copy_all(wanted, cut)
+            new_records -= await self._copy_all(wanted, cut)
             if not cut.is_spoilt:
                 break
             if rounds >= ROUNDS_MAX:
@@ -255,16 +291,17 @@ class _Run:
         if not is_dry:
             self._leave_out_deleted()
             wanted = {key: each for key, each in wanted.items() if key.topic in self._topics}
-            if SCHEMAS_TOPIC in connection.view.topics:  # last, because records name them
-                requests |= await read_schemas(self._client.admin)
+            requests |= await self._read_schemas()  # last, because records name them
         ends = {key: each.end for key, each in wanted.items()}
+        cut_short = {key: end for key, end in sorted(ends.items()) if not self._is_readable(key)}
         snapshot = replace(
             self._snapshot(stored.cluster, self._copies),
-            groups=dict(within(positions, ends, self._notes.append)),
+            groups=dict(within(positions, ends, self._notes.append, cut_short)),
             queues=tuple(each for each in queues if each.topic in self._topics),
             scheduled=scheduled,
             requests=requests,
             left_out=cut.late.left_out(),
+            missing=(*self._gaps_in(cut_short), *(Gap("", text) for text in sorted(self._lacks))),
         )
         if not is_dry:
             await self._store.write(f"{SNAPSHOTS}/{self._id}", encode(snapshot))
@@ -279,13 +316,40 @@ class _Run:
             queues=len({(each.topic, each.group) for each in queues}),
             scheduled=waiting,
             notes=tuple(self._notes),
+            missing=tuple(gap.text for gap in snapshot.missing),
         )
+
+    # --- what is down ---------------------------------------------------------------------------------
+
+    def _is_readable(self, key: TopicPartition) -> bool:
+        return key not in self._outage.down and key not in self._damaged
+
+    def _stand_in(self, key: TopicPartition) -> _Wanted:
+        before = self._before.get(self._topics[key.topic].id.hex())
+        copy = stand_in(self._copies.get(key), before, key.partition, self._files)
+        return _Wanted(copy, copy.end)
+
+    def _gaps_in(self, ends: Mapping[TopicPartition, int]) -> Iterator[Gap]:
+        for key, end in ends.items():
+            has = f"its records from offset {end} on are missing" if end else "all its records are missing"
+            why = self._damaged.get(key, "has no leader")
+            yield Gap(key.topic, f"{key.topic}-{key.partition} {why}: {has}, also those of transactions")
+
+    def _earlier_progress(self, key: TopicPartition, group: str) -> QueueProgress | None:
+        """How far a queue was in the last snapshot that has it."""
+        for snapshot in self._earlier:
+            topic = snapshot.topics.get(key.topic)
+            if topic is not None and topic.id == self._topics[key.topic].id.hex():
+                for each in snapshot.queues:
+                    if (each.topic, each.partition, each.group) == (*key, group):
+                        return each
+        return None
 
     # --- what there is --------------------------------------------------------------------------------
 
-    async def _before(self) -> tuple[dict[str, TopicCopy], set[str]]:
-        """The copies to go on from, by topic id, and the files that are whole."""
-        found, names = list[Snapshot](), await snapshots(self._store)
+    async def _read_earlier(self) -> None:
+        """Find what earlier runs have copied."""
+        found, names = self._earlier, await snapshots(self._store)
         # By number, because clocks are set back, and two snapshots may be made in a second.
         number = 1 + (int(names[-1].partition("-")[0]) if names else 0)
         self._id = f"{number:06}-{self._id}"
@@ -303,7 +367,7 @@ class _Run:
         if lost := lacking(copies.values(), sizes):
             which = min(lost) + (" and others" if len(lost) > 1 else "")
             self._notes.append(f"earlier snapshots have lost data ({which}); this one does not rely on them")
-        return copies, sizes.keys() - lost
+        self._before, self._files = copies, sizes.keys() - lost
 
     def _chosen(
         self, found: Mapping[str, calls.StoredTopic], names: Sequence[str]
@@ -350,6 +414,32 @@ class _Run:
         topic = self._connection.view.topics.get(name)
         return topic is None or name not in self._topics or topic.topic_id != self._topics[name].id
 
+    @contextmanager
+    def _unless_deleted(self, name: str) -> Iterator[None]:
+        """Leave the block without an error if it fails because the topic was deleted."""
+        try:
+            yield
+        except UnknownTopic:
+            if not self._is_deleted(name):
+                raise
+
+    async def _read_positions(self) -> Mapping[str, Sequence[GroupPosition]]:
+        found = await calls.read_positions(self._connection, self._outage)
+        if self._outage.affects(GROUPS_TOPIC):
+            self._lacks.add(
+                f"a partition of {GROUPS_TOPIC} has no leader: the offsets of its groups are missing"
+            )
+        return found
+
+    async def _read_schemas(self) -> Mapping[str, Any]:
+        if SCHEMAS_TOPIC not in self._connection.view.topics:
+            return {}
+        if not self._outage.affects(SCHEMAS_TOPIC):
+            with self._outage.tolerated(SCHEMAS_TOPIC):
+                return await read_schemas(self._client)
+        self._lacks.add(f"{SCHEMAS_TOPIC} has no leader: schemas and their settings are missing")
+        return {}
+
     async def _read_queues(self, requests: Iterable[Mapping[str, Any]]) -> tuple[QueueProgress, ...]:
         self._leave_out_deleted()
         known = self._connection.view.topics
@@ -364,14 +454,21 @@ class _Run:
         found: dict[tuple[TopicPartition, str], QueueProgress] = {}
 
         async def read(key: tuple[TopicPartition, str]) -> None:
-            try:
-                progress, end = await calls.read_progress(self._connection, *key)
-            except UnknownTopic:
-                if not self._is_deleted(key[0].topic):
-                    raise
+            outage, (partition, group) = self._outage, key
+            if partition not in outage.down:
+                with outage.tolerated(partition, QUEUES_TOPIC), self._unless_deleted(partition.topic):
+                    deadline = outage.deadline(QUEUES_TOPIC)
+                    progress, end = await calls.read_progress(self._connection, *key, deadline)
+                    if end:
+                        found[key] = progress
+                    return
+            if self._is_deleted(partition.topic):
                 return
-            if end:
-                found[key] = progress
+            self._lacks.add(
+                f"workers of {group} may get messages of {partition.topic} again that were settled"
+            )
+            if (earlier := self._earlier_progress(*key)) is not None:
+                found[key] = earlier
 
         await side_by_side(read, keys)
         return tuple(found[key] for key in sorted(found))
@@ -380,15 +477,21 @@ class _Run:
         """Write the messages that wait to files. Return their pieces, and how many there are."""
         pieces, waiting = [], 0
         there = SCHEDULED_TOPIC in self._connection.view.topics
-        for partition in range(PARTITIONS if there else 0):
-            offset: int | None = None
-            while True:
-                data, messages, offset = await calls.read_scheduled(self._connection, partition, offset)
-                if messages:
-                    pieces.append(await self._writer.add([data], partition, partition + 1))
-                    waiting += messages
-                if offset is None:
-                    break
+        ids = {topic.id for topic in self._topics.values()}
+        for number in range(PARTITIONS if there else 0):
+            key, offset = TopicPartition(SCHEDULED_TOPIC, number), None
+            with self._outage.tolerated(key):
+                while key not in self._outage.down:
+                    data, messages, offset = await calls.read_scheduled(self._connection, number, offset, ids)
+                    if messages:
+                        pieces.append(await self._writer.add([data], number, number + 1))
+                        waiting += messages
+                    if offset is None:
+                        break
+            if key in self._outage.down:
+                self._lacks.add(
+                    f"{SCHEDULED_TOPIC}-{number} has no leader: its scheduled messages are missing"
+                )
         return tuple(pieces), waiting
 
     async def _cut(self) -> Cut:
@@ -398,11 +501,19 @@ class _Run:
                 OffsetQuestion(self._connection.view.topics[name], partition)
                 for name, topic in self._topics.items()
                 for partition in range(topic.request["partitions"])
+                if self._is_readable(TopicPartition(name, partition))
             ]
             try:
                 cut = await find_cut(self._connection, questions)
             except UnknownTopic:
                 if not self._leave_out_deleted():
+                    raise
+                continue
+            except MillpondError as error:
+                self._outage.look(error)
+                if all(
+                    self._is_readable(TopicPartition(each.topic.name, each.partition)) for each in questions
+                ):
                     raise
                 continue
             grown = await calls.read_grown(self._connection, self._topics)
@@ -411,20 +522,24 @@ class _Run:
             if not grown:  # otherwise a transaction before the cut may have records in a new partition
                 return cut
 
-    def _plan(
-        self, cut: Cut, before: Mapping[str, TopicCopy], files: set[str]
-    ) -> dict[TopicPartition, _Wanted]:
+    def _plan(self, cut: Cut) -> dict[TopicPartition, _Wanted]:
         self._leave_out_deleted()
-        known, wanted = self._connection.view.topics, {}
+        known = self._connection.view.topics
+        wanted = {
+            key: self._stand_in(key)
+            for name, topic in self._topics.items()
+            for number in range(topic.request["partitions"])
+            if (key := TopicPartition(name, number)) not in cut.ends
+        }
         for key, answer in sorted(item for item in cut.ends.items() if item[0].topic in self._topics):
             if (own := self._copies.get(key)) is not None and answer.log_start <= own.end:
                 wanted[key] = _Wanted(own.from_here_on(answer.log_start), answer.high_watermark)
                 continue
-            topic, copied = known[key.topic], before.get(known[key.topic].topic_id.hex())
+            topic, copied = known[key.topic], self._before.get(known[key.topic].topic_id.hex())
             has_copy = copied is not None and key.partition < len(copied.partitions)
             copy = usable(
                 copied.partitions[key.partition] if copied is not None and has_copy else None,
-                files,
+                self._files,
                 log_start=answer.log_start,
                 end=answer.high_watermark,
                 term=topic.partitions[key.partition].leader_epoch,
@@ -435,26 +550,34 @@ class _Run:
 
     # --- copying --------------------------------------------------------------------------------------
 
-    async def _copy_all(self, wanted: Mapping[TopicPartition, _Wanted], cut: Cut) -> None:
+    async def _copy_all(self, wanted: dict[TopicPartition, _Wanted], cut: Cut) -> int:
+        """Copy what is wanted, and want less where that fails. Return how many records fewer were copied."""
         self._copies = {key: each.copy for key, each in wanted.items()}
 
-        async def unless_deleted(work: Callable[[TopicPartition], Any], key: TopicPartition) -> None:
+        async def if_there(work: Callable[[TopicPartition], Any], key: TopicPartition) -> None:
+            if self._is_deleted(key.topic) or not self._is_readable(key):
+                return  # another topic may have its name, and fewer partitions
             try:
-                if not self._is_deleted(key.topic):  # another one may have its name, and fewer partitions
+                with self._outage.tolerated(key), self._unless_deleted(key.topic):
                     await work(key)
-            except UnknownTopic:
-                if not self._is_deleted(key.topic):
-                    raise
+            except CorruptBatch as error:
+                self._damaged[key] = f"is damaged ({error})"
 
         try:
             for work in (cut.scan, lambda key: self._copy(key, wanted[key].end, cut)):
-                await side_by_side(partial(unless_deleted, work), wanted)
+                await side_by_side(partial(if_there, work), wanted)
             await self._writer.flush()
         except BaseException:  # of any kind, also an interrupt: re-raised
-            with suppress(OSError, TimeoutError):
+            with suppress(OSError, DirectoryInUse):
                 async with asyncio.timeout(LAST_NOTE_SECONDS):
                     await self._save_progress()
             raise
+        fewer = 0
+        for key in [key for key in wanted if key.topic in self._topics and not self._is_readable(key)]:
+            fewer += max(0, wanted[key].end - self._copies[key].end)
+            wanted[key] = self._stand_in(key)
+            self._copies[key] = wanted[key].copy
+        return fewer
 
     async def _copy(self, key: TopicPartition, end: int, cut: Cut) -> None:
         """Copy what a partition lacks. What the log has lost or dropped meanwhile is left out."""

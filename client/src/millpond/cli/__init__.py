@@ -21,6 +21,8 @@ from millpond import __version__
 FAILED: Final = 1
 USAGE_ERROR: Final = 2
 """The exit status of invalid usage, and of a command whose packages are not installed."""
+INCOMPLETE: Final = 3
+"""The exit status of a backup or restore that has done all it could, and lacks something."""
 INTERRUPTED: Final = 130
 """The exit status after Ctrl-C, as a shell reports it."""
 TERMINATED: Final = 143

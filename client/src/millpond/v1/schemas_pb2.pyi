@@ -143,18 +143,22 @@ class DeleteSchemasResponse(_message.Message):
     def __init__(self, versions: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class DescribeSchemaSettingsRequest(_message.Message):
-    __slots__ = ("subject",)
+    __slots__ = ("subject", "with_subjects")
     SUBJECT_FIELD_NUMBER: _ClassVar[int]
+    WITH_SUBJECTS_FIELD_NUMBER: _ClassVar[int]
     subject: str
-    def __init__(self, subject: _Optional[str] = ...) -> None: ...
+    with_subjects: bool
+    def __init__(self, subject: _Optional[str] = ..., with_subjects: bool = ...) -> None: ...
 
 class SchemaSettings(_message.Message):
-    __slots__ = ("compatibility", "mode")
+    __slots__ = ("compatibility", "mode", "subjects")
     COMPATIBILITY_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
+    SUBJECTS_FIELD_NUMBER: _ClassVar[int]
     compatibility: str
     mode: str
-    def __init__(self, compatibility: _Optional[str] = ..., mode: _Optional[str] = ...) -> None: ...
+    subjects: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, compatibility: _Optional[str] = ..., mode: _Optional[str] = ..., subjects: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ChangeSchemaSettingsRequest(_message.Message):
     __slots__ = ("subject", "compatibility", "mode", "force")

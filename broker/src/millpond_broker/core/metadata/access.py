@@ -27,6 +27,8 @@ class AccessImage:
     """By name."""
     rights: Rights = NO_RIGHTS
     """The same object as long as no command changes it."""
+    has_withdrawals: bool = False
+    """Whether a token, user, rule or member was ever removed."""
 
 
 NO_ACCESS: Final = AccessImage()
@@ -38,6 +40,7 @@ def to_values(access: AccessImage) -> dict[str, Any]:
         "tokens": {key: _token(token) for key, token in access.tokens.items()},
         "users": {name: _user(user) for name, user in access.users.items()},
         "rights": stored.to_values(access.rights),
+        "withdrawals": access.has_withdrawals,
     }
     found = {name: part for name, part in parts.items() if part}
     return {"access": found} if found else {}
@@ -51,6 +54,7 @@ def from_values(values: Mapping[str, Any]) -> AccessImage:
         tokens=MappingProxyType({key: _to_token(tokens[key]) for key in sorted(tokens)}),
         users=MappingProxyType({name: _to_user(users[name]) for name in sorted(users)}),
         rights=stored.from_values(access.get("rights", {})),
+        has_withdrawals=access.get("withdrawals", False),
     )
 
 

@@ -70,6 +70,8 @@ OWN_RIGHTS_LEVEL: Final = 8
 store who has scheduled them."""
 LENDING_LEVEL: Final = 8
 """A broker that supports this level lends batches to damaged replicas, whatever the level of its cluster."""
+WITHDRAWALS_LEVEL: Final = 8
+"""The level from which the metadata remember that access was withdrawn, which a restore must not undo."""
 
 Pairs = tuple[tuple[str, str], ...]
 """Settings as pairs of key and text, with unique keys."""

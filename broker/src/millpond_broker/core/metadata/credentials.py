@@ -17,7 +17,13 @@ from millpond.wire.credentials import (
 from millpond.wire.errors import InvalidRequest
 from millpond_broker.core.access.changes import ordered
 from millpond_broker.core.access.credentials import Token, User
-from millpond_broker.core.metadata.commands import DeleteUser, RevokeToken, SetToken, SetUser
+from millpond_broker.core.metadata.commands import (
+    WITHDRAWALS_LEVEL,
+    DeleteUser,
+    RevokeToken,
+    SetToken,
+    SetUser,
+)
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.metadata.results import Applied
 
@@ -49,7 +55,7 @@ def revoke_token(image: MetadataImage, _index: int, command: RevokeToken) -> tup
     """Remove a token."""
     _check(command.token_id in image.access.tokens, f"there is no token {command.token_id!r}")
     left = {key: token for key, token in image.access.tokens.items() if key != command.token_id}
-    return _with(image, tokens=left), Applied()
+    return withdrawn(_with(image, tokens=left)), Applied()
 
 
 def set_user(image: MetadataImage, _index: int, command: SetUser) -> tuple[MetadataImage, Applied]:
@@ -72,7 +78,14 @@ def delete_user(image: MetadataImage, _index: int, command: DeleteUser) -> tuple
     """Remove a user."""
     _check(command.name in image.access.users, f"there is no user {command.name!r}")
     left = {name: user for name, user in image.access.users.items() if name != command.name}
-    return _with(image, users=left), Applied()
+    return withdrawn(_with(image, users=left)), Applied()
+
+
+def withdrawn(image: MetadataImage) -> MetadataImage:
+    """Remember that access was withdrawn."""
+    if image.feature_level < WITHDRAWALS_LEVEL or image.access.has_withdrawals:
+        return image
+    return replace(image, access=replace(image.access, has_withdrawals=True))
 
 
 def _ended_by(token: Token, time_ms: int) -> bool:

@@ -12,6 +12,7 @@ from millpond.wire.compression import Codec
 from millpond.wire.errors import CorruptBatch
 from millpond.wire.header import (
     HEADER_BYTES,
+    KEYED_ID_MIN,
     MAGIC_COLUMNS,
     NO_PRODUCER_ID,
     Attributes,
@@ -41,8 +42,8 @@ def parts_of(data: bytes, offset: int, left_out: Container[tuple[int, int]] = ()
     verified. Those of the transactions `left_out` come as if they were aborted.
 
     They lose the ids of their producers: the other cluster may give the same ids to others, whose batches it
-    would take for repeated ones. Raises CorruptBatch, also for a batch that begins before `offset` and ends
-    after it.
+    would take for repeated ones. Ids that are made from idempotency keys mean the same everywhere, and stay.
+    Raises CorruptBatch, also for a batch that begins before `offset` and ends after it.
     """
     view, at = memoryview(data), 0
     found: list[bytes | memoryview] = []
@@ -64,11 +65,17 @@ def parts_of(data: bytes, offset: int, left_out: Container[tuple[int, int]] = ()
         is_left_out = (header.producer_id, header.producer_epoch) in left_out
         if is_left_out and header.attributes & Attributes.TRANSACTIONAL:
             found.append(_aborted(header))
+        elif header.producer_id == NO_PRODUCER_ID or _has_key(header):
+            found.append(whole)
         else:
-            found.append(whole if header.producer_id == NO_PRODUCER_ID else _anonymous(header, whole))
+            found.append(_anonymous(header, whole))
         size, end = size + len(whole), header.next_offset
     if found:
         yield Part(b"".join(found), start, end)
+
+
+def _has_key(header: BatchHeader) -> bool:
+    return header.producer_id >= KEYED_ID_MIN and not header.attributes & Attributes.TRANSACTIONAL
 
 
 def _anonymous(header: BatchHeader, whole: memoryview) -> bytes | memoryview:

@@ -56,6 +56,16 @@ def durable(copy: PartitionCopy, files: Container[str]) -> PartitionCopy:
     return replace(copy, end=pieces[-1].end if pieces else copy.log_start, pieces=pieces)
 
 
+def stand_in(
+    own: PartitionCopy | None, before: TopicCopy | None, partition: int, files: Container[str]
+) -> PartitionCopy:
+    """Return the best there is of a partition that cannot be read: from this run, or from earlier ones."""
+    found = [own or PartitionCopy()]
+    if before is not None and partition < len(before.partitions):
+        found.append(durable(before.partitions[partition], files))
+    return max(found, key=lambda copy: copy.end)
+
+
 def merged(found: Iterable[Snapshot]) -> dict[str, TopicCopy]:
     """Return the copies to go on from, by topic id: for each partition the one that goes furthest."""
     copies: dict[str, TopicCopy] = {}
@@ -74,14 +84,18 @@ def within(
     groups: Mapping[str, Sequence[GroupPosition]],
     ends: Mapping[TopicPartition, int],
     note: Callable[[str], None],
+    cut_short: Container[TopicPartition] = (),
 ) -> Iterator[tuple[str, tuple[GroupPosition, ...]]]:
-    """Leave out positions in other topics. After an unclean election, one may lie past the records."""
+    """Leave out positions in other topics. After an unclean election, one may lie past the records, as it
+    is bound to in partitions that are `cut_short`.
+    """
     for group, positions in groups.items():
         found = [each for each in positions if (each.topic, each.partition) in ends]
         for at, position in enumerate(found):
-            end = ends[TopicPartition(position.topic, position.partition)]
-            if position.next_offset > end:
-                note(f"{position.topic}-{position.partition} has lost records that {group} had read")
+            key = TopicPartition(position.topic, position.partition)
+            if position.next_offset > (end := ends[key]):
+                if key not in cut_short:
+                    note(f"{position.topic}-{position.partition} has lost records that {group} had read")
                 found[at] = position._replace(next_offset=end)
         if found:
             yield group, tuple(found)

@@ -91,9 +91,16 @@ class QueueProgress(NamedTuple):
     progress: str
 
 
+class Gap(NamedTuple):
+    """Something that a snapshot lacks, as a sentence, and the topic that it concerns; empty: any."""
+
+    topic: str
+    text: str
+
+
 @dataclass(frozen=True, kw_only=True)
 class Snapshot:
-    """See the module. Topics are by name, positions by group."""
+    """A cluster as one backup has found it. Topics are by name, positions by group."""
 
     id: str
     """They sort in the order in which they were made."""
@@ -111,6 +118,8 @@ class Snapshot:
     """What else the metadata had, as requests that would make it again."""
     left_out: tuple[tuple[int, int], ...] = ()
     """Transactions, by producer id and epoch, whose batches in the pieces do not belong to this snapshot."""
+    missing: tuple[Gap, ...] = ()
+    """What could not be read. A snapshot that has any is incomplete."""
 
     @property
     def files(self) -> set[str]:
@@ -130,8 +139,9 @@ class Snapshot:
 def encode(snapshot: Snapshot) -> bytes:
     """The bytes of its file."""
     values = asdict(snapshot)
-    if not snapshot.left_out:
-        del values["left_out"]  # so that earlier versions can restore it
+    for name in ("left_out", "missing"):
+        if not values[name]:
+            del values[name]  # so that earlier versions can restore it
     body = json.dumps(values, separators=(",", ":")).encode()
     return f"{MAGIC} {FORMAT} {len(body)} {crc32c(body):08x}\n".encode() + body
 
@@ -165,6 +175,7 @@ def decode(data: bytes) -> Snapshot:
             "scheduled": tuple(Piece(*piece) for piece in values["scheduled"]),
             "choice": tuple(values.get("choice", ())),
             "left_out": tuple(map(tuple, values.get("left_out", ()))),
+            "missing": tuple(Gap(*gap) for gap in values.get("missing", ())),
         }
     )
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import base64
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from google.protobuf.json_format import MessageToDict
@@ -13,7 +14,10 @@ from millpond._core.cluster_view import TopicView
 from millpond._core.retry import Deadline
 from millpond._transport.admin.groups import ask_coordinator, group_request, list_groups
 from millpond._transport.admin.offsets import Attempts, pause_or_raise
+from millpond._transport.admin.schemas import ask as ask_registry
+from millpond._transport.backup.outage import Outage
 from millpond._transport.connection import Connection
+from millpond._transport.consumer.membership import GROUPS_TOPIC
 from millpond.v1 import backup_pb2 as pb
 from millpond.wire.errors import MillpondError, NotLeader, UnknownGroup, UnknownTopic, UnsupportedFormat
 from millpond.wire.record import TopicPartition
@@ -31,12 +35,18 @@ def topic_of(connection: Connection, name: str) -> TopicView:
 
 
 async def ask_leader(
-    connection: Connection, key: TopicPartition, method: str, request: Any, *, seconds: float | None = None
+    connection: Connection,
+    key: TopicPartition,
+    method: str,
+    request: Any,
+    *,
+    seconds: float | None = None,
+    deadline: Deadline | None = None,
 ) -> Any:
     """The answer of a partition's leader, which has `seconds` for it, or by default more after each time-out.
-    Fail-overs are waited for, as long as the client's time-out. Raises UnknownTopic.
+    Fail-overs are waited for until the deadline, by default the client's time-out. Raises UnknownTopic.
     """
-    deadline, failures = connection.deadline(None), 0
+    deadline, failures = deadline or connection.deadline(None), 0
     topic, attempts = topic_of(connection, key.topic), Attempts(connection, deadline)
     while True:
         error: MillpondError = NotLeader(topic=key.topic, partition=key.partition)
@@ -65,6 +75,8 @@ class Stored(NamedTuple):
     cluster: bytes
     topics: Mapping[str, StoredTopic]
     requests: Mapping[str, Any]
+    has_withdrawals: bool = False
+    """Whether a token, user, rule or member was ever removed, as far as the brokers remember."""
 
 
 async def read_metadata(connection: Connection, deadline: Deadline) -> Stored:
@@ -87,8 +99,9 @@ async def read_metadata(connection: Connection, deadline: Deadline) -> Stored:
         for each in found.topics
     }
     whole = MessageToDict(found, preserving_proto_field_name=True)
-    requests = {name: its for name, its in whole.items() if name not in ("cluster_id", "version", "topics")}
-    return Stored(found.cluster_id, topics, requests)
+    others = ("cluster_id", "version", "topics", "has_withdrawals")
+    requests = {name: its for name, its in whole.items() if name not in others}
+    return Stored(found.cluster_id, topics, requests, found.has_withdrawals)
 
 
 async def read_grown(connection: Connection, topics: Mapping[str, StoredTopic]) -> dict[str, StoredTopic]:
@@ -103,17 +116,22 @@ async def read_grown(connection: Connection, topics: Mapping[str, StoredTopic]) 
     }
 
 
-async def read_positions(connection: Connection, deadline: Deadline) -> dict[str, tuple[GroupPosition, ...]]:
-    """The committed offsets of all consumer groups, in topics that there are."""
-    found = {}
-    for listing in await list_groups(connection, deadline, whole=True):
+async def read_positions(connection: Connection, outage: Outage) -> dict[str, tuple[GroupPosition, ...]]:
+    """The committed offsets of the consumer groups whose coordinator is not down, in existing topics."""
+    found, listings = {}, None
+    if not outage.affects(GROUPS_TOPIC):
+        with outage.tolerated(GROUPS_TOPIC):
+            listings = await list_groups(connection, connection.deadline(None), whole=True)
+    if listings is None:
+        listings = await list_groups(connection, connection.deadline(None))
+    for listing in listings:
         if listing.kind != "consumers":
             continue
-        try:
-            group = await ask_coordinator(
-                connection, "DescribeGroup", listing.group, group_request("Describe", listing.group), deadline
-            )
-        except UnknownGroup:  # deleted meanwhile
+        group, request = None, group_request("Describe", listing.group)
+        with suppress(UnknownGroup), outage.tolerated(GROUPS_TOPIC):  # it may have been deleted meanwhile
+            deadline = outage.deadline(GROUPS_TOPIC)
+            group = await ask_coordinator(connection, "DescribeGroup", listing.group, request, deadline)
+        if group is None:
             continue
         names = {topic.topic_id: topic.name for topic in connection.view.topics.values()}
         found[listing.group] = tuple(
@@ -124,24 +142,38 @@ async def read_positions(connection: Connection, deadline: Deadline) -> dict[str
     return found
 
 
-async def read_progress(connection: Connection, key: TopicPartition, group: str) -> tuple[QueueProgress, int]:
+async def read_progress(
+    connection: Connection, key: TopicPartition, group: str, deadline: Deadline
+) -> tuple[QueueProgress, int]:
     """How far a queue group is in a partition, and from which offset on nobody has taken anything. Raises
     UnknownTopic.
     """
     topic_id = topic_of(connection, key.topic).topic_id
     request = pb.ReadProgressRequest(group=group, topic_id=topic_id, partition=key.partition)
-    found: pb.StoredProgress = await ask_leader(connection, key, "ReadProgress", request)
+    found: pb.StoredProgress = await ask_leader(connection, key, "ReadProgress", request, deadline=deadline)
     progress = base64.b64encode(found.progress).decode()
     return QueueProgress(key.topic, key.partition, group, progress), found.end
 
 
 async def read_scheduled(
-    connection: Connection, partition: int, offset: int | None
+    connection: Connection, partition: int, offset: int | None, topic_ids: Container[bytes]
 ) -> tuple[bytes, int, int | None]:
-    """Some of the messages that wait in a partition of `__scheduled`, their number, and where to go on."""
+    """Some of the messages that wait for these topics in a partition of `__scheduled`, their number, and
+    where to go on.
+    """
     request = pb.ReadScheduledRequest(partition=partition, offset=offset)
     key = TopicPartition(SCHEDULED_TOPIC, partition)
     found: pb.StoredScheduled = await ask_leader(connection, key, "ReadScheduled", request)
     next_offset = found.next_offset if found.HasField("next_offset") else None
-    found.ClearField("next_offset")
-    return found.SerializeToString(), len(found.messages), next_offset
+    page = pb.StoredScheduled(
+        messages=[each for each in found.messages if each.message.topic_id in topic_ids]
+    )
+    return page.SerializeToString(), len(page.messages), next_offset
+
+
+async def subjects_with_settings(connection: Connection) -> list[str]:
+    """The subjects that have settings of their own. Brokers of earlier versions name none."""
+    found = await ask_registry(
+        connection, "DescribeSettings", {"with_subjects": True}, connection.deadline(None)
+    )
+    return [*found.subjects]

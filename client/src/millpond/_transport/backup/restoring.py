@@ -130,7 +130,7 @@ async def schedule(
     connection: Connection, partition: int, messages: Sequence[schedules_pb2.MessageToSchedule], name: bytes
 ) -> list[str]:
     """Schedule messages, each once, however often this is called with the same ones and the same `name`.
-    Return why some were refused.
+    Return a reason for each one that was refused.
     """
     refusals = list[str]()
     for number, some in enumerate(_requests(messages)):
@@ -143,8 +143,9 @@ async def schedule(
             )
             try:
                 answer = await _ask(connection, partition, request)
-            except OutOfOrderSequence:
-                break  # an earlier call was refused some of them, and has stored the others
+            except OutOfOrderSequence as error:  # an earlier call has stored only as many as are expected
+                refusals += ["an earlier run could not restore it"] * max(0, len(some) - error.expected)
+                break
             if not answer.HasField("refused"):
                 break
             refusals.append(str(error_of(answer.error)))

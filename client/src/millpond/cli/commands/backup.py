@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from millpond.cli import INCOMPLETE
 from millpond.cli.app import Command
 from millpond.cli.output import counted, say
 from millpond.cli.progress import record_bar
@@ -28,15 +29,18 @@ if TYPE_CHECKING:
 @patient
 def command(
     common: CommonOptions, where: str, *, topic: tuple[str, ...], keep: int | None, dry_run: bool
-) -> None:
+) -> int:
     """Add a snapshot of the cluster to the backups in a directory or an object store, while it works.
 
     A snapshot has topics with their settings and records, the offsets of groups, work queues with what is
     settled, scheduled messages, users, tokens, rules and quotas. Only what earlier snapshots lack is copied.
     After an interruption, the same command resumes. Anyone who can read the backups can read all records.
 
-    URLs are s3://BUCKET/PATH, gs://… and az://…, with the credentials that the tools of each find in the
-    environment.
+    A partition that is down does not stop the backup. The snapshot is incomplete then, the command says what
+    is missing, and its exit status is 3.
+
+    URLs are file:///PATH, and s3://BUCKET/PATH, gs://… and az://…, with the credentials that the tools of
+    each find in the environment.
 
     Examples:
       millpond backup /mnt/backups --keep 14
@@ -46,15 +50,20 @@ def command(
     from millpond.backup import back_up, opened  # noqa: PLC0415 - help needs none of it
 
     async def work(client: Client) -> Saved:
-        async with opened(where, is_new=True, is_dry=dry_run) as store:
+        async with opened(where, is_new=True, is_dry=dry_run, timeout=client.connection.timeout) as store:
             with record_bar() as progress:
                 return await back_up(
                     client, store, topics=topic, keep=keep, dry_run=dry_run, progress=progress
                 )
 
     saved = with_client(common, work, patience=PATIENT_SECONDS)
-    for note in saved.notes:
+    for note in (*saved.notes, *(f"incomplete: {text}" for text in saved.missing)):
         say(f"millpond: {note}")
+    _print(common, where, saved, dry_run=dry_run)
+    return INCOMPLETE if saved.missing else 0
+
+
+def _print(common: CommonOptions, where: str, saved: Saved, *, dry_run: bool) -> None:
     if common.as_objects:
         common.print_object({"where": where, "dry_run": dry_run, **saved.as_dict()})
         return
@@ -65,4 +74,4 @@ def command(
         return
     print(f"saved {found}, {beside}, {counted(saved.scheduled, 'scheduled message')}")
     print(f"  {saved.new_records:,} new records, {saved.new_bytes:,} bytes written to {where}")
-    print(f"  snapshot {saved.id}")
+    print(f"  snapshot {saved.id}" + (", incomplete" if saved.missing else ""))

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from millpond.cli import INCOMPLETE
 from millpond.cli.app import Command
 from millpond.cli.output import counted, print_table, say
 from millpond.cli.progress import record_bar
@@ -16,7 +17,7 @@ from millpond.wire.errors import UnknownTopic
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from millpond.backup import Listed, Restored
+    from millpond.backup import Listed, Restored, RestoredRights
     from millpond.client import Client
 
 
@@ -27,6 +28,12 @@ if TYPE_CHECKING:
 )
 @click.option(
     "--snapshot", metavar="ID", help="The snapshot to restore.  [default: the last one with the topics]"
+)
+@click.option("--as", "as_name", metavar="NAME", help="Another name for the one topic of --topic.")
+@click.option(
+    "--rights",
+    is_flag=True,
+    help="Only restore users, tokens, rules and quotas, also those that were revoked or deleted since.",
 )
 @click.option("--list", "is_list", is_flag=True, help="Only list the snapshots. No cluster is needed.")
 @click.option(
@@ -39,38 +46,55 @@ def command(
     *,
     topic: tuple[str, ...],
     snapshot: str | None,
+    as_name: str | None,
+    rights: bool,
     is_list: bool,
     dry_run: bool,
-) -> None:
+) -> int:
     """Restore a snapshot that `millpond backup` has made.
 
     Records get the offsets that they had, so that groups and queues go on where they were. Topics that exist
     are left alone: the command names them and does nothing. Nobody else can use the restored topics before
     everything is there. After an interruption, the same command goes on.
 
-    Scheduled messages whose time has passed are sent at once.
+    Scheduled messages whose time has passed are sent at once. Users, tokens and rules come back by themselves
+    only to a new cluster. The exit status is 3 if the snapshot is incomplete, or a part of it was refused.
 
     Examples:
       millpond restore /mnt/backups --list
       millpond restore /mnt/backups --dry-run
-      millpond restore s3://backups/cluster --topic orders
+      millpond restore s3://backups/cluster --topic orders --as orders-yesterday
+      millpond restore /mnt/backups --rights --dry-run
     """
     from millpond.backup import list_snapshots, opened, restore  # noqa: PLC0415 - help needs none of it
 
     async def listed() -> Sequence[Listed]:
-        async with opened(where) as store:
+        async with opened(where, timeout=common.timeout or PATIENT_SECONDS) as store:
             return await list_snapshots(store)
 
     async def work(client: Client) -> Restored:
-        async with opened(where) as store:
+        async with opened(where, timeout=client.connection.timeout) as store:
             with record_bar() as progress:
                 return await restore(
-                    client, store, snapshot=snapshot, topics=topic, dry_run=dry_run, progress=progress
+                    client,
+                    store,
+                    snapshot=snapshot,
+                    topics=topic,
+                    as_name=as_name,
+                    dry_run=dry_run,
+                    progress=progress,
                 )
 
+    if as_name is not None and len({*topic}) != 1:
+        raise click.UsageError("--as needs exactly one --topic")
+    if (rights and topic) or (is_list and (rights or as_name is not None)):
+        raise click.UsageError("--rights, --list and --topic with --as do not go together")
     if is_list:
         _print_list(common, asyncio.run(listed()))
-        return
+        return 0
+    if rights:
+        _restore_rights(common, where, snapshot, dry_run=dry_run)
+        return 0
     try:
         restored = with_client(common, work, patience=PATIENT_SECONDS)
     except UnknownTopic as error:  # the usual advice is to create it, which would be in the way of a restore
@@ -78,8 +102,32 @@ def command(
             raise
         which = "no snapshot has" if snapshot is None else f"the snapshot {snapshot} does not have"
         raise click.ClickException(f"{which} the topic {error.topic!r}") from None
+    for note in (*restored.notes, *(f"incomplete: {text}" for text in restored.missing)):
+        say(f"millpond: {note}")
+    _print(common, where, restored, dry_run=dry_run)
+    return INCOMPLETE if restored.missing else 0
+
+
+def _restore_rights(common: CommonOptions, where: str, snapshot: str | None, *, dry_run: bool) -> None:
+    from millpond.backup import opened, restore_rights  # noqa: PLC0415 - help needs none of it
+
+    async def work(client: Client) -> RestoredRights:
+        async with opened(where, timeout=client.connection.timeout) as store:
+            return await restore_rights(client, store, snapshot=snapshot, dry_run=dry_run)
+
+    restored = with_client(common, work, patience=PATIENT_SECONDS)
     for note in restored.notes:
         say(f"millpond: {note}")
+    if common.as_objects:
+        common.print_object({"where": where, "dry_run": dry_run, **restored.as_dict()})
+        return
+    for name in restored.added:
+        print(f"{'would restore' if dry_run else 'restored'} {name}")
+    if not restored.added:
+        print(f"nothing to add from snapshot {restored.id}")
+
+
+def _print(common: CommonOptions, where: str, restored: Restored, *, dry_run: bool) -> None:
     if common.as_objects:
         common.print_object({"where": where, "dry_run": dry_run, **restored.as_dict()})
         return
@@ -92,7 +140,12 @@ def command(
 
 def _print_list(common: CommonOptions, snapshots: Sequence[Listed]) -> None:
     if not common.as_objects:
-        print_table(("SNAPSHOT", "TOPICS", "RECORDS"), snapshots)
+        rows = [(*each, _state(each)) for each in snapshots]
+        print_table(("SNAPSHOT", "TOPICS", "RECORDS", "STATE"), rows)
         return
     for each in snapshots:
-        common.print_object(each._asdict())
+        common.print_object({**each._asdict(), "missing": list(each.missing)})
+
+
+def _state(listed: Listed) -> str:
+    return "damaged" if listed.topics is None else "incomplete" if listed.missing else "complete"

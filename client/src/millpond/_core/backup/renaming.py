@@ -1,0 +1,52 @@
+"""Gives a topic of a snapshot another name, so that it can be restored beside the original."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Final
+
+from millpond._core.backup.snapshot import Snapshot
+
+SIDES: Final = ("key", "value")
+"""What the subjects of a topic's schemas end in."""
+
+
+def renamed(snapshot: Snapshot, names: Mapping[str, str]) -> Snapshot:
+    """Return a snapshot of only these topics, each under its new name, with its positions and queues.
+
+    Their schemas are under the old subjects as well as the new ones, because others may refer to them.
+    """
+    subjects = {f"{old}-{side}": f"{new}-{side}" for old, new in names.items() for side in SIDES}
+    replaced = {*subjects.values()} - {*subjects}
+    requests = snapshot.requests
+    schemas = []
+    for each in requests.get("schemas", ()):
+        if each["subject"] not in replaced:
+            schemas.append(each)
+        if each["subject"] in subjects:
+            schemas.append({**each, "subject": subjects[each["subject"]]})
+    settings = {key: its for key, its in requests.get("schema_settings", {}).items() if key not in replaced}
+    settings |= {new: settings[old] for old, new in subjects.items() if old in settings}
+    queues = [
+        {**each, "topic": names[each["topic"]]}
+        for each in requests.get("queues", ())
+        if each["topic"] in names
+    ]
+    return replace(
+        snapshot,
+        topics={new: snapshot.topics[old] for old, new in names.items()},
+        groups={
+            group: tuple(each._replace(topic=names[each.topic]) for each in its if each.topic in names)
+            for group, its in snapshot.groups.items()
+        },
+        queues=tuple(
+            each._replace(topic=names[each.topic]) for each in snapshot.queues if each.topic in names
+        ),
+        missing=tuple(
+            gap._replace(topic=names.get(gap.topic, ""))
+            for gap in snapshot.missing
+            if gap.topic in ("", *names)
+        ),
+        requests={**requests, "queues": queues, "schemas": schemas, "schema_settings": settings},
+    )

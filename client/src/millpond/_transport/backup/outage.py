@@ -1,0 +1,56 @@
+"""Knows which partitions are down, so that a backup goes on without them (rule 25)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from millpond._core.retry import Deadline
+from millpond._transport.connection import Connection
+from millpond.wire.errors import MillpondError, OperationTimeout
+from millpond.wire.record import TopicPartition
+
+SHORT_SECONDS: Final = 3.0
+"""For a call that may need a partition which is down. The backup has waited its whole time-out before."""
+
+
+class Outage:
+    """A partition counts as down if it has no leader when a call has failed at its deadline. It stays so for
+    the rest of the backup, which therefore waits once, and not for each partition.
+    """
+
+    def __init__(self, connection: Connection) -> None:
+        self.down: Final[set[TopicPartition]] = set()
+        self._connection = connection
+
+    def look(self, error: MillpondError) -> None:
+        """Note what is down, if that could be the cause of this error."""
+        if not (error.retriable or isinstance(error, OperationTimeout)):
+            return
+        view = self._connection.view
+        for name, topic in view.topics.items():
+            for number in range(len(topic.partitions)):
+                leader = view.leader(name, number)
+                if leader is None or leader.state == "fenced":
+                    self.down.add(TopicPartition(name, number))
+
+    def affects(self, topic: str) -> bool:
+        """Whether a partition of this topic is down."""
+        return any(key.topic == topic for key in self.down)
+
+    def deadline(self, topic: str) -> Deadline:
+        """For a call that needs some partition of this topic."""
+        short = min(SHORT_SECONDS, self._connection.timeout)
+        return self._connection.deadline(short if self.affects(topic) else None)
+
+    @contextmanager
+    def tolerated(self, *needed: TopicPartition | str) -> Iterator[None]:
+        """Leave the block without an error if it fails while a partition or topic that it needs is down."""
+        try:
+            yield
+        except MillpondError as error:
+            self.look(error)
+            is_down = (self.affects(each) if isinstance(each, str) else each in self.down for each in needed)
+            if not (error.retriable or isinstance(error, OperationTimeout)) or not any(is_down):
+                raise
