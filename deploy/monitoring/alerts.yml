@@ -106,6 +106,14 @@ groups:
           summary: "{{ $labels.instance }} has a problem with its disk or its logs: {{ $labels.kind }}"
           description: Its log, /readyz and `millpond cluster status` name the affected partitions and the reason.
 
+      - alert: MillpondClock
+        expr: millpond_trouble{kind="clock"} > 0
+        labels: {severity: critical}
+        annotations:
+          runbook_url: docs/operations.md#clocks
+          summary: The clock of {{ $labels.instance }} disagrees with the other brokers, or has jumped
+          description: Its log and /readyz say by how much. An hour after a jump, retention goes by the new time.
+
       - alert: MillpondAddressUnreachable
         expr: millpond_trouble{kind="address_unreachable"} > 0
         for: 1m

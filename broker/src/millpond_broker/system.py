@@ -10,6 +10,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, Protocol, TypeVar, cast
 
+from millpond_broker.core.cluster.clocks import ClockReport, ClusterTime, Correction
+
 T = TypeVar("T")
 
 _COUNTS_SUSPEND: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
@@ -40,6 +42,42 @@ class SystemClock:
 
     def boottime(self) -> float:
         return time.clock_gettime(_COUNTS_SUSPEND)
+
+
+class ClusterClock:
+    """Implements `Clock` with the cluster's time instead of the machine's (rule 45)."""
+
+    def __init__(self, machine: Clock, *, is_alone: bool) -> None:
+        self.own_ms: Final = machine.now_ms
+        """The machine's wall clock."""
+        self.monotonic: Final = machine.monotonic
+        self.boottime: Final = machine.boottime
+        self._correction = Correction(self.own_ms(), self._steady_ms(), is_alone=is_alone)
+
+    def _steady_ms(self) -> int:
+        return int(self.boottime() * 1000)
+
+    def now_ms(self) -> int:
+        return self._correction.read(self.own_ms(), int(self.boottime() * 1000))
+
+    def retention_ms(self) -> int:
+        """Return the time by which records are deleted for their age: the earlier of the two, and 0 while the
+        cluster's time is in doubt.
+        """
+        now_ms = min(self.now_ms(), self.own_ms())
+        return now_ms if self._correction.is_confirmed and not self.held_ms() else 0
+
+    def held_ms(self) -> int:
+        """Return for how long a jump of the cluster's time still holds deletions up."""
+        return self._correction.held_ms(self._steady_ms())
+
+    def report(self) -> ClockReport:
+        """Return what a heartbeat says of this clock."""
+        return self._correction.report(self.own_ms(), self._steady_ms())
+
+    def told(self, time: ClusterTime | None) -> None:
+        """Take the time from the controller's answer, as `Correction.told`."""
+        self._correction.told(time, self.own_ms(), self._steady_ms())
 
 
 class Blocking(Protocol):

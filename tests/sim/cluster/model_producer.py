@@ -21,6 +21,7 @@ from millpond_broker.peers.port import StreamClosed
 from millpond_broker.serving.produce import Batch, Result
 from tests.sim.cluster.clients import Client, NoAnswer, partition_name
 from tests.sim.cluster.network import End
+from tests.sim.cluster.ports import EPOCH_MS
 from tests.sim.cluster.serving import PRODUCE, Batches, Reply, Results
 from tests.sim.cluster.world import World
 
@@ -137,7 +138,7 @@ class ModelProducer(Client):
         producer = Producer(self._producer_id, sent.epoch, sent.sequence)
         # Some are large, so that a log has several blocks to look up and segments to roll.
         padding = [b"k" * (sent.sequence % 3 * 400), *[None] * (len(values) - 1)]
-        now_ms = self.world.hosts[1].clock.now_ms()
+        now_ms = EPOCH_MS + int(self.world.loop.time() * 1000)
         batch = encode_batch(values, now_ms, keys=padding, producer=producer)
         return Batch(self._next_id, topic_id, lane.partition, bytes(batch.data))
 

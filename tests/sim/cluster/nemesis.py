@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from itertools import permutations
 from pathlib import Path
 from random import Random
 from typing import Final
@@ -28,6 +29,7 @@ NETWORK: Final = (
     "one way",
     "ring",
     "delay",
+    "slow links",
     "break",
     "stall",
 )
@@ -51,6 +53,7 @@ OTHERS: Final = (
     "read fails",
     "disk full",
     "clock",
+    "wrong clock",
     "client dies",
 )
 OF_ONE_REPLICA: Final = ("flip", "truncate", "remove")
@@ -69,6 +72,9 @@ SEGMENTS_STRUCK: Final = 0.7
 """Of the bits that turn; the others are anywhere in a log's directory."""
 STALL_SECONDS: Final = (0.5, 3.0, 13.0)
 """The longest is longer than a member of the ISR may lag."""
+DAY_MS: Final = 86_400_000
+FAR_SECONDS: Final = 0.15
+"""One way between two regions."""
 
 
 @dataclass(frozen=True)
@@ -111,6 +117,7 @@ class Nemesis:
             "one way": lambda host: self._cut_off(host, both=False),
             "ring": self._ring,
             "delay": self._delay,
+            "slow links": self._slow_links,
             "break": self._break,
             "stall": self._stall,
             "kill": lambda host: host.kill(),
@@ -134,6 +141,7 @@ class Nemesis:
             "truncate": lambda _host: self._truncate(),
             "remove": lambda _host: self._remove(),
             "clock": self._clock,
+            "wrong clock": lambda _host: self._wrong_clock(),
             "client dies": lambda _host: self.on_client_crash(),
         }
         for what in CHANGES:
@@ -236,6 +244,14 @@ class Nemesis:
             if self.random.random() < 0.5:
                 link.delay, link.jitter = delay, jitter
         self._for_a_while(self._usual_delays)
+
+    def _slow_links(self, host: BrokerHost) -> None:
+        """It is in another region than the other brokers, or each of them is."""
+        hosts, is_each = self.world.hosts, self.random.random() < 0.5
+        for pair in permutations(hosts, 2):
+            if is_each or host.broker_id in pair:
+                self.world.network.link(*pair).delay = FAR_SECONDS
+        self._after(self.random.choice(STALL_SECONDS), self._usual_delays)
 
     def _usual_delays(self) -> None:
         for link in self.world.network.links():
@@ -437,3 +453,13 @@ class Nemesis:
 
     def _clock(self, host: BrokerHost) -> None:
         host.clock.skew_ms = self.random.randrange(-30_000, 30_000)
+
+    def _wrong_clock(self) -> None:
+        """One machine of the run is off by days, perhaps after a restart, and perhaps for good."""
+        host = Random(f"wrong clock {self.world.seed}").choice(list(self.world.hosts.values()))
+        wrong_ms = self.random.choice((-400, -8, 1, 8, 8, 400)) * DAY_MS
+        host.clock.wrong_ms = wrong_ms
+        if self.random.random() < 0.3:
+            host.kill()
+        if self.random.random() < 0.5:
+            self._for_a_while(lambda: setattr(host.clock, "wrong_ms", 0))

@@ -142,9 +142,11 @@ class SimClock:
         self._loop = loop
         self.rate = rate
         self.skew_ms = skew_ms
+        self.wrong_ms = 0
+        """A fault, beyond the usual skew."""
 
     def now_ms(self) -> int:
-        return EPOCH_MS + int(self._loop.time() * 1000) + self.skew_ms
+        return EPOCH_MS + int(self._loop.time() * 1000) + self.skew_ms + self.wrong_ms
 
     def monotonic(self) -> float:
         return self._loop.time() * self.rate

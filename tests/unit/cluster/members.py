@@ -17,6 +17,7 @@ from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.peers.port import Peer, Purpose
 from millpond_broker.replication.replica_manager import Partitions
+from millpond_broker.system import ClusterClock
 from tests.sim.cluster.ports import SimClock
 from tests.sim.loop import SimLoop, simulated
 from tests.unit.cluster.voters import Voters, address_of, directory_of, incarnation_of, registration
@@ -52,7 +53,7 @@ class Node:
 
     def __init__(self, cluster: Cluster, broker_id: int, start: int) -> None:
         loop = cast("SimLoop", asyncio.get_running_loop())
-        clock = SimClock(loop)
+        clock = ClusterClock(SimClock(loop), is_alone=False)
         self.broker_id = broker_id
         self.start = start
         self.incarnation = incarnation_of(broker_id, start)

@@ -40,7 +40,7 @@ from millpond_broker.replication.scrubber import ScrubOptions
 from millpond_broker.storage.directory import DataDirectory, remove_log
 from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.log import Log
-from millpond_broker.system import SystemClock
+from millpond_broker.system import ClusterClock, SystemClock
 from tests.integration.broker.raw import batch
 from tests.sim.disk import SimFiles
 
@@ -173,7 +173,7 @@ class Node:
             self.group_commit,
             syncs=Inline(),
             disk=Inline(),
-            clock=SystemClock(),
+            clock=ClusterClock(SystemClock(), is_alone=True),
             metrics=BrokerMetrics(),
             metadata=self,
             has_lease=lambda: self.has_lease,

@@ -15,9 +15,17 @@ from typing import Final
 
 from millpond.wire.errors import MillpondError
 from millpond_broker.cluster.image_digest import Digests
+from millpond_broker.core.cluster.clocks import ClusterTime
 from millpond_broker.core.cluster.internal_topics import grown_topics
 from millpond_broker.core.cluster.planner import PlanOptions, plan
-from millpond_broker.core.cluster.sessions import Heartbeat, HeartbeatResult, Probe, SessionOptions, Sessions
+from millpond_broker.core.cluster.sessions import (
+    Heartbeat,
+    HeartbeatResult,
+    Probe,
+    SessionOptions,
+    Sessions,
+    time_of,
+)
 from millpond_broker.core.metadata.apply import MetadataImage
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL, ClaimController, Command
 from millpond_broker.metadata.proposer import PROPOSE_SECONDS_MAX, Deposed, Metadata
@@ -25,7 +33,7 @@ from millpond_broker.observe.logs import event
 from millpond_broker.peers.control_messages import HeartbeatReply, HeartbeatRequest, Ping, Pong
 from millpond_broker.peers.port import PeerStreams
 from millpond_broker.peers.requests import Target, Unanswered, ask_once
-from millpond_broker.system import Clock
+from millpond_broker.system import ClusterClock
 
 _log: Final = logging.getLogger(__name__)
 
@@ -49,7 +57,7 @@ class ControllerHost:
     metadata: Metadata
     broker_id: int
     incarnation: bytes
-    clock: Clock
+    clock: ClusterClock
     streams: PeerStreams | None
     sessions: SessionOptions = field(default_factory=SessionOptions)
     plan: PlanOptions = field(default_factory=PlanOptions)
@@ -98,7 +106,9 @@ class Controller:
             own = self._digests.of(image)
             differs = bool(own) and own != beat.digest
         everywhere = current.everywhere(beat.heartbeat.broker_id)
-        return HeartbeatReply(heard, image.controller_epoch, image.version, log.leader, everywhere, differs)
+        return HeartbeatReply(
+            heard, image.controller_epoch, image.version, log.leader, everywhere, differs, current.time()
+        )
 
     def connection_closed(self, broker_id: int) -> None:
         """A stream on which the broker sent heartbeats was closed."""
@@ -175,6 +185,10 @@ class _ControllerTerm:
         if is_news or heard is HeartbeatResult.FENCED or self._followed.feature_level < FEATURE_LEVEL:
             self._wake.set()
         return heard
+
+    def time(self) -> ClusterTime | None:
+        """Return the cluster's time by the latest heartbeats."""
+        return time_of(self._sessions.open, self._followed, self._now_ms())
 
     def everywhere(self, asker: int) -> int:
         """Return the metadata version that all live brokers except `asker` have applied."""

@@ -246,6 +246,7 @@ class Heartbeats:
             applied_index=image.version,
             feature_level=FEATURE_LEVEL,
             loop_lag_ms=int(lag_seconds * 1000),
+            clock=self._clock.report(),
         )
         beat = HeartbeatRequest(heartbeat, self._digests.of(image))
         sent_at = self._clock.boottime()
@@ -258,6 +259,8 @@ class Heartbeats:
         if answer is not None and answer.heard is not None:
             by_itself |= bool(self._metadata.log.term)
             self._take(answer, image)
+            if self._clock.boottime() - sent_at < SESSION_SECONDS:  # else this process was held up
+                self._clock.told(answer.time)
             in_session = answer.heard is HeartbeatResult.EXTENDED
             self.touch.heard(_known_at(sent_at, by_itself=by_itself), in_session=in_session)
             if answer.heard is HeartbeatResult.EXTENDED:

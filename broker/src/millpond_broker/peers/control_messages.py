@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from millpond_broker.core.cluster.clocks import ClusterTime
 from millpond_broker.core.cluster.sessions import Heartbeat, HeartbeatResult
 from millpond_broker.core.groups.lag import Lag, ReadPosition
 from millpond_broker.core.metadata.commands import Envelope
@@ -56,6 +57,8 @@ class HeartbeatReply:
     differs: bool = False
     """Whether the controller has a different image of the same version, which means that one of them is
     corrupt."""
+    time: ClusterTime | None = None
+    """None if the controller compares no clocks (rule 45)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,11 +11,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from millpond.wire.errors import CorruptBatch, MillpondError, StorageFailed, StorageFull, UnsupportedFormat
 from millpond_broker.core.replication.follower import Follower, FollowerEffects, FollowerFault, FollowerState
-from millpond_broker.core.replication.messages import Answer, Push
+from millpond_broker.core.replication.messages import Answer, Push, Serving
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.replication_messages import Acknowledged, Stated
 from millpond_broker.storage.log import Log
@@ -24,6 +25,7 @@ from millpond_broker.storage.replica import parse_push
 if TYPE_CHECKING:
     from millpond_broker.replication.partition import Partition
 
+FromLeader = TypeVar("FromLeader", Serving, Push)
 _log: Final = logging.getLogger(__name__)
 
 AGAIN_SECONDS_MIN: Final = 0.02
@@ -130,6 +132,8 @@ class Following:
     def answered(self, answer: Answer) -> None:
         """Handle the leader's answer to a statement, or the end of a session."""
         if (log := self._partition.log) is not None:
+            if isinstance(answer, Serving):
+                answer = self._as_followed(answer, log)
             turn = self._machine.answered(answer, log.epochs)
             if self.state is FollowerState.FOLLOWING:
                 self.known_in_epoch = self.leader_epoch
@@ -140,6 +144,7 @@ class Following:
         log = self._partition.log
         if log is None:
             return  # the log is being truncated, so the session is over
+        push = self._as_followed(push, log)
         if not data:
             self._again_seconds = AGAIN_SECONDS_MIN
             self._do(self._machine.pushed(push, None))
@@ -167,6 +172,12 @@ class Following:
         self._again_seconds = AGAIN_SECONDS_MIN
         self._host.request_sync(self._partition)
         self._do(self._machine.appended(log.position()))
+
+    def _as_followed(self, message: FromLeader, log: Log) -> FromLeader:
+        """Return the leader's message without a deletion that this replica does not follow."""
+        if not log.log_start < message.log_start <= log.log_end:
+            return message
+        return replace(message, log_start=self._partition.followed_start(log, message.log_start))
 
     # --- the log and the metadata ---------------------------------------------------------------------
 

@@ -10,6 +10,7 @@ A replica leads (`leader`, in this module), follows (`following`), or waits for 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Sequence
 from copy import copy
 from typing import TYPE_CHECKING, Final
@@ -29,6 +30,8 @@ from millpond.wire.errors import (
 )
 from millpond.wire.header import Attributes
 from millpond.wire.record import TopicPartition
+from millpond_broker.core.cluster.clocks import SKEW_MS_MAX
+from millpond_broker.core.cluster.internal_topics import is_internal
 from millpond_broker.core.replication.isr import AlterOutcome, Committed, Member, WantedIsr
 from millpond_broker.core.replication.leader import Acks, Leader, LeaderEffects, LeaderTerm
 from millpond_broker.core.replication.messages import (
@@ -45,6 +48,7 @@ from millpond_broker.core.replication.messages import (
 from millpond_broker.core.storage.batch_changes import AS_SENT, changed
 from millpond_broker.core.storage.batch_checks import admit, check_record_size
 from millpond_broker.core.transactions.log import Transaction, concealed, marker
+from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.replication.latest_batches import LatestBatches
 from millpond_broker.replication.partition_port import (
@@ -63,7 +67,9 @@ from millpond_broker.storage.inventory import LostRange
 from millpond_broker.storage.log import Log, LogOptions
 from millpond_broker.storage.missing import Missing
 from millpond_broker.storage.scan import StoredBatch
-from millpond_broker.system import Clock
+from millpond_broker.system import ClusterClock
+
+_log: Final = logging.getLogger(__name__)
 
 if TYPE_CHECKING:
     from millpond_broker.replication.follower import Following
@@ -90,7 +96,7 @@ class Partition:
         name: TopicPartition,
         options: PartitionOptions,
         *,
-        clock: Clock,
+        clock: ClusterClock,
         metrics: BrokerMetrics,
         host: PartitionHost,
     ) -> None:
@@ -136,6 +142,9 @@ class Partition:
         # nor follows. The next leader or follower machine starts with them.
         self.known_high_watermark = 0
         self.known_in_epoch = -1
+        # A leader has deleted the records before this offset for their age, which this machine's clock
+        # contradicts (rule 45).
+        self._contradicted_start = 0
         # Of this leadership.
         self._latest = LatestBatches()
         self._clock = clock
@@ -578,7 +587,9 @@ class Partition:
         before_offset = min(before_offset, self.stable_end)
         # With flush=interval, the high watermark may exceed the durable end, and only durable records can be
         # trimmed.
+        start = log.log_start
         log.trim(min(before_offset, log.durable_end))
+        self._tell_deleted(log, start, "trim")
         self.lost_records = tuple(lost for lost in self.lost_records if lost.next_offset > before_offset)
         self.advance()
         return log.log_start
@@ -609,5 +620,35 @@ class Partition:
         if self.options.is_restoring:
             return
         below = log.producers.transactions.kept_from(leader.high_watermark, self._monotonic_ms())
-        log.retain(self._clock.now_ms(), min(below, log.durable_end), lambda *about: is_needed(self, *about))
+        start, now_ms = log.log_start, self._clock.retention_ms()
+        log.retain(now_ms, min(below, log.durable_end), lambda *about: is_needed(self, *about))
+        self._tell_deleted(log, start, "retention")
         self.advance()
+
+    def _tell_deleted(self, log: Log, start: int, why: str) -> None:
+        """Log what the leader has deleted. Coordinators trim their logs all the time, and lose nothing."""
+        if log.log_start > start and not is_internal(self.topic_id):
+            fields = {"from_offset": start, "next_offset": log.log_start, "why": why}
+            event(_log, logging.INFO, "records_deleted", log=str(self.name), **fields)
+
+    def followed_start(self, log: Log, leaders_start: int) -> int:
+        """Return how far this follower deletes: as far as its leader, unless the records are too old only by
+        the clocks of other brokers (rule 45).
+        """
+        age_ms_max, own_ms, now_ms = log.options.retention_ms, self._clock.own_ms(), self._clock.now_ms()
+        is_behind, was_contradicted = now_ms - own_ms > SKEW_MS_MAX, leaders_start <= self._contradicted_start
+        if age_ms_max is None or not (is_behind or was_contradicted):
+            return leaders_start
+        try:
+            young = log.find_time(own_ms - age_ms_max, leaders_start)
+            if young is None or (
+                not was_contradicted and log.find_time(now_ms + SKEW_MS_MAX - age_ms_max, leaders_start)
+            ):
+                return leaders_start  # they are old by every clock, or were deleted for another reason
+        except MillpondError:  # a log that cannot be read is repaired, and decides then
+            return log.log_start
+        if not was_contradicted:
+            self._contradicted_start = leaders_start
+            fields = {"from_offset": young[0], "next_offset": leaders_start}
+            event(_log, logging.ERROR, "deletion_not_followed", log=str(self.name), **fields)
+        return young[0]

@@ -66,7 +66,7 @@ from millpond_broker.storage.files import Files
 from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.options import log_options_of
-from millpond_broker.system import Blocking, Clock
+from millpond_broker.system import Blocking, ClusterClock
 
 _log: Final = logging.getLogger(__name__)
 
@@ -100,7 +100,7 @@ class Partitions:
         *,
         syncs: Blocking,
         disk: Blocking,
-        clock: Clock,
+        clock: ClusterClock,
         metrics: BrokerMetrics,
         metadata: Proposing,
         has_lease: Callable[[], bool],

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Iterator
+from datetime import timedelta
 from typing import Final
 
 from millpond.wire.errors import CorruptBatch, StorageFailed
@@ -21,6 +22,7 @@ from millpond_broker.replication.group_sync import Syncer
 from millpond_broker.replication.partition import Key, Partition, State
 from millpond_broker.storage.inventory import LostRange
 from millpond_broker.storage.space import WatchedFiles
+from millpond_broker.system import ClusterClock
 
 _log: Final = logging.getLogger(__name__)
 
@@ -76,6 +78,19 @@ class Troubles:
         if seen != self._seen:
             self._seen = seen
             self._update()
+
+    def look_at_clock(self, clock: ClusterClock) -> None:
+        """Check whether this machine's clock disagrees with the others, or has jumped (rule 45)."""
+        report = clock.report()
+        if report.is_off:
+            by = timedelta(seconds=round(abs(report.correction_ms) / 1000))
+            where = "ahead of" if report.correction_ms < 0 else "behind"
+            self.report(TroubleKind.CLOCK, reason=f"it is {by} {where} the other brokers")
+        elif clock.held_ms():
+            reason = "it has jumped ahead; no records are deleted for their age in the hour after that"
+            self.report(TroubleKind.CLOCK, reason=reason)
+        else:
+            self.clear(TroubleKind.CLOCK)
 
     def gauges(self) -> Iterator[Gauge]:
         """Yield 1 for each kind of problem that exists, and 0 for all others."""

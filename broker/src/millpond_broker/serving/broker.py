@@ -61,7 +61,7 @@ from millpond_broker.storage.directory import DataDirectory
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.space import WatchedFiles
-from millpond_broker.system import Blocking, Clock
+from millpond_broker.system import Blocking, Clock, ClusterClock
 
 T = TypeVar("T")
 _log: Final = logging.getLogger(__name__)
@@ -121,6 +121,7 @@ class Broker:
         `voter_role` lets this broker become a voter or resign.
         `cleaning` does the work of compaction; without it, `logs` does.
         """
+        self._clock = clock = ClusterClock(clock, is_alone=streams is None)
         self.options = options
         self.peer_address = options.peer_address
         self.phase = Phase.STARTING
@@ -143,7 +144,6 @@ class Broker:
         self._disk = disk
         self._logs = logs
         self._cleaning = cleaning
-        self._clock = clock
         self._new_id = new_id
         self._peers = streams
         self._open_metadata = open_metadata or self._open_solo
@@ -385,6 +385,7 @@ class Broker:
         while True:
             self._files.look(self.options.data_dir)
             self.troubles.look(partitions, partitions.syncer, self._files)
+            self.troubles.look_at_clock(self._clock)
             await asyncio.sleep(LOOK_SECONDS)
 
     async def _drain(self) -> None:

@@ -371,6 +371,10 @@ _TOLD: Final = {
         "that lost records",
         "when that is dealt with, clear it: millpond topic trim TOPIC --partition N --before OFFSET{b}",
     ),
+    "clock": (
+        "whose clock is wrong, or has jumped",
+        'set it right; see "Clocks" in the manual on operations',
+    ),
     "address_unreachable": (
         "that cannot be reached at the address that they advertise",
         "correct broker.advertise in their configuration: clients are sent there",

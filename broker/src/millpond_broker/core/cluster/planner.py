@@ -10,7 +10,8 @@ from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
-from millpond_broker.core.cluster.sessions import Session
+from millpond_broker.core.cluster.clocks import agree
+from millpond_broker.core.cluster.sessions import Session, time_of
 from millpond_broker.core.metadata.apply import (
     BrokerImage,
     BrokerState,
@@ -20,6 +21,7 @@ from millpond_broker.core.metadata.apply import (
 )
 from millpond_broker.core.metadata.brokers import why_not_raise
 from millpond_broker.core.metadata.commands import (
+    CLOCKS_LEVEL,
     FEATURE_LEVEL,
     REPLICATION_LEVEL,
     BrokerStart,
@@ -53,6 +55,8 @@ class PlanOptions:
     absent may have lost none (rule 15)."""
     rebalance_after_ms: int = 10_000
     """How long a preferred leader must have been running before it gets its partitions back."""
+    clocks_grace_ms: int = 10_000
+    """How long a broker waits for others to compare its clock with, before it may lead all the same."""
     rebalance_max: int = 500
     """How many leaderships may move at once only for balance, since each move interrupts producers for a
     moment."""
@@ -78,7 +82,8 @@ def plan(
         alive = frozenset(member for member in live if _runs(image, member))
         changes = list(_first_elections(image, alive))
         return [*_raised(image, live), *map(ChangePartitions, _chunks(changes))]
-    if comings_and_goings := [*_fences(image, live), *_unfences(image, live), *_stops(image)]:
+    unfences = _unfences(image, live, now_ms, options)
+    if comings_and_goings := [*_fences(image, live), *unfences, *_stops(image)]:
         return comings_and_goings
     elections, finishes = _next_steps(_PlanInput(image, live, running(image), now_ms, options))
     return [
@@ -121,10 +126,20 @@ def _fences(image: MetadataImage, live: Mapping[int, Session]) -> list[Command]:
     ]
 
 
-def _unfences(image: MetadataImage, live: Mapping[int, Session]) -> list[Command]:
+def _unfences(
+    image: MetadataImage, live: Mapping[int, Session], now_ms: int, options: PlanOptions
+) -> list[Command]:
     """Unfence live brokers that have the metadata up to their fencing, and so know what they no longer
-    lead.
+    lead, once they use the cluster's time (rule 45).
     """
+    time = time_of(live, image, now_ms)
+
+    def has_the_time(session: Session) -> bool:
+        if time is None or session.clock is None:
+            return True
+        is_compared = time.is_confirmed or now_ms - session.opened_at_ms >= options.clocks_grace_ms
+        return is_compared and agree(session.clock.later(now_ms).used_ms, time.now_ms)
+
     return [
         UnfenceBroker(broker.broker_id, broker.epoch)
         for broker in image.brokers.values()
@@ -132,6 +147,7 @@ def _unfences(image: MetadataImage, live: Mapping[int, Session]) -> list[Command
         and (session := _session(broker, live)) is not None
         and session.is_heard
         and session.applied_index >= broker.since
+        and has_the_time(session)
     ]
 
 
@@ -174,6 +190,8 @@ def _next_steps(look: _PlanInput) -> tuple[list[Election], list[PartitionSeen]]:
     """Return elections, and reassignments to finish: at most one change for each partition."""
     settled_at_ms = look.now_ms - look.options.rebalance_after_ms
     settled = {key for key in look.alive if key in look.live and look.live[key].opened_at_ms <= settled_at_ms}
+    off = _with_wrong_clocks(look)
+    settled -= off
     moves_left = look.options.rebalance_max
     elections: list[Election] = []
     finishes: list[PartitionSeen] = []
@@ -186,6 +204,8 @@ def _next_steps(look: _PlanInput) -> tuple[list[Election], list[PartitionSeen]]:
                 if (choice := _choice(look, topic, partition)) is not None:
                     leader, kind = choice
                     elections.append(Election(topic_id, number, leader, seen, kind))
+            elif partition.leader in off and (relief := next_leader(partition, look.alive - off)):
+                elections.append(Election(topic_id, number, relief, seen, ElectionKind.RELIEVING))
             elif partition.adding or partition.removing:
                 if why_not_finished(partition, topic.min_insync_of(len(partition.target))) is None:
                     finishes.append(PartitionSeen(topic_id, number, seen))
@@ -194,6 +214,13 @@ def _next_steps(look: _PlanInput) -> tuple[list[Election], list[PartitionSeen]]:
                 preferred = partition.replicas[0]
                 elections.append(Election(topic_id, number, preferred, seen, ElectionKind.PREFERRED))
     return elections, finishes
+
+
+def _with_wrong_clocks(look: _PlanInput) -> set[int]:
+    """Return the brokers that lead only where no other replica is in sync (rule 45)."""
+    if look.image.feature_level < CLOCKS_LEVEL:
+        return set()
+    return {key for key, session in look.live.items() if session.clock is not None and session.clock.is_off}
 
 
 def _is_better(partition: PartitionImage, settled: Container[int]) -> bool:

@@ -16,6 +16,8 @@ import enum
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
+from millpond_broker.core.cluster.clocks import ClockReport, ClusterTime, cluster_time
+from millpond_broker.core.metadata.commands import CLOCKS_LEVEL
 from millpond_broker.core.metadata.image import BrokerImage, BrokerState, MetadataImage
 
 
@@ -53,6 +55,8 @@ class Heartbeat:
     applied_index: int
     feature_level: int
     loop_lag_ms: int = 0
+    clock: ClockReport | None = None
+    """None from brokers of versions that compare no clocks."""
 
 
 class HeartbeatResult(enum.Enum):
@@ -80,6 +84,16 @@ class Session:
     applied_index: int = 0
     feature_level: int = 1
     is_heard: bool = False
+    clock: ClockReport | None = None
+    """As of time 0 of the controller's monotonic clock, so that those of all sessions can be compared."""
+
+
+def time_of(live: Mapping[int, Session], image: MetadataImage, now_ms: int) -> ClusterTime | None:
+    """Return the cluster's time at `now_ms`; None while there may be brokers that report no clock."""
+    reports = [session.clock.later(now_ms) for session in live.values() if session.clock is not None]
+    if not reports or image.feature_level < CLOCKS_LEVEL:
+        return None
+    return cluster_time(reports, len(image.voters))
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +119,7 @@ class _Known:
 
 
 class Sessions:
-    """See the module. `image` is the one at the claim."""
+    """Tracks the live brokers. `image`: the metadata when this controller took over."""
 
     def __init__(self, options: SessionOptions, image: MetadataImage, now_ms: int) -> None:
         self._options = options
@@ -150,6 +164,7 @@ class Sessions:
             applied_index=max(session.applied_index, heartbeat.applied_index),
             feature_level=heartbeat.feature_level,
             is_heard=True,
+            clock=heartbeat.clock and heartbeat.clock.later(-now_ms),
         )
         known.expires_at_ms = max(known.expires_at_ms, now_ms + self._options.session_ms)
         return HeartbeatResult.FENCED if is_fenced else HeartbeatResult.EXTENDED

@@ -26,6 +26,7 @@ class TroubleKind(enum.StrEnum):
     LOG_FAILED = "log_failed"
     LOG_DAMAGED = "log_damaged"
     RECORDS_LOST = "records_lost"
+    CLOCK = "clock"
     TOO_FEW_IN_SYNC = "too_few_in_sync"
     ADDRESS_UNREACHABLE = "address_unreachable"
     CERTIFICATE = "certificate"
@@ -57,6 +58,7 @@ _SAYS: Final[Mapping[TroubleKind, str]] = MappingProxyType(
         TroubleKind.LOG_FAILED: "the disk failed",
         TroubleKind.LOG_DAMAGED: "the log is damaged",
         TroubleKind.RECORDS_LOST: "records were lost",
+        TroubleKind.CLOCK: "the clock needs attention",
         TroubleKind.TOO_FEW_IN_SYNC: "too few replicas are in sync to accept records with acks=all",
         TroubleKind.ADDRESS_UNREACHABLE: "the address given to clients does not lead to this broker",
         TroubleKind.CERTIFICATE: "the certificate needs attention",

@@ -63,6 +63,8 @@ INTERVALS_LEVEL: Final = 7
 """The level from which schedules can have intervals, a time to live for each run, and dates as ids."""
 GROUP_BEGINNINGS_LEVEL: Final = 7
 """The level from which groups remember how many partitions their topics have (rule G10)."""
+CLOCKS_LEVEL: Final = 8
+"""The level from which brokers compare their clocks, and one whose clock is wrong is relieved (rule 45)."""
 LEAVING_LEVEL: Final = 8
 """The level from which brokers can be leaving and forgotten, and can come back with an empty disk."""
 OWN_RIGHTS_LEVEL: Final = 8
@@ -365,6 +367,8 @@ class ElectionKind(enum.IntEnum):
     """No replica is known to have all records, and this one has the most (rules 14 and 15)."""
     UNCLEAN = 4
     """Any running replica, because the topic allows it or an administrator has requested it."""
+    RELIEVING = 5
+    """There is a leader that should not lead, and this replica is in sync (rule 45)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,6 +23,7 @@ from millpond.wire.errors import (
     UnknownTopic,
 )
 from millpond_broker.core.metadata.commands import (
+    CLOCKS_LEVEL,
     AlterPartitions,
     Election,
     ElectionKind,
@@ -149,6 +150,10 @@ def elect_leaders(image: MetadataImage, _index: int, command: ElectLeaders) -> t
         if leader not in old.replicas:
             raise InvalidRequest(reason=f"leader {leader} of replicas {old.replicas}")
         _check_eligible(image, leader, None)
+        if item.kind == ElectionKind.RELIEVING and image.feature_level >= CLOCKS_LEVEL:
+            if old.leader in (None, leader) or leader not in old.isr:
+                raise InvalidRequest(reason=f"broker {leader} cannot relieve {old.leader}")
+            return led(old, leader, min_insync)
         if why := _why_not_elected(alive, topic, old, item):
             raise InvalidRequest(reason=why)
         if item.kind in (ElectionKind.CLEAN, ElectionKind.PREFERRED):

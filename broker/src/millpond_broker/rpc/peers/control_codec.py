@@ -14,6 +14,7 @@ from google.protobuf.message import DecodeError, Message
 from millpond.v1.internal import control_pb2 as pb
 from millpond.wire.error_codes import ErrorCode
 from millpond.wire.errors import InternalError
+from millpond_broker.core.cluster.clocks import ClockReport, ClusterTime
 from millpond_broker.core.cluster.sessions import Heartbeat, HeartbeatResult
 from millpond_broker.core.groups.lag import Lag, ReadPosition
 from millpond_broker.core.metadata.commands import Undecodable
@@ -185,16 +186,21 @@ def _beat(m: HeartbeatRequest) -> pb.ControlBeat:
         feature_level=h.feature_level,
         loop_lag_ms=h.loop_lag_ms,
         digest=m.digest,
+        clock=None if h.clock is None else pb.ControlClock(**h.clock._asdict()),
     )
 
 
 def _to_beat(m: pb.ControlBeat) -> HeartbeatRequest:
+    c = m.clock
     heartbeat = Heartbeat(
         broker_id=m.broker_id,
         broker_epoch=m.broker_epoch,
         applied_index=m.applied_index,
         feature_level=m.feature_level,
         loop_lag_ms=m.loop_lag_ms,
+        clock=ClockReport(c.own_ms, c.correction_ms, c.is_confirmed, c.is_off)
+        if m.HasField("clock")
+        else None,
     )
     return HeartbeatRequest(heartbeat, m.digest)
 
@@ -213,7 +219,13 @@ def _to_beaten(m: pb.ControlBeaten) -> HeartbeatReply:
     if m.heard not in _HEARD_BACK:
         raise LinkRefused(Reason.MALFORMED, f"an answer {m.heard} to a heartbeat")
     return HeartbeatReply(
-        _HEARD_BACK[m.heard], m.controller_epoch, m.version, _leader(m), m.everywhere, differs=m.differs
+        _HEARD_BACK[m.heard],
+        m.controller_epoch,
+        m.version,
+        _leader(m),
+        m.everywhere,
+        differs=m.differs,
+        time=ClusterTime(m.time.now_ms, m.time.is_confirmed) if m.HasField("time") else None,
     )
 
 
@@ -243,6 +255,7 @@ ROWS: Final[dict[type, Row]] = {
             leader=m.leader,
             everywhere=m.everywhere,
             differs=m.differs,
+            time=None if m.time is None else pb.ControlTime(**m.time._asdict()),
         ),
         _to_beaten,
     ),

@@ -153,36 +153,60 @@ class ControlFact(_message.Message):
     def __init__(self, name: _Optional[str] = ..., text: _Optional[str] = ..., number: _Optional[int] = ...) -> None: ...
 
 class ControlBeat(_message.Message):
-    __slots__ = ("broker_id", "broker_epoch", "applied_index", "feature_level", "loop_lag_ms", "digest")
+    __slots__ = ("broker_id", "broker_epoch", "applied_index", "feature_level", "loop_lag_ms", "digest", "clock")
     BROKER_ID_FIELD_NUMBER: _ClassVar[int]
     BROKER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
     FEATURE_LEVEL_FIELD_NUMBER: _ClassVar[int]
     LOOP_LAG_MS_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
+    CLOCK_FIELD_NUMBER: _ClassVar[int]
     broker_id: int
     broker_epoch: int
     applied_index: int
     feature_level: int
     loop_lag_ms: int
     digest: bytes
-    def __init__(self, broker_id: _Optional[int] = ..., broker_epoch: _Optional[int] = ..., applied_index: _Optional[int] = ..., feature_level: _Optional[int] = ..., loop_lag_ms: _Optional[int] = ..., digest: _Optional[bytes] = ...) -> None: ...
+    clock: ControlClock
+    def __init__(self, broker_id: _Optional[int] = ..., broker_epoch: _Optional[int] = ..., applied_index: _Optional[int] = ..., feature_level: _Optional[int] = ..., loop_lag_ms: _Optional[int] = ..., digest: _Optional[bytes] = ..., clock: _Optional[_Union[ControlClock, _Mapping]] = ...) -> None: ...
+
+class ControlClock(_message.Message):
+    __slots__ = ("own_ms", "correction_ms", "is_confirmed", "is_off")
+    OWN_MS_FIELD_NUMBER: _ClassVar[int]
+    CORRECTION_MS_FIELD_NUMBER: _ClassVar[int]
+    IS_CONFIRMED_FIELD_NUMBER: _ClassVar[int]
+    IS_OFF_FIELD_NUMBER: _ClassVar[int]
+    own_ms: int
+    correction_ms: int
+    is_confirmed: bool
+    is_off: bool
+    def __init__(self, own_ms: _Optional[int] = ..., correction_ms: _Optional[int] = ..., is_confirmed: bool = ..., is_off: bool = ...) -> None: ...
+
+class ControlTime(_message.Message):
+    __slots__ = ("now_ms", "is_confirmed")
+    NOW_MS_FIELD_NUMBER: _ClassVar[int]
+    IS_CONFIRMED_FIELD_NUMBER: _ClassVar[int]
+    now_ms: int
+    is_confirmed: bool
+    def __init__(self, now_ms: _Optional[int] = ..., is_confirmed: bool = ...) -> None: ...
 
 class ControlBeaten(_message.Message):
-    __slots__ = ("heard", "controller_epoch", "version", "leader", "everywhere", "differs")
+    __slots__ = ("heard", "controller_epoch", "version", "leader", "everywhere", "differs", "time")
     HEARD_FIELD_NUMBER: _ClassVar[int]
     CONTROLLER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
     EVERYWHERE_FIELD_NUMBER: _ClassVar[int]
     DIFFERS_FIELD_NUMBER: _ClassVar[int]
+    TIME_FIELD_NUMBER: _ClassVar[int]
     heard: ControlHeard
     controller_epoch: int
     version: int
     leader: int
     everywhere: int
     differs: bool
-    def __init__(self, heard: _Optional[_Union[ControlHeard, str]] = ..., controller_epoch: _Optional[int] = ..., version: _Optional[int] = ..., leader: _Optional[int] = ..., everywhere: _Optional[int] = ..., differs: bool = ...) -> None: ...
+    time: ControlTime
+    def __init__(self, heard: _Optional[_Union[ControlHeard, str]] = ..., controller_epoch: _Optional[int] = ..., version: _Optional[int] = ..., leader: _Optional[int] = ..., everywhere: _Optional[int] = ..., differs: bool = ..., time: _Optional[_Union[ControlTime, _Mapping]] = ...) -> None: ...
 
 class ControlWho(_message.Message):
     __slots__ = ()

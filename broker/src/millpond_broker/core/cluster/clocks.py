@@ -1,0 +1,131 @@
+"""The cluster's time: what the wall clocks of most brokers say (rule 45).
+
+Each heartbeat has the broker's wall clock. The controller takes the median if a majority is near it, and
+answers with that time. A broker whose clock is far from it adds a correction, so that everything which
+depends on the time of day uses the cluster's time without knowing of this module.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Final, NamedTuple
+
+SKEW_MS_MAX: Final = 60_000
+"""Clocks that differ by more disagree. Far more than a heartbeat is under way, and far less than a usual
+retention."""
+JUMP_HOLD_MS: Final = 3_600_000
+"""How long nothing is deleted for its age after the cluster's time has jumped ahead: time to notice a wrong
+clock, and to correct it."""
+OFF_AFTER_MS: Final = 2000
+"""How long a clock must disagree before that counts as a fault. If all clocks jump together, each disagrees
+until the controller has heard the others."""
+
+
+class ClockReport(NamedTuple):
+    """What a broker says of its clock in a heartbeat."""
+
+    own_ms: int
+    """The machine's wall clock."""
+    correction_ms: int = 0
+    """What the broker adds to it."""
+    is_confirmed: bool = False
+    """Whether a majority has confirmed the corrected time since the broker started."""
+    is_off: bool = False
+    """Whether the machine's clock has disagreed for a while, so that the broker should not lead."""
+
+    @property
+    def used_ms(self) -> int:
+        """The time that the broker acts on."""
+        return self.own_ms + self.correction_ms
+
+    def later(self, by_ms: int) -> ClockReport:
+        """The report as it would be after that time."""
+        return self._replace(own_ms=self.own_ms + by_ms)
+
+
+class ClusterTime(NamedTuple):
+    """The controller's answer. A time that is not confirmed is good enough for everything but deletions."""
+
+    now_ms: int
+    is_confirmed: bool
+
+
+def cluster_time(reports: Collection[ClockReport], voters: int) -> ClusterTime:
+    """Return the time by the reports of the live brokers, all of the same instant.
+
+    Without a majority of clocks, the time that an earlier majority confirmed goes on. If no broker knows such
+    a time, the earliest clock counts, because it makes nothing expire or come due too soon.
+    """
+    clocks = sorted(report.own_ms for report in reports)
+    median = clocks[(len(clocks) - 1) // 2]
+    if 2 * sum(agree(clock, median) for clock in clocks) > max(len(clocks), voters):
+        return ClusterTime(median, is_confirmed=True)
+    confirmed = [report.used_ms for report in reports if report.is_confirmed]
+    return ClusterTime(min(confirmed or clocks), is_confirmed=bool(confirmed))
+
+
+def agree(one_ms: int, other_ms: int) -> bool:
+    """Whether two clocks are close enough."""
+    return abs(one_ms - other_ms) <= SKEW_MS_MAX
+
+
+class Correction:
+    """What one broker adds to its wall clock.
+
+    Methods take the wall clock and `steady_ms`, a clock that never jumps. A jump of the wall clock shows as a
+    change of their difference, and is corrected until the controller says that the others have jumped, too.
+    """
+
+    def __init__(self, own_ms: int, steady_ms: int, *, is_alone: bool) -> None:
+        """`is_alone`: there are no other brokers, so the machine's clock is the cluster's time."""
+        self.ms = 0
+        self.is_confirmed = is_alone
+        self._is_alone = is_alone
+        self._difference_ms = own_ms - steady_ms
+        self._needless_at_ms = steady_ms
+        """When there was last no correction."""
+        self._held_until_ms = steady_ms
+
+    def read(self, own_ms: int, steady_ms: int) -> int:
+        """Return the cluster's time."""
+        jump_ms = own_ms - steady_ms - self._difference_ms
+        self._difference_ms += jump_ms
+        if not self.ms:
+            self._needless_at_ms = steady_ms
+        if not -SKEW_MS_MAX <= jump_ms <= SKEW_MS_MAX:
+            self.ms -= jump_ms
+            if self._is_alone:
+                self._move(0, steady_ms)
+        return own_ms + self.ms
+
+    def told(self, time: ClusterTime | None, own_ms: int, steady_ms: int) -> None:
+        """The controller has answered. None: it compares no clocks, so this machine's has to be believed."""
+        self.read(own_ms, steady_ms)
+        time = time or ClusterTime(own_ms, is_confirmed=True)
+        if self.is_confirmed and not time.is_confirmed:
+            return
+        # A clock near the limit would otherwise be right and wrong by turns.
+        skew_ms_max = SKEW_MS_MAX // 2 if self.ms else SKEW_MS_MAX
+        wanted_ms = time.now_ms - own_ms
+        if abs(wanted_ms) <= skew_ms_max:
+            self._move(0, steady_ms)
+        elif not self.ms or abs(wanted_ms - self.ms) > skew_ms_max:
+            self._move(wanted_ms, steady_ms)
+        self.is_confirmed = time.is_confirmed
+
+    def _move(self, correction_ms: int, steady_ms: int) -> None:
+        if self.is_confirmed and correction_ms - self.ms > 2 * SKEW_MS_MAX:
+            self._held_until_ms = steady_ms + JUMP_HOLD_MS
+        elif correction_ms - self.ms < -2 * SKEW_MS_MAX:
+            self._held_until_ms = steady_ms  # a jump was taken back
+        self.ms = correction_ms
+
+    def report(self, own_ms: int, steady_ms: int) -> ClockReport:
+        """Return what the next heartbeat says."""
+        self.read(own_ms, steady_ms)
+        is_off = steady_ms - self._needless_at_ms >= OFF_AFTER_MS
+        return ClockReport(own_ms, self.ms, self.is_confirmed, is_off)
+
+    def held_ms(self, steady_ms: int) -> int:
+        """Return for how long a jump still holds deletions up."""
+        return max(0, self._held_until_ms - steady_ms)

@@ -1,0 +1,128 @@
+"""Whole simulated brokers whose clocks are wrong by days (rule 45)."""
+
+import asyncio
+from datetime import timedelta
+
+import pytest
+
+from millpond_broker.core.cluster import clocks
+from tests.sim.cluster.nemesis import DAY_MS
+from tests.sim.cluster.script import leaders, play, until
+
+
+async def fill(client, topic="orders", **options):
+    await client.admin.create_topic(topic, partitions=3, **options)
+    async with client.producer() as producer:
+        for partition in range(3):
+            await producer.send_many(topic, [b"paid"] * 10, partition=partition)
+
+
+async def count(client, topic="orders"):
+    async with client.consumer(topic, stop="end") as consumer:
+        return len([record async for record in consumer])
+
+
+def kept_by(host):
+    return sum(each.log.log_end - each.log.log_start for each in host.broker._partitions)
+
+
+def trouble(host):
+    return " ".join(each.text for each in host.broker.troubles.current if each.kind == "clock")
+
+
+@pytest.mark.parametrize("wrong", [1, 2, 3])
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_broker_whose_clock_is_ahead_says_so_leads_nothing_and_deletes_nothing(wrong, restarts):
+    async def story(world, client):
+        await fill(client)
+        host = world.hosts[wrong]
+        host.clock.wrong_ms = 8 * DAY_MS
+        if restarts:
+            host.kill()
+            host.start()
+        await asyncio.sleep(20)
+        assert "ahead of the other brokers" in trouble(host)
+        assert [key for key, other in world.hosts.items() if trouble(other)] == [wrong]
+        assert wrong not in leaders(world, "orders")
+        assert world.is_whole(), "it stays in sync"
+        assert [kept_by(each) for each in world.hosts.values()] == [30, 30, 30]
+
+        host.clock.wrong_ms = 0
+        await until(lambda: wrong in leaders(world, "orders") and not trouble(host))
+
+    play(story)
+
+
+def test_the_only_replica_goes_by_the_time_of_the_others():
+    async def story(world, client):
+        await fill(client, replicas=1)
+        async with client.producer() as producer:
+            for number in range(48):  # so that every broker keeps some
+                await producer.schedule("orders", b"tomorrow", delay=timedelta(days=1), id=f"s{number}")
+        for host in world.hosts.values():
+            host.clock.wrong_ms = 8 * DAY_MS
+            await asyncio.sleep(15)
+            host.clock.wrong_ms = 0
+            await asyncio.sleep(5)
+        assert await count(client) == 30
+
+    play(story)
+
+
+def test_after_a_power_cut_two_brokers_that_disagree_delete_nothing():
+    async def story(world, client):
+        await fill(client)
+        for host in world.hosts.values():
+            host.kill(power=True)
+        world.hosts[1].clock.wrong_ms = 8 * DAY_MS
+        world.hosts[1].start()
+        world.hosts[2].start()
+        await until(lambda: leaders(world, "orders") == {2} and world.hosts[1].is_ready)
+        await asyncio.sleep(5)
+        assert [kept_by(world.hosts[key]) for key in (1, 2)] == [30, 30]
+
+    play(story)
+
+
+def test_when_all_clocks_jump_retention_waits_and_then_goes_by_the_new_time(monkeypatch):
+    monkeypatch.setattr(clocks, "JUMP_HOLD_MS", 20_000)
+
+    async def story(world, client):
+        await fill(client)
+        for host in world.hosts.values():
+            host.clock.wrong_ms = 8 * DAY_MS
+        await asyncio.sleep(15)
+        assert await count(client) == 30
+        assert all("has jumped" in trouble(host) for host in world.hosts.values())
+        await until(lambda: not any(map(kept_by, world.hosts.values())))
+        assert any("records_deleted" in line and "retention" in line for line in world.told())
+
+    play(story)
+
+
+def test_a_follower_keeps_what_only_the_clocks_of_the_others_call_old(monkeypatch):
+    monkeypatch.setattr(clocks, "JUMP_HOLD_MS", 0)
+
+    async def story(world, client):
+        await fill(client)
+        for key in (1, 2):
+            world.hosts[key].clock.wrong_ms = 8 * DAY_MS
+        await until(lambda: kept_by(world.hosts[1]) == kept_by(world.hosts[2]) == 0)
+        for key in (1, 2):
+            world.hosts[key].clock.wrong_ms = 0
+        await asyncio.sleep(20)
+        assert kept_by(world.hosts[3]) == 30
+        assert world.is_whole()
+
+    play(story)
+
+
+def test_a_follower_whose_clock_is_behind_follows_a_trim():
+    async def story(world, client):
+        await fill(client)
+        world.hosts[3].clock.wrong_ms = -8 * DAY_MS
+        await until(lambda: 3 not in leaders(world, "orders"))
+        await client.admin.trim_topic("orders", before="end", partition=0)
+        assert kept_by(world.hosts[3]) == 20
+
+    play(story)
