@@ -65,6 +65,8 @@ class Network:
         """Bytes that arrived."""
         self.kept: dict[Pair, int] = dict.fromkeys(self.carried, 0)
         """Bytes that did not arrive when they should have."""
+        self.delay_seconds = 0.0
+        """Of all bytes, each way. Set before anybody connects."""
         self._who = who
         self._brokers = brokers
         self._cut: dict[Pair, Bytes] = {}
@@ -171,6 +173,7 @@ class Network:
             host, _, at = self.targets[broker].rpartition(":")
             if port == self.direct_ports[broker]:
                 at = port
+            await asyncio.sleep(2 * self.delay_seconds)  # the handshake of TCP
             far, to_far = await asyncio.open_connection(host, int(at), limit=CHUNK_BYTES)
             there = asyncio.ensure_future(self._carry(near, to_far, (opener, broker)))
             back = asyncio.ensure_future(self._carry(far, to_near, (broker, opener)))
@@ -207,9 +210,17 @@ class Network:
                 if has_lost or not data:
                     return
                 self.carried[way] += len(data)
+                if self.delay_seconds:
+                    asyncio.get_running_loop().call_later(self.delay_seconds, _write_if_open, sink, data)
+                    continue
                 sink.write(data)
                 with suppress(OSError):
                     await sink.drain()
+
+
+def _write_if_open(sink: asyncio.StreamWriter, data: bytes) -> None:
+    if not sink.is_closing():
+        sink.write(data)
 
 
 class _Processes:

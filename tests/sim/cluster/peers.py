@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
-from millpond_broker.peers.port import Peer, PeerStream, PeerUnreachable, Purpose
+from millpond_broker.peers.port import ROUND_TRIPS_TO_ASK, Peer, PeerStream, PeerUnreachable, Purpose
 from millpond_broker.rpc.peers import control_codec, observer_codec, replication_codec
 from tests.sim.cluster.network import End, Network
 from tests.sim.loop import Owner
 
 PEER_PORT: Final = 7071
+HANDSHAKE_ROUND_TRIPS: Final = 2
+"""Beyond that of the connection."""
 
 
 def address_of(broker_id: int) -> str:
@@ -62,9 +65,22 @@ class SimPeerStreams:
     async def open(self, broker_id: int, address: str, purpose: Purpose, seconds: float) -> PeerStream:
         if address != address_of(broker_id) or broker_id == self._host_id:
             raise PeerUnreachable(f"{address} is not of broker {broker_id}")
+        handshake = HANDSHAKE_ROUND_TRIPS * self._round_trip(broker_id)
+        await asyncio.sleep(handshake)
+        seconds += self.allowance(broker_id) - handshake
         return await self._network.open(
             self._owner, self._host_id, broker_id, purpose.served_as.value, seconds, meet=self._meet
         )
+
+    def allowance(self, broker_id: int) -> float:
+        return 0.0 if broker_id == self._host_id else ROUND_TRIPS_TO_ASK * self._round_trip(broker_id)
+
+    def _round_trip(self, broker_id: int) -> float:
+        there, back = (
+            self._network.link(self._host_id, broker_id),
+            self._network.link(broker_id, self._host_id),
+        )
+        return there.delay + back.delay
 
     def _meet(self, near: End, far: End) -> None:
         """Each hears who the other is, and lets it in or not."""

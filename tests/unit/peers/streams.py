@@ -87,6 +87,9 @@ class MemoryStreams:
         self.network.listening[self.address] = self
         return self.address
 
+    def allowance(self, broker_id: int) -> float:
+        return 0.0
+
     async def open(self, broker_id: int, address: str, purpose: Purpose, seconds: float) -> PeerStream:
         await asyncio.sleep(0)
         other = self.network.listening.get(address)

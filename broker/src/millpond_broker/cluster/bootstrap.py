@@ -207,7 +207,7 @@ class Bootstrap:
         """Return the answer of a voter, the reason why there is none yet, or an error that is final."""
         seconds = self._options.answer_seconds_max
         try:
-            async with asyncio.timeout(seconds):
+            async with asyncio.timeout(seconds + self._streams.allowance(broker_id)):
                 stream = await self._streams.open(broker_id, address, Purpose.CONTROL, seconds)
                 try:
                     stream.send(Asked(1, BootstrapQuery(self._options.voters)))

@@ -125,9 +125,17 @@ class _ControllerTerm:
         self._metadata = host.metadata
         self._epoch = epoch
         self._wake = asyncio.Event()
-        self._sessions = Sessions(host.sessions, self._metadata.image, self._now_ms())
+        self._sessions = self._new_sessions()
         self._followed = self._metadata.image
         self._tasks = asyncio.TaskGroup()
+
+    def _new_sessions(self) -> Sessions:
+        streams = self._host.streams
+
+        def allowance_ms(broker_id: int) -> int:
+            return 0 if streams is None else int(1000 * streams.allowance(broker_id))
+
+        return Sessions(self._host.sessions, self._metadata.image, self._now_ms(), allowance_ms)
 
     def _now_ms(self) -> int:
         return int(self._host.clock.monotonic() * 1000)
@@ -137,7 +145,7 @@ class _ControllerTerm:
         unsubscribe = self._metadata.subscribe(self._follow)
         try:
             await self._claim()
-            self._sessions = Sessions(self._host.sessions, self._metadata.image, self._now_ms())
+            self._sessions = self._new_sessions()
             self._followed = self._metadata.image
             self.is_claimed = True
             level = logging.DEBUG if self._host.streams is None else logging.INFO

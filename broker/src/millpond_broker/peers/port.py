@@ -11,7 +11,10 @@ from __future__ import annotations
 import enum
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, NoReturn, Protocol, runtime_checkable
+from typing import Any, Final, NoReturn, Protocol, runtime_checkable
+
+ROUND_TRIPS_TO_ASK: Final = 7
+"""Until a new stream has its first answer: TCP, TLS, the handshake, a direct connection, the request."""
 
 
 class Purpose(enum.Enum):
@@ -112,8 +115,13 @@ class PeerStreams(Protocol):
         """
 
     async def open(self, broker_id: int, address: str, purpose: Purpose, seconds: float) -> PeerStream:
-        """Open a stream to a broker on a connection of its own. Raises PeerUnreachable within `seconds`, and
-        PeerRefused if `admit` has refused on either side.
+        """Open a stream to a broker on a connection of its own. Raises PeerUnreachable within `seconds` plus
+        the `allowance`, and PeerRefused if `admit` has refused on either side.
+        """
+
+    def allowance(self, broker_id: int) -> float:
+        """Return the seconds that time limits grow by for this broker's distance: ROUND_TRIPS_TO_ASK round
+        trips. Limits themselves are chosen for brokers that are next to each other.
         """
 
     async def close(self) -> None:

@@ -166,8 +166,12 @@ class ControlClient:
         self._is_closed = False
 
     async def ask(self, question: Question, seconds: float) -> Reply:
-        """Send a request and return the reply. Raises Unanswered."""
+        """Send a request and return the reply, within `seconds` plus the allowance for the distance. Raises
+        Unanswered.
+        """
         loop = asyncio.get_running_loop()
+        if (target := self._target()) is not None:
+            seconds += self._streams.allowance(target.broker_id)
         give_up_at = loop.time() + seconds
         try:
             async with asyncio.timeout_at(give_up_at):

@@ -17,7 +17,7 @@ START_MS = 1_000_000
 
 def claimed(*brokers: int) -> tuple[Replicated, Sessions]:
     c = replicated(*(brokers or (1, 2)))
-    return c, Sessions(OPTIONS, c.image, START_MS)
+    return c, Sessions(OPTIONS, c.image, START_MS, lambda _broker: 0)
 
 
 def beat(c: Replicated, broker_id: int, *, applied: int | None = None, lag_ms: int = 0) -> Heartbeat:
@@ -145,7 +145,7 @@ def test_a_new_start_has_a_full_session_and_one_that_was_fenced_has_to_be_heard(
     """Rule 15 asks who is there: who registered is, for a session."""
     c, sessions = claimed()
     c.fence(2)
-    again = Sessions(OPTIONS, c.image, START_MS)
+    again = Sessions(OPTIONS, c.image, START_MS, lambda _broker: 0)
     assert set(again.open) == {1}
     assert again.heard(beat(c, 2), START_MS + 5) is HeartbeatResult.FENCED
     assert again.open[2].opened_at_ms == START_MS + 5

@@ -13,7 +13,7 @@ queue.
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from millpond_broker.core.cluster.clocks import ClockReport, ClusterTime, cluster_time
@@ -121,7 +121,11 @@ class _Known:
 class Sessions:
     """Tracks the live brokers. `image`: the metadata when this controller took over."""
 
-    def __init__(self, options: SessionOptions, image: MetadataImage, now_ms: int) -> None:
+    def __init__(
+        self, options: SessionOptions, image: MetadataImage, now_ms: int, allowance_ms: Callable[[int], int]
+    ) -> None:
+        """`allowance_ms` returns how much longer a probe of a broker takes because of its distance."""
+        self._allowance_ms = allowance_ms
         self._options = options
         self._known: dict[int, _Known] = {}
         self._now_ms = self._ticked_at_ms = now_ms
@@ -177,7 +181,7 @@ class Sessions:
         known = self._known.get(broker_id)
         if known is None or known.session is None or known.probe_ends_at_ms is not None:
             return None
-        known.probe_ends_at_ms = now_ms + self._options.probe_ms
+        known.probe_ends_at_ms = now_ms + self._options.probe_ms + self._allowance_ms(broker_id)
         return Probe(broker_id, known.broker.epoch, known.broker.incarnation)
 
     def probed(self, probe: Probe, incarnation: bytes | None, now_ms: int) -> None:

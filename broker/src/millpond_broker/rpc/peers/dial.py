@@ -6,6 +6,7 @@ import logging
 import os
 import queue
 import threading
+import time
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
@@ -18,6 +19,7 @@ from millpond_broker.peers.voter_port import PeerIdentity
 from millpond_broker.rpc.encryption import Encryption
 from millpond_broker.rpc.peers.frames import STREAM_FRAME_BYTES_MAX, parse_frame
 from millpond_broker.rpc.peers.handshake import NONCE_BYTES, AuthenticatedPeer, LinkRefused, Opener, Reason
+from millpond_broker.rpc.peers.round_trips import RoundTrips
 from millpond_broker.rpc.peers.server import SERVICE
 from millpond_broker.rpc.peers.stream import GrpcPeerStream, StreamKind, ended_by
 
@@ -60,6 +62,7 @@ class Dial:
         encryption: Encryption,
         me: Peer,
         wants_direct: bool,
+        round_trips: RoundTrips,
         make: Make,
         done: Callable[[GrpcPeerStream | LinkRefused], None],
         ended: Callable[[Dial], None],
@@ -74,6 +77,7 @@ class Dial:
         self._encryption = encryption
         self._me = me
         self._wants_direct = wants_direct
+        self._round_trips = round_trips
         self._make = make
         self._done = done
         self._ended = ended
@@ -152,7 +156,9 @@ class Dial:
         )
         self._opening.put(opener.hello().SerializeToString())
         self._opening.put(opener.prove(_next(call)).SerializeToString())
+        sent_at = time.monotonic()
         proven = opener.finish(_next(call))
+        self._round_trips.note(self._wanted, time.monotonic() - sent_at)
         return self._make(peer_of(proven), proven, call.cancel)
 
     def _frames(self) -> Iterator[bytes]:

@@ -155,7 +155,7 @@ class DirectPort:
         transport: asyncio.Transport | None = None
         stream = None
         try:
-            async with asyncio.timeout(min(seconds, CONNECT_SECONDS_MAX)):
+            async with asyncio.timeout(seconds):
                 transport, greeting = await loop.create_connection(
                     lambda: Greeting(lambda greeting, data: _answered(greeting, data, receipt)),
                     host,

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import Final
 
 from millpond_broker.rpc.peers.handshake import Reason
+from millpond_broker.rpc.peers.round_trips import RoundTrips
 
 HANDSHAKES_MAX: Final = 16
 """The number of concurrent handshakes. When a broker starts, all others connect to it."""
@@ -34,6 +35,8 @@ class HandshakeLimit:
     """Ends handshakes that take too long. Its thread sleeps while there are none."""
 
     def __init__(self) -> None:
+        self.round_trips: Final = RoundTrips()
+        """What the handshakes of this port, and of the streams that it opens, have measured."""
         self._changed = threading.Condition()
         self._pending: list[PendingHandshake] = []
         """Ordered by deadline."""

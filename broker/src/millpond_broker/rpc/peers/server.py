@@ -7,6 +7,7 @@ Streams of a method without a handler are refused before anything is read.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -164,14 +165,18 @@ def serve_handshake(
     """
     handshake = handshakes.enter(context.cancel)
     try:
-        yield server.challenge(_next(requests)).SerializeToString()
-        return server.check(_next(requests))
+        challenge = server.challenge(_next(requests)).SerializeToString()
+        sent_at = time.monotonic()
+        yield challenge
+        proven = server.check(_next(requests))
     except grpc.RpcError:
         if handshake.given_up is not None:
             raise LinkRefused(handshake.given_up, "the handshake was ended") from None
         raise
     finally:
         handshakes.leave(handshake)
+    handshakes.round_trips.note(proven.peer.broker_id, time.monotonic() - sent_at)
+    return proven
 
 
 def abort(context: grpc.ServicerContext, refused: LinkRefused) -> None:

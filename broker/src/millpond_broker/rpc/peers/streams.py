@@ -20,6 +20,7 @@ import grpc
 
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.port import (
+    ROUND_TRIPS_TO_ASK,
     Peer,
     PeerRefused,
     PeerStream,
@@ -29,7 +30,7 @@ from millpond_broker.peers.port import (
 )
 from millpond_broker.peers.voter_port import PeerIdentity
 from millpond_broker.rpc.peers.dial import Dial, peer_of
-from millpond_broker.rpc.peers.direct_port import DirectPort, Offer
+from millpond_broker.rpc.peers.direct_port import CONNECT_SECONDS_MAX, DirectPort, Offer
 from millpond_broker.rpc.peers.handshake import NONCE_BYTES, AuthenticatedPeer, LinkRefused, Reason, Server
 from millpond_broker.rpc.peers.server import (
     SERVED_STREAMS_MAX,
@@ -106,6 +107,7 @@ class GrpcPeerStreams:
         assert me is not None, "`start` comes first"
         kind = STREAM_KINDS[purpose.served_as]
         settled: asyncio.Future[GrpcPeerStream | LinkRefused] = loop.create_future()
+        seconds += self.allowance(broker_id)
         give_up_at = loop.time() + seconds
         offered: list[AuthenticatedPeer] = []
 
@@ -137,6 +139,7 @@ class GrpcPeerStreams:
             encryption=self._port.options.encryption,
             me=me(),
             wants_direct=purpose in DIRECT_PURPOSES and self._port.options.is_direct,
+            round_trips=self._port.handshakes.round_trips,
             make=make,
             done=done,
             ended=self._forget,
@@ -153,7 +156,7 @@ class GrpcPeerStreams:
             async with asyncio.timeout_at(give_up_at):
                 result = await settled
         except TimeoutError:
-            raise PeerUnreachable(f"no stream within {seconds} s") from None
+            raise PeerUnreachable(f"no stream within {seconds:.3g} s") from None
         finally:
             if result is None:
                 dial.give_up(LinkRefused(Reason.CLOSED, "the caller has stopped waiting"))
@@ -162,6 +165,10 @@ class GrpcPeerStreams:
                 raise PeerRefused(result.detail)
             raise PeerUnreachable(f"{result.reason}: {result.detail}")
         return await self._moved(result, kind, address, offered[0], give_up_at) if offered else result
+
+    def allowance(self, broker_id: int) -> float:
+        """Implements `PeerStreams`."""
+        return ROUND_TRIPS_TO_ASK * self._port.handshakes.round_trips.of(broker_id)
 
     async def _moved(
         self,
@@ -175,7 +182,8 @@ class GrpcPeerStreams:
         moved: PeerStream | None = None
         try:
             left = give_up_at - asyncio.get_running_loop().time()
-            moved = await self._direct.connect(address, stream.peer, kind, proven, left) or stream
+            seconds = min(left, CONNECT_SECONDS_MAX + self.allowance(stream.peer.broker_id))
+            moved = await self._direct.connect(address, stream.peer, kind, proven, seconds) or stream
         finally:
             if moved is not stream:
                 stream.close()

@@ -1,0 +1,25 @@
+"""How far away other brokers are, as measured in handshakes. Time limits between brokers grow with it."""
+
+from __future__ import annotations
+
+from typing import Final
+
+SAMPLES: Final = 3
+"""How many measurements are kept for each broker. The least counts, because a busy process only adds time."""
+SECONDS_MAX: Final = 0.5
+"""The longest round trip that is allowed for. With longer ones, the voters could not keep a leader."""
+
+
+class RoundTrips:
+    """The latest round trips to each authenticated broker. Can be used from any thread."""
+
+    def __init__(self) -> None:
+        self._samples: dict[int, tuple[float, ...]] = {}
+
+    def note(self, broker_id: int, seconds: float) -> None:
+        """Record a measurement."""
+        self._samples[broker_id] = (*self._samples.get(broker_id, ()), seconds)[-SAMPLES:]
+
+    def of(self, broker_id: int) -> float:
+        """Return the seconds of a round trip; 0 if none was measured."""
+        return min(SECONDS_MAX, *self._samples.get(broker_id, (0.0,)))
