@@ -102,7 +102,8 @@ class TopicDescription:
 @dataclass(frozen=True, kw_only=True)
 class BrokerDescription:
     """One broker. `address` is its host:port for clients. `state` is running, fenced or stopping; in a
-    `ClusterStatus` it can also be unreachable or not_ready. A `voter` votes on the cluster's metadata.
+    `ClusterStatus` it can also be unreachable or not_ready. A `voter` votes on the cluster's metadata. One
+    that is `leaving` gets no new replicas, because the last `rebalance` was without it.
     """
 
     id: int
@@ -113,6 +114,7 @@ class BrokerDescription:
     epoch: int
     version: str
     voter: bool = False
+    leaving: bool = False
 
     def as_dict(self) -> dict[str, Any]:
         """Return the object that the command line prints as JSON."""
@@ -124,7 +126,7 @@ class BrokerDescription:
             "controller": self.controller,
             "epoch": self.epoch,
             "version": self.version,
-        }
+        } | ({"leaving": True} if self.leaving else {})
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -382,6 +384,18 @@ class Admin(
             self._connection, "RemoveVoter", broker, self._connection.deadline(timeout)
         )
 
+    async def forget_broker(
+        self, broker: int, *, lose_records: bool = False, timeout: Duration | None = None
+    ) -> None:
+        """Remove a broker that has stopped for good and has neither replicas nor a vote. Its id is free.
+
+        With `lose_records`, give up the data directory of any stopped broker, with the records that only it
+        had: the broker can then come back with an empty one. Raises InvalidRequest.
+        """
+        await calls.forget_broker(
+            self._connection, broker, self._connection.deadline(timeout), lose_records=lose_records
+        )
+
     async def brokers(self, *, timeout: Duration | None = None) -> list[BrokerDescription]:
         """Describe all brokers, sorted by id, as known to the broker that answers.
 
@@ -546,4 +560,5 @@ def _broker_description(broker: BrokerView, controller: int | None) -> BrokerDes
         epoch=broker.epoch,
         version=broker.version,
         voter=broker.voter,
+        leaving=broker.leaving,
     )

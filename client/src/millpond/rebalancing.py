@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
-from millpond._core.cluster_view import TopicView
+from millpond._core.cluster_view import ClusterView, TopicView
 from millpond._core.durations import Duration
 from millpond._core.rebalance import Move, is_left, limit, plan
 from millpond._core.retry import Deadline
@@ -24,6 +24,7 @@ from millpond.wire.errors import (
     MillpondError,
     OperationTimeout,
     UnknownTopic,
+    UnsupportedFormat,
 )
 from millpond.wire.record import TopicPartition
 
@@ -37,7 +38,7 @@ INTERNAL: Final = "__"
 class RebalanceProgress:
     """How far `rebalance` is. `copied` is the share of records that new replicas have, of the partitions
     that are being moved now. `is_stuck`: that has not grown for a minute. Producers may write faster than
-    `throttle` lets others copy.
+    `throttle` lets others copy. `waiting` has the partitions that cannot be moved now, with the reason.
     """
 
     done: int
@@ -45,6 +46,7 @@ class RebalanceProgress:
     total: int
     copied: float
     is_stuck: bool = False
+    waiting: Mapping[TopicPartition, str] = field(default_factory=dict)
 
 
 class RebalanceAdmin:
@@ -66,15 +68,16 @@ class RebalanceAdmin:
         """Spread the replicas of all partitions evenly over the running brokers, and return the moves.
 
         The brokers in `without` get none, and lose those that they have: they can be stopped for good
-        afterwards. With `replicas`, each partition gets that many, as do new ones, and a majority has to be
-        in sync. `throttle` limits the bytes a second that are copied, but for topics that have a
-        `catch_up_rate` of their own; `at_once` partitions move at the same time. Producers and consumers are
-        not interrupted.
+        afterwards. They are leaving until the next rebalance, so new topics get no replicas there. With
+        `replicas`, each partition gets that many, as do new ones, and a majority has to be in sync.
+        `throttle` limits the bytes a second that are copied, but for topics that have a `catch_up_rate` of
+        their own; `at_once` partitions move at the same time. Producers and consumers are not interrupted.
 
         If this call is interrupted, the moves that have started continue, and another call does the rest;
         `cancel_moves` undoes them. With `dry_run`, nothing is changed. Raises OperationTimeout, and
         InvalidRequest if no broker would be left, if a broker that has replicas is neither running nor in
-        `without`, or if a move is cancelled in the meantime.
+        `without`, if a move is cancelled in the meantime, or at the end if some partitions could not be moved
+        because only brokers that are not running have them.
         """
         if throttle is not None and throttle < at_once:
             raise InvalidConfig(key="throttle", reason=f"{throttle} bytes a second is too low")
@@ -94,6 +97,9 @@ class RebalanceAdmin:
         _refuse_absent(topics, {*racks, *without})
         moves = _moves(topics, racks, replicas)
         if not dry_run:
+            await self._set_leaving({*without} & view.brokers.keys())
+            lost = _without_source(topics, {*without} - _running(view))
+            moves = [move for move in moves if (move.topic, move.partition) not in lost]
             await self._throttle(topics, None)  # an earlier call may have been killed
             moved = {name: topics[name] for name in {move.topic: None for move in moves if move.is_copy}}
             try:
@@ -105,7 +111,26 @@ class RebalanceAdmin:
                     await self._throttle(self._connection.view.topics, None)
             if replicas is not None:
                 await self._set_replicas(topics, replicas)
+            _refuse_lost(lost)
         return moves
+
+    async def _set_leaving(self, brokers: set[int]) -> None:
+        """A cluster with older brokers has no leaving ones, and is rebalanced all the same."""
+        if brokers != {broker.id for broker in self._connection.view.brokers.values() if broker.leaving}:
+            with suppress(UnsupportedFormat):
+                await calls.set_leaving(self._connection, brokers, self._connection.deadline(None))
+
+    def _waiting(self, moving: Iterable[TopicPartition]) -> dict[TopicPartition, str]:
+        """The moves that cannot go on, with the reason."""
+        view, found = self._connection.view, {}
+        for key in filter(self._is_moving, moving):
+            state = view.topics[key.topic].partitions[key.partition]
+            absent = sorted({*state.replicas} - _running(view))
+            if state.leader is None:
+                found[key] = "it has no leader" + (f"; broker {absent[0]} is not running" if absent else "")
+            elif new := [broker for broker in absent if broker in state.target]:
+                found[key] = f"broker {new[0]} is to get it, and is not running"
+        return found
 
     async def _throttle(self, topics: Mapping[str, TopicView], rate: int | None) -> None:
         """Set how fast the partitions of these topics are copied; None restores the previous rate. A rate
@@ -139,7 +164,11 @@ class RebalanceAdmin:
         moving: dict[TopicPartition, Move] = {}
         while waiting or moving:
             if not self._connection.left_s(deadline):
-                raise OperationTimeout(what="a rebalance", timeout=deadline.timeout)
+                why = [
+                    f", which waits for {key.topic}-{key.partition} ({reason}),"
+                    for key, reason in self._waiting(moving).items()
+                ]
+                raise OperationTimeout(what="a rebalance" + "".join(why[:1]), timeout=deadline.timeout)
             while waiting and len(moving) < at_once:
                 move = waiting.pop(0)
                 with suppress(UnknownTopic):
@@ -161,6 +190,7 @@ class RebalanceAdmin:
                         total=len(moves),
                         copied=copied,
                         is_stuck=time.monotonic() - since > STUCK_S,
+                        waiting=self._waiting(moving),
                     )
                 )
             with suppress(TimeoutError):
@@ -223,10 +253,13 @@ class RebalanceAdmin:
                 )
 
     async def cancel_moves(self, *, timeout: Duration | None = None) -> list[TopicPartition]:
-        """Let all partitions that are being moved keep the replicas that they had, and return them."""
+        """Let all partitions that are being moved keep the replicas that they had, and return them. No broker is
+        leaving afterwards.
+        """
         deadline = self._connection.deadline(timeout)
         cancelled, topics = [], await calls.describe(self._connection, (), deadline)
         await self._throttle({topic.name: topic for topic in topics}, None)
+        await self._set_leaving(set())
         for topic in topics:
             before = {
                 each.partition: [one for one in each.replicas if one not in each.adding]
@@ -247,6 +280,36 @@ def _refuse_absent(topics: Mapping[str, TopicView], expected: set[int]) -> None:
             reason=f"broker {absent[0]} has replicas and is not running: start it, or rebalance without it"
             f" (--without {absent[0]}) if it is gone for good"
         )
+
+
+def _running(view: ClusterView) -> set[int]:
+    return {broker.id for broker in view.brokers.values() if broker.state == "running"}
+
+
+def _without_source(topics: Mapping[str, TopicView], gone: set[int]) -> dict[TopicPartition, bool]:
+    """The partitions that cannot be copied from anywhere, and whether they have replicas on other brokers."""
+    return {
+        TopicPartition(name, each.partition): bool({*each.replicas} - {*each.adding} - gone)
+        for name, topic in topics.items()
+        for each in topic.partitions
+        if each.leader is None and gone & {*each.replicas}
+    }
+
+
+def _refuse_lost(lost: Mapping[TopicPartition, bool]) -> None:
+    if not lost:
+        return
+    topic, partition = first = min(lost)
+    more = f" and {len(lost) - 1} more" if len(lost) > 1 else ""
+    way_out = (
+        f"elect another replica (millpond cluster elect-leaders --topic {topic} --unclean)"
+        if lost[first]
+        else f"delete the topic (millpond topic delete {topic})"
+    )
+    raise InvalidRequest(
+        reason=f"{topic}-{partition}{more} cannot be moved, because no running broker has all the records;"
+        f" everything else was. Start the broker that has them, or {way_out}, and rebalance again"
+    )
 
 
 def _moves(topics: Mapping[str, TopicView], racks: Mapping[int, str], replicas: int | None) -> list[Move]:

@@ -33,6 +33,7 @@ from millpond_broker.core.metadata.commands import (
     Envelope,
     FenceBroker,
     FinishReassignments,
+    ForgetBroker,
     GiveUp,
     GiveUpPartitions,
     InitCluster,
@@ -46,6 +47,7 @@ from millpond_broker.core.metadata.commands import (
     RegisterBroker,
     RemoveVoter,
     RevokeToken,
+    SetLeaving,
     SetQueue,
     SetQueueDefaults,
     SetToken,
@@ -108,6 +110,8 @@ EXAMPLES: list[Command] = [
     ChangeRules((("alice", "read", "topic", "a*"), ("", "", "", "")), (("*", "administer", "cluster", ""),)),
     ChangeMembers("role:billing", ("alice", "bob"), ("carol",)),
     ChangeQuota("tenant:acme", (("topics", 10), ("write_rate", 2**63)), ("groups",)),
+    SetLeaving((2, 5)),
+    ForgetBroker(2, "old", "new", loses_records=True),
 ]
 FULL: list[Command] = [
     RegisterBroker(

@@ -40,6 +40,7 @@ from millpond_broker.core.metadata.commands import (
     Envelope,
     FenceBroker,
     FinishReassignments,
+    ForgetBroker,
     GiveUp,
     GiveUpPartitions,
     InitCluster,
@@ -55,6 +56,7 @@ from millpond_broker.core.metadata.commands import (
     RemoveVoter,
     RevokeToken,
     RuleTexts,
+    SetLeaving,
     SetQueue,
     SetQueueDefaults,
     SetToken,
@@ -367,6 +369,21 @@ ROWS: Final[dict[type, Row]] = {
         "stop_broker",
         lambda c: pb.StopBroker(broker_id=c.broker_id, broker_epoch=c.broker_epoch),
         lambda m: StopBroker(m.broker_id, m.broker_epoch),
+    ),
+    SetLeaving: Row(
+        "set_leaving",
+        lambda c: pb.SetLeaving(broker_ids=c.broker_ids),
+        lambda m: SetLeaving(tuple(m.broker_ids)),
+    ),
+    ForgetBroker: Row(
+        "forget_broker",
+        lambda c: pb.ForgetBroker(
+            broker_id=c.broker_id,
+            directory_id=c.directory_id,
+            successor=c.successor,
+            loses_records=c.loses_records,
+        ),
+        lambda m: ForgetBroker(m.broker_id, m.directory_id, m.successor, m.loses_records),
     ),
     AlterPartitions: Row(
         "alter_partitions",

@@ -42,6 +42,8 @@ class AdminService:
             ),
             "ElectLeaders": unary(admin_pb2.ElectLeadersRequest, self._elect, CHANGE_BYTES_MAX),
             "DrainBroker": unary(admin_pb2.DrainBrokerRequest, self._drain, CHANGE_BYTES_MAX),
+            "SetLeaving": unary(admin_pb2.SetLeavingRequest, self._set_leaving, CHANGE_BYTES_MAX),
+            "ForgetBroker": unary(admin_pb2.ForgetBrokerRequest, self._forget, CHANGE_BYTES_MAX),
             "AddVoter": unary(admin_pb2.AddVoterRequest, self._add_voter, CHANGE_BYTES_MAX),
             "RemoveVoter": unary(admin_pb2.RemoveVoterRequest, self._remove_voter, CHANGE_BYTES_MAX),
             "ListQueues": unary(admin_pb2.ListQueuesRequest, self._list_queues),
@@ -119,6 +121,15 @@ class AdminService:
     async def _drain(self, request: admin_pb2.DrainBrokerRequest) -> admin_pb2.DrainBrokerResponse:
         moved, remaining, version = await self._broker.topics().replicas.drain(request.broker_id)
         return admin_pb2.DrainBrokerResponse(moved=_led(moved), remaining=_led(remaining), version=version)
+
+    async def _set_leaving(self, request: admin_pb2.SetLeavingRequest) -> admin_pb2.BrokersResponse:
+        version = await self._broker.topics().replicas.set_leaving(request.broker_ids)
+        return admin_pb2.BrokersResponse(version=version)
+
+    async def _forget(self, request: admin_pb2.ForgetBrokerRequest) -> admin_pb2.BrokersResponse:
+        replicas = self._broker.topics().replicas
+        version = await replicas.forget(request.broker_id, loses_records=request.lose_records)
+        return admin_pb2.BrokersResponse(version=version)
 
     async def _add_voter(self, request: admin_pb2.AddVoterRequest) -> admin_pb2.VotersResponse:
         return _voters_response(await self._broker.voters().add(request.broker_id))

@@ -85,6 +85,7 @@ def _broker(broker: BrokerImage, *, is_voter: bool) -> metadata_pb2.Broker:
         epoch=broker.epoch,
         version=broker.version,
         voter=is_voter,
+        leaving=broker.is_leaving,
     )
 
 

@@ -78,6 +78,8 @@ ROWS: Final[Mapping[str, Row]] = MappingProxyType(
         "AdminService/DrainBroker": _ADMINISTRATOR,
         "AdminService/AddVoter": _ADMINISTRATOR,
         "AdminService/RemoveVoter": _ADMINISTRATOR,
+        "AdminService/SetLeaving": _ADMINISTRATOR,
+        "AdminService/ForgetBroker": _ADMINISTRATOR,
         "AdminService/ListQueues": Row(note=_SEES),
         "AdminService/AlterQueue": Row(
             (_group(_ADMINISTER), _topic(_READ, "topic")),

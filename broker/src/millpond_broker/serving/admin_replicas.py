@@ -11,7 +11,13 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, cast
 
-from millpond.wire.errors import InvalidRequest, InvalidUpdateVersion, MillpondError, UnknownTopic
+from millpond.wire.errors import (
+    InvalidRequest,
+    InvalidUpdateVersion,
+    MillpondError,
+    UnknownTopic,
+    UnsupportedFormat,
+)
 from millpond_broker.core.cluster.admin_requests import (
     new_reassignment,
     preferred_elections,
@@ -19,8 +25,20 @@ from millpond_broker.core.cluster.admin_requests import (
     without_preference,
 )
 from millpond_broker.core.cluster.internal_topics import shown_name, topic_id_of
-from millpond_broker.core.metadata.apply import MetadataImage, TopicImage
-from millpond_broker.core.metadata.commands import Assignment, Barrier, Command, ReassignPartitions
+from millpond_broker.core.metadata.apply import BrokerImage, MetadataImage, TopicImage
+from millpond_broker.core.metadata.brokers import why_not_raise
+from millpond_broker.core.metadata.commands import (
+    LEAVING_LEVEL,
+    Assignment,
+    Barrier,
+    BrokerStart,
+    Command,
+    ForgetBroker,
+    RaiseFeatureLevel,
+    ReassignPartitions,
+    SetLeaving,
+)
+from millpond_broker.core.metadata.replicas import members
 from millpond_broker.core.metadata.results import RefusedItem
 from millpond_broker.metadata.proposer import Proposing
 
@@ -117,6 +135,36 @@ class Replicas:
         after = self._metadata.image
         remaining = [_state(after, key) for key in _led_by(after, broker_id)]
         return _changed_leaders(before, after, led), remaining, after.version
+
+    async def set_leaving(self, broker_ids: Sequence[int]) -> int:
+        """Give these brokers no new replicas, and all others again. Return the metadata version. Raises
+        InvalidRequest; UnsupportedFormat before all brokers were upgraded.
+        """
+        await self._reach_leaving_level()
+        await self._metadata.propose(SetLeaving(tuple(broker_ids)))
+        return self._metadata.image.version
+
+    async def forget(self, broker_id: int, *, loses_records: bool) -> int:
+        """Give up a broker's data directory (rule 46). Returns and raises as `set_leaving`."""
+        await self._metadata.propose(Barrier())
+        image = self._metadata.image
+        if (broker := image.brokers.get(broker_id)) is None:
+            raise InvalidRequest(reason=f"broker {broker_id} is not a member of the cluster")
+        gone = [each for key, each in image.brokers.items() if key not in members(image) and each.is_lost]
+        await self._reach_leaving_level(gone if broker in gone else ())
+        await self._metadata.propose(
+            ForgetBroker(broker_id, broker.directory_id, loses_records=loses_records)
+        )
+        return self._metadata.image.version
+
+    async def _reach_leaving_level(self, gone: Sequence[BrokerImage] = ()) -> None:
+        """Old brokers that are gone would hold back the level that it takes to forget them."""
+        supporters = tuple(BrokerStart(each.broker_id, each.epoch) for each in gone)
+        while (level := self._metadata.image.feature_level) < LEAVING_LEVEL:
+            command = RaiseFeatureLevel(level + 1, supporters)
+            if why_not_raise(self._metadata.image, command):
+                raise UnsupportedFormat(what="leaving and forgetting need all brokers to be upgraded")
+            await self._metadata.propose(command)
 
     async def _until_done(self, decide: Callable[[MetadataImage], Sequence[Command]]) -> None:
         """Propose the commands that `decide` returns, until none was overtaken by another change. After all

@@ -28,6 +28,7 @@ class BrokerView(NamedTuple):
     epoch: int
     version: str
     voter: bool = False
+    leaving: bool = False
 
 
 class PartitionView(NamedTuple):

@@ -116,7 +116,14 @@ def broker_of(broker: metadata_pb2.Broker) -> BrokerView:
     """Convert one broker."""
     state = _STATES.get(broker.state, "unknown")
     return BrokerView(
-        broker.id, broker.address, broker.rack, state, broker.epoch, broker.version, broker.voter
+        broker.id,
+        broker.address,
+        broker.rack,
+        state,
+        broker.epoch,
+        broker.version,
+        broker.voter,
+        broker.leaving,
     )
 
 

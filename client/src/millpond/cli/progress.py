@@ -125,9 +125,14 @@ class MoveBar(_Bar):
     """Shows how many partitions have moved."""
 
     _has_warned = False
+    _reasons: frozenset[str] = frozenset()
 
     def show(self, progress: RebalanceProgress) -> None:
-        """This is how far it is."""
+        """Show the progress, and say once for each reason why partitions wait."""
+        for key, reason in progress.waiting.items():
+            if reason not in self._reasons:
+                self._reasons |= {reason}
+                say(f"{key.topic}-{key.partition} waits: {reason}")
         if progress.is_stuck and not self._has_warned:
             self._has_warned = True
             say("nothing has moved for a minute: see millpond cluster status; a higher --throttle may help")

@@ -45,6 +45,7 @@ class Admin:
     elect_leaders = _plain(asyncio_admin.Admin.elect_leaders)
     drain = _plain(asyncio_admin.Admin.drain)
     add_voter = _plain(asyncio_admin.Admin.add_voter)
+    forget_broker = _plain(asyncio_admin.Admin.forget_broker)
     remove_voter = _plain(asyncio_admin.Admin.remove_voter)
     brokers = _plain(asyncio_admin.Admin.brokers)
     status = _plain(asyncio_admin.Admin.status)

@@ -201,6 +201,26 @@ class DrainBrokerResponse(_message.Message):
     version: int
     def __init__(self, moved: _Optional[_Iterable[_Union[LedPartition, _Mapping]]] = ..., remaining: _Optional[_Iterable[_Union[LedPartition, _Mapping]]] = ..., version: _Optional[int] = ...) -> None: ...
 
+class SetLeavingRequest(_message.Message):
+    __slots__ = ("broker_ids",)
+    BROKER_IDS_FIELD_NUMBER: _ClassVar[int]
+    broker_ids: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, broker_ids: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class ForgetBrokerRequest(_message.Message):
+    __slots__ = ("broker_id", "lose_records")
+    BROKER_ID_FIELD_NUMBER: _ClassVar[int]
+    LOSE_RECORDS_FIELD_NUMBER: _ClassVar[int]
+    broker_id: int
+    lose_records: bool
+    def __init__(self, broker_id: _Optional[int] = ..., lose_records: bool = ...) -> None: ...
+
+class BrokersResponse(_message.Message):
+    __slots__ = ("version",)
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    version: int
+    def __init__(self, version: _Optional[int] = ...) -> None: ...
+
 class AddVoterRequest(_message.Message):
     __slots__ = ("broker_id",)
     BROKER_ID_FIELD_NUMBER: _ClassVar[int]

@@ -33,7 +33,7 @@ from millpond_broker.core.metadata.commands import (
     ReassignPartitions,
 )
 from millpond_broker.core.metadata.partition_transitions import next_leader
-from millpond_broker.core.metadata.replicas import members, running
+from millpond_broker.core.metadata.replicas import leaving, members, running
 from millpond_broker.core.metadata.topic_config import TopicConfig
 from millpond_broker.core.metadata.topics import PARTITIONS_MAX, check_may_grow
 
@@ -64,7 +64,7 @@ def new_topic(
     if not 1 <= partitions <= PARTITIONS_MAX:
         raise InvalidRequest(reason=f"partitions must be from 1 to {PARTITIONS_MAX}, not {partitions}")
     if replicas is None:
-        replicas = max(1, min(REPLICAS_DEFAULT_MAX, len(members(image))))
+        replicas = max(1, min(REPLICAS_DEFAULT_MAX, len(members(image) - leaving(image))))
     if replicas < 1:
         raise InvalidRequest(reason=f"replicas must be at least 1, not {replicas}")
     racks = _racks(image, replicas)
@@ -224,12 +224,15 @@ def _partition(image: MetadataImage, topic_id: bytes, number: int) -> tuple[Topi
 def _racks(image: MetadataImage, replicas: int) -> dict[int, str]:
     """Return the racks of the brokers that may hold this many replicas: all running ones, and if they are too
     few, those that stopped last. So every partition has a running replica, and a topic that is created while
-    a broker restarts has the replicas that it would have had a moment later.
+    a broker restarts has the replicas that it would have had a moment later. Brokers that are leaving get
+    none.
 
     Raises NotEnoughBrokers.
     """
-    alive = running(image)
-    absent = sorted(members(image) - alive, key=lambda member: (-image.brokers[member].since, member))
+    alive = running(image) - leaving(image)
+    absent = sorted(
+        members(image) - leaving(image) - alive, key=lambda member: (-image.brokers[member].since, member)
+    )
     holders = sorted([*alive, *absent[: max(0, replicas - len(alive))]])
     if not alive or len(holders) < replicas:
         raise NotEnoughBrokers(replicas=replicas, brokers=len(holders) if alive else 0)

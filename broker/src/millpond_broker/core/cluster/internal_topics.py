@@ -24,7 +24,7 @@ from millpond_broker.core.metadata.commands import (
     SetTopicConfig,
 )
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
-from millpond_broker.core.metadata.replicas import running
+from millpond_broker.core.metadata.replicas import leaving, running
 
 
 class InternalTopic(NamedTuple):
@@ -120,7 +120,7 @@ def grown_topics(image: MetadataImage) -> list[ReassignPartitions | SetTopicConf
 def _grown(image: MetadataImage, topic: TopicImage) -> ReassignPartitions | SetTopicConfig | None:
     if any(partition.adding or partition.removing for partition in topic.partitions):
         return None
-    replicas = min(REPLICAS_DEFAULT_MAX, len(running(image)))
+    replicas = min(REPLICAS_DEFAULT_MAX, len(running(image) - leaving(image)))
     if any(len(partition.target) < replicas for partition in topic.partitions):
         return spread_replicas(image, topic, replicas)
     replicas = min(len(partition.replicas) for partition in topic.partitions)

@@ -143,6 +143,7 @@ class Sessions:
         registration must send a heartbeat first.
         """
         self._advance(now_ms)
+        self._known = {key: known for key, known in self._known.items() if key in image.brokers}
         for broker_id, broker in image.brokers.items():
             known = self._known.get(broker_id)
             if known is not None and known.broker.epoch == broker.epoch:

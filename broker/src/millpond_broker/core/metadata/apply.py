@@ -20,11 +20,12 @@ from millpond.wire.errors import (
     MillpondError,
     UnsupportedFormat,
 )
-from millpond_broker.core.metadata import brokers, credentials, queues, replicas, rights, topics
+from millpond_broker.core.metadata import brokers, credentials, leaving, queues, replicas, rights, topics
 from millpond_broker.core.metadata.commands import (
     ACCESS_LEVEL,
     FEATURE_LEVEL,
     ID_BYTES,
+    LEAVING_LEVEL,
     QUEUE_SETTINGS_LEVEL,
     REPLICAS_LEVEL,
     REPLICATION_LEVEL,
@@ -47,6 +48,7 @@ from millpond_broker.core.metadata.commands import (
     Envelope,
     FenceBroker,
     FinishReassignments,
+    ForgetBroker,
     GiveUpPartitions,
     InitCluster,
     RaiseFeatureLevel,
@@ -54,6 +56,7 @@ from millpond_broker.core.metadata.commands import (
     RegisterBroker,
     RemoveVoter,
     RevokeToken,
+    SetLeaving,
     SetQueue,
     SetQueueDefaults,
     SetToken,
@@ -125,6 +128,8 @@ LEVEL_OF: Final[dict[type, int]] = {
     ChangeRules: ACCESS_LEVEL,
     ChangeMembers: ACCESS_LEVEL,
     ChangeQuota: ACCESS_LEVEL,
+    SetLeaving: LEAVING_LEVEL,
+    ForgetBroker: LEAVING_LEVEL,
 }
 """The feature level from which a command has an effect, unless that is the first."""
 
@@ -171,6 +176,8 @@ HANDLERS: Final[dict[type, _Handler]] = {
     ChangeRules: rights.change_rules,
     ChangeMembers: rights.change_members,
     ChangeQuota: rights.change_quota,
+    SetLeaving: leaving.set_leaving,
+    ForgetBroker: leaving.forget_broker,
     Undecodable: _undecodable,
 }
 """The effect of each command. A handler raises a MillpondError to refuse a command, without having changed

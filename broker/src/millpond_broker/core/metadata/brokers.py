@@ -105,6 +105,8 @@ def why_not_change_voters(image: MetadataImage, command: AddVoter | RemoveVoter)
 def add_voter(image: MetadataImage, _index: int, command: AddVoter) -> tuple[MetadataImage, Applied]:
     """Record the new voter. The voters themselves use it from the entry in the log on."""
     voters = {**image.voters, command.voter.broker_id: command.voter}
+    if (broker := image.brokers.get(command.voter.broker_id)) is not None and broker.regains_vote:
+        image = with_broker(image, replace(broker, regains_vote=False))
     return replace(image, voters=frozen(dict(sorted(voters.items())))), Applied()
 
 
@@ -152,13 +154,15 @@ def register_broker(
         rack=command.rack,
         version=command.version,
         state=BrokerState.RUNNING if same is None else same.state,
+        is_leaving=known is not None and known.is_leaving,
+        regains_vote=known is not None and known.regains_vote,
     )
     if is_replicated:
         state, since = (BrokerState.FENCED, index) if same is None else (same.state, same.since)
         broker = replace(broker, state=state, since=since, feature_level=command.feature_level)
     elif same is None:
         image = _without(image, command.broker_id)
-    changed = _with_broker(image, broker)
+    changed = with_broker(image, broker)
     if is_replicated and same is None and known is not None:
         changed = _with_losses(changed, command, known)
     return changed, Applied(broker.epoch)
@@ -197,7 +201,7 @@ def fence_broker(image: MetadataImage, index: int, command: FenceBroker) -> tupl
     broker = start_of(image, command.broker_id, command.broker_epoch)
     if broker.is_lost:
         return image, Applied()
-    changed = _with_broker(image, replace(broker, state=BrokerState.FENCED, since=index))
+    changed = with_broker(image, replace(broker, state=BrokerState.FENCED, since=index))
     return _without_broker(changed, broker.broker_id, keep_last=False), Applied()
 
 
@@ -208,7 +212,7 @@ def unfence_broker(image: MetadataImage, index: int, command: UnfenceBroker) -> 
     broker = start_of(image, command.broker_id, command.broker_epoch)
     if broker.state is not BrokerState.FENCED:
         return image, Applied()
-    changed = _with_broker(image, replace(broker, state=BrokerState.RUNNING, since=index))
+    changed = with_broker(image, replace(broker, state=BrokerState.RUNNING, since=index))
     alive, brokers, broker_id = running(changed), changed.brokers, broker.broker_id
 
     def change(topic: TopicImage, old: PartitionImage) -> PartitionImage:
@@ -231,7 +235,7 @@ def stop_broker(image: MetadataImage, index: int, command: StopBroker) -> tuple[
     if broker.state is BrokerState.FENCED:
         return image, Applied()
     if broker.state is BrokerState.RUNNING:
-        image = _with_broker(image, replace(broker, state=BrokerState.STOPPING, since=index))
+        image = with_broker(image, replace(broker, state=BrokerState.STOPPING, since=index))
     return _without_broker(image, broker.broker_id, keep_last=True), Applied()
 
 
@@ -246,7 +250,8 @@ def _without_broker(image: MetadataImage, broker_id: int, *, keep_last: bool) ->
     return with_partitions(image, change)
 
 
-def _with_broker(image: MetadataImage, broker: BrokerImage) -> MetadataImage:
+def with_broker(image: MetadataImage, broker: BrokerImage) -> MetadataImage:
+    """Return the image with this entry of a broker."""
     return replace(image, brokers=frozen(dict(sorted({**image.brokers, broker.broker_id: broker}.items()))))
 
 

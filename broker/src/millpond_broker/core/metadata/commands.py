@@ -526,6 +526,31 @@ class ChangeQuota:
     unset: tuple[str, ...] = ()
 
 
+# --- from feature level 8 -------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class SetLeaving:
+    """Names the brokers that are leaving the cluster, and get no new replicas. All others stay."""
+
+    broker_ids: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class ForgetBroker:
+    """Gives up the data directory of a fenced broker for good (rule 46).
+
+    `successor` is an empty directory that takes its place under the same id. Without one, a broker that has
+    neither replicas nor a vote is removed from the metadata. `loses_records` accepts that the directory may
+    have had the only copy of some.
+    """
+
+    broker_id: int
+    directory_id: str
+    successor: str = ""
+    loses_records: bool = False
+
+
 @dataclass(frozen=True, slots=True)
 class Undecodable:
     """Represents bytes that this version cannot decode. It is created only by decoding, and refused by all
@@ -567,6 +592,8 @@ Command = (
     | ChangeRules
     | ChangeMembers
     | ChangeQuota
+    | SetLeaving
+    | ForgetBroker
 )
 """All commands that can be proposed."""
 

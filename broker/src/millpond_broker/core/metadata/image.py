@@ -41,6 +41,7 @@ class BrokerImage:
     epoch: int
     incarnation: bytes
     directory_id: str
+    """Empty once the directory is forgotten, until another takes its place."""
     address: str
     peer_address: str
     rack: str
@@ -50,6 +51,10 @@ class BrokerImage:
     """The highest feature level that the broker supports."""
     since: int = 0
     """The index of the command that has set its state: its registration, or the latest change."""
+    is_leaving: bool = False
+    """It gets no replicas of new partitions."""
+    regains_vote: bool = False
+    """Its previous data directory was a voter, and this one is to become one (rule 46)."""
 
     @property
     def is_lost(self) -> bool:

@@ -308,6 +308,36 @@ def settled(old: PartitionImage, brokers: Mapping[int, BrokerImage]) -> Partitio
     return old
 
 
+# --- lost disks (rule 46) --------------------------------------------------------------------------------
+
+
+def _is_waited_for(old: PartitionImage, broker_id: int) -> bool:
+    """Whether the partition has no leader, and would take this fenced broker for one that has its records."""
+    if old.isr or broker_id not in old.replicas or Truncation(broker_id, None, 0) in old.cuts:
+        return False
+    return broker_id in old.elr if old.elr else old.last_leader == broker_id
+
+
+def has_last_copy(old: PartitionImage, broker_id: int) -> bool:
+    """Whether a fenced broker may have acknowledged records that no other replica has."""
+    return _is_waited_for(old, broker_id) and set(_uncut(old, old.elr)) <= {broker_id}
+
+
+def without_disk(old: PartitionImage, broker_id: int) -> PartitionImage:
+    """Return the partition after a fenced broker has lost everything. It leaves the ELR. As the last member,
+    it stays with a log that is known to be empty, so that any other replica is elected before it.
+    """
+    if not _is_waited_for(old, broker_id) or set(old.elr) - {broker_id}:
+        return _unseated(old, (broker_id,)) if old.isr or len(old.elr) > 1 else old
+    return replace(
+        old,
+        elr=(broker_id,),
+        cuts=(Truncation(broker_id, None, 0),),
+        is_offline=False,
+        partition_epoch=old.partition_epoch + 1,
+    )
+
+
 # --- reassignment ----------------------------------------------------------------------------------------
 
 

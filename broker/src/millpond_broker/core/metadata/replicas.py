@@ -254,6 +254,11 @@ def members(image: MetadataImage) -> frozenset[int]:
     return running(image).union(image.voters, *holding).intersection(image.brokers)
 
 
+def leaving(image: MetadataImage) -> frozenset[int]:
+    """Return the brokers that get no new replicas."""
+    return frozenset(key for key, broker in image.brokers.items() if broker.is_leaving)
+
+
 def start_of(image: MetadataImage, broker_id: int, broker_epoch: int) -> BrokerImage:
     """Return the broker if this is its latest start (rule 12). Raises InvalidRequest, FencedEpoch."""
     broker = image.brokers.get(broker_id)

@@ -103,6 +103,7 @@ def _is_replicated(image: MetadataImage) -> bool:
 
 def _broker(broker: BrokerImage, is_replicated: bool) -> dict[str, Any]:
     later = {"feature_level": broker.feature_level, "since": broker.since} if is_replicated else {}
+    later |= {name: True for name in ("is_leaving", "regains_vote") if getattr(broker, name)}
     return later | {
         "epoch": broker.epoch,
         "incarnation": broker.incarnation.hex(),

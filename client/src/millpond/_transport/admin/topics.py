@@ -216,6 +216,22 @@ async def change_voters(
     return tuple(response.voters)
 
 
+async def set_leaving(connection: Connection, brokers: Iterable[int], deadline: Deadline) -> None:
+    """Name the brokers that get no new replicas."""
+    request = admin_pb2.SetLeavingRequest(broker_ids=sorted(brokers))
+    response = await connection.call_any(ADMIN, "SetLeaving", request, deadline)
+    await connection.newer_than(response.version - 1, deadline)
+
+
+async def forget_broker(
+    connection: Connection, broker: int, deadline: Deadline, *, lose_records: bool
+) -> None:
+    """Give up the data directory of a broker."""
+    request = admin_pb2.ForgetBrokerRequest(broker_id=broker, lose_records=lose_records)
+    response = await connection.call_any(ADMIN, "ForgetBroker", request, deadline)
+    await connection.newer_than(response.version - 1, deadline)
+
+
 def _led(partitions: Iterable[admin_pb2.LedPartition]) -> dict[TopicPartition, int]:
     return {TopicPartition(led.topic, led.partition): led.leader for led in partitions}
 

@@ -54,7 +54,12 @@ def brokers(common: CommonOptions) -> None:
             common.print_object(broker.as_dict())
         return
     columns = "ID ADDRESS RACK STATE CONTROLLER EPOCH VERSION".split()
-    print_table(columns, [tuple(broker.as_dict().values()) for broker in found.brokers])
+    rows = [broker.as_dict() | {"state": _state_of(broker)} for broker in found.brokers]
+    print_table(columns, [[row[column.lower()] for column in columns] for row in rows])
+
+
+def _state_of(broker: BrokerDescription) -> str:
+    return f"{broker.state},leaving" if broker.leaving else broker.state
 
 
 def _how_old(status: ClusterStatus) -> str:
@@ -105,7 +110,7 @@ def _shares(status: ClusterStatus, topics: Sequence[TopicDescription]) -> list[t
     replicas = Counter(replica for partition in partitions for replica in partition.replicas)
     return [
         (
-            *(each.id, each.address, each.state, _answers(each.id, status), each.controller),
+            *(each.id, each.address, _state_of(each), _answers(each.id, status), each.controller),
             *(leads[each.id], replicas[each.id]),
         )
         for each in status.brokers
@@ -331,6 +336,32 @@ def remove_voter(common: CommonOptions, broker: int) -> None:
         return await client.admin.remove_voter(broker)
 
     _print_voters(common, with_client(common, work))
+
+
+@command.command("forget")
+@click.argument("broker", type=click.IntRange(min=1))
+@click.option("--lose-records", is_flag=True, help="Give up its disk, with the records that only it had.")
+@common
+def forget(common: CommonOptions, broker: int, *, lose_records: bool) -> None:
+    """Remove BROKER, which has stopped for good.
+
+    First move its replicas away (rebalance --without), and remove it from the voters. With --lose-records,
+    a broker that still has replicas stays a member, and can come back with an empty data directory although
+    the old one had the only copy of some records. The old directory is refused from then on.
+
+    Examples:
+      millpond cluster forget 2
+      millpond cluster forget 2 --lose-records
+    """
+
+    async def work(client: Client) -> None:
+        await client.admin.forget_broker(broker, lose_records=lose_records)
+
+    with_client(common, work)
+    if common.as_objects:
+        common.print_object({"broker": broker, "forgotten": True})
+    else:
+        say(f"the data directory of broker {broker} is forgotten")
 
 
 def _print_voters(common: CommonOptions, voters: Sequence[int]) -> None:

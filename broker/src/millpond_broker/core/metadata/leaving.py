@@ -1,0 +1,68 @@
+"""The effects of commands about brokers that leave the cluster, or have lost their disk (rule 46)."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final
+
+from millpond.wire.errors import InvalidRequest
+from millpond_broker.core.metadata.brokers import TEXT_CHARACTERS_MAX, with_broker
+from millpond_broker.core.metadata.commands import ForgetBroker, SetLeaving
+from millpond_broker.core.metadata.image import MetadataImage, frozen
+from millpond_broker.core.metadata.partition_transitions import has_last_copy, without_disk
+from millpond_broker.core.metadata.replicas import members, with_partitions
+from millpond_broker.core.metadata.results import Applied
+
+NAMED_MAX: Final = 3
+"""How many partitions a refusal names."""
+
+
+def set_leaving(image: MetadataImage, _index: int, command: SetLeaving) -> tuple[MetadataImage, Applied]:
+    """Mark these brokers as leaving, and no others."""
+    if unknown := sorted(set(command.broker_ids) - image.brokers.keys()):
+        raise InvalidRequest(reason=f"broker {unknown[0]} is not a member of the cluster")
+    for broker in image.brokers.values():
+        if broker.is_leaving != (broker.broker_id in command.broker_ids):
+            image = with_broker(image, replace(broker, is_leaving=not broker.is_leaving))
+    return image, Applied()
+
+
+def forget_broker(image: MetadataImage, _index: int, command: ForgetBroker) -> tuple[MetadataImage, Applied]:
+    """Give up a data directory. It is refused from then on, because another may have taken its place."""
+    broker_id, successor = command.broker_id, command.successor
+    broker = image.brokers.get(broker_id)
+    if broker is not None and successor and broker.directory_id == successor:
+        return image, Applied()
+    if broker is None or broker.directory_id != command.directory_id or len(successor) > TEXT_CHARACTERS_MAX:
+        raise InvalidRequest(reason=f"broker {broker_id} does not have this data directory")
+    if not broker.is_lost:
+        raise InvalidRequest(reason=f"broker {broker_id} is still running")
+    if not successor and broker_id not in members(image):
+        others = {key: other for key, other in image.brokers.items() if key != broker_id}
+        return replace(image, brokers=frozen(others)), Applied()
+    if not command.loses_records:
+        _check_nothing_is_lost(image, command)
+    regains_vote = bool(successor) and (broker_id in image.voters or broker.regains_vote)
+    image = with_broker(image, replace(broker, directory_id=successor, regains_vote=regains_vote))
+    return with_partitions(image, lambda _topic, old: without_disk(old, broker_id)), Applied()
+
+
+def _check_nothing_is_lost(image: MetadataImage, command: ForgetBroker) -> None:
+    broker_id = command.broker_id
+    last = sorted(
+        f"{topic.name}-{number}"
+        for topic in image.topics.values()
+        for number, partition in enumerate(topic.partitions)
+        if has_last_copy(partition, broker_id)
+    )
+    if last:
+        names = ", ".join(last[:NAMED_MAX]) + (" and more" if len(last) > NAMED_MAX else "")
+        raise InvalidRequest(
+            reason=f"the data directory of broker {broker_id} has the only copy of records in {names}; put it"
+            f" back, or give them up: millpond cluster forget {broker_id} --lose-records"
+        )
+    if not command.successor:
+        raise InvalidRequest(
+            reason=f"broker {broker_id} has replicas or a vote; first: millpond cluster rebalance --without"
+            f" {broker_id}, and millpond cluster remove-voter {broker_id}"
+        )
