@@ -17,6 +17,7 @@ import sys
 import uuid
 from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack
+from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -24,6 +25,7 @@ from typing import TYPE_CHECKING, Any, Final
 from millpond.wire.allocator import keep_freed_memory
 from millpond.wire.errors import InvalidConfig, MillpondError
 from millpond_broker.cluster.own_address import watch_own_address
+from millpond_broker.cluster.takeover import Alone, DryRunEnded
 from millpond_broker.config import Config, load
 from millpond_broker.config_address import Address
 from millpond_broker.core.cluster.rollout import Rollout
@@ -82,14 +84,21 @@ def main(argv: Sequence[str] | None = None) -> int:
         action="store_true",
         help="stop when the parent process ends, or when standard input is closed if it is a pipe",
     )
+    parser.add_argument("--alone", action="store_true", help="go on as a cluster of its own")
+    parser.add_argument("--lose-records", action="store_true", help="with --alone: although some are missing")
+    parser.add_argument("--dry-run", action="store_true", help="with --alone: only say what may be missing")
     parent = os.getppid()
     arguments = parser.parse_args(argv)
+    if (arguments.lose_records or arguments.dry_run) and not arguments.alone:
+        parser.error("--lose-records and --dry-run need --alone")
+    say = partial(print, file=sys.stderr, flush=True)
+    alone = Alone(say, arguments.lose_records, arguments.dry_run) if arguments.alone else None
     _raise_descriptor_limit()
     keep_freed_memory()
     try:
         config = load(arguments.config, os.environ, {})
         configure()
-        asyncio.run(serve(config, parent=parent if arguments.exit_with_parent else None))
+        asyncio.run(serve(config, parent=parent if arguments.exit_with_parent else None, alone=alone))
     except Exception as error:  # the top level of the process: reported in one line, the traceback is logged
         return _failed(error)
     return 0
@@ -100,6 +109,8 @@ def _failed(error: Exception) -> int:
     traceback.
     """
     causes = list(_leaves(error))
+    if isinstance(causes[0], DryRunEnded):
+        return 0
     if not all(isinstance(cause, MillpondError | MetadataLogFailed) for cause in causes):
         event(_log, logging.CRITICAL, "failed", error=error)
     sys.stderr.write(f"millpond broker: {causes[0]}\n")
@@ -139,7 +150,7 @@ def _connections_max(partitions_max: int) -> int:
     return connections
 
 
-async def serve(config: Config, *, parent: int | None = None) -> None:
+async def serve(config: Config, *, parent: int | None = None, alone: Alone | None = None) -> None:
     """Run one broker until it stops, or until the process `parent` ends. Raises InvalidConfig if a port is in
     use, and the errors that keep a broker from starting (`Broker.run`).
     """
@@ -147,7 +158,7 @@ async def serve(config: Config, *, parent: int | None = None) -> None:
     syncs, disk, logs = DiskThread("syncs"), DiskThread("disk"), DiskThread("logs", LOGS_AT_ONCE)
     files = WatchedFiles(OsFiles(), _descriptors_max())
     tls = _tls_setup(config)
-    setup = _cluster_setup(config, disk, files, Encryption() if tls is None else tls.peers)
+    setup = _cluster_setup(config, disk, files, Encryption() if tls is None else tls.peers, alone)
     broker = assemble(
         config,
         files,
@@ -241,15 +252,22 @@ def _tell_exposure(config: Config) -> None:
 
 
 def _cluster_setup(
-    config: Config, disk: DiskThread, files: Files, encryption: Encryption
+    config: Config, disk: DiskThread, files: Files, encryption: Encryption, alone: Alone | None
 ) -> ClusterSetup | None:
     """Return the parts for a cluster of several brokers, or None without a secret. Raises InvalidConfig."""
     if config.cluster.secret_file is None:
+        if alone is not None:
+            raise InvalidConfig(
+                key="cluster.secret_file",
+                reason="--alone needs the configuration that the broker had in its cluster",
+            )
         return None
     # The import takes a third of the startup time, which a single broker saves.
     from millpond_broker.cluster_setup import ClusterSetup  # noqa: PLC0415 - see above
 
-    return ClusterSetup(config, config.cluster.secret_file, disk, _new_id, files, encryption=encryption)
+    return ClusterSetup(
+        config, config.cluster.secret_file, disk, _new_id, files, encryption=encryption, alone=alone
+    )
 
 
 def _new_id() -> bytes:

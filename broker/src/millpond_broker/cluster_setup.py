@@ -6,22 +6,28 @@ metadata.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
 
-from millpond_broker.cluster.bootstrap import Bootstrap, BootstrapOptions, answer_bootstrap
+from millpond_broker.cluster.bootstrap import Bootstrap, BootstrapOptions
+from millpond_broker.cluster.takeover import Alone, Takeover, end_takeover
 from millpond_broker.config import Config
 from millpond_broker.config_address import Address
+from millpond_broker.core.cluster.takeover import supersedes
+from millpond_broker.core.metadata.commands import Voter
 from millpond_broker.metadata.log import MetadataLog
-from millpond_broker.metadata.member_log import MemberLog, MemberOptions
+from millpond_broker.metadata.member_log import MemberLog, MemberOptions, on_disk
 from millpond_broker.metadata.voter_group import GroupMetadataLog
 from millpond_broker.peers.control_messages import BootstrapQuery, Failed, Reply
 from millpond_broker.peers.port import Peer, PeerStreams
+from millpond_broker.peers.voter_port import PeerEvents, PeerIdentity
 from millpond_broker.rpc.encryption import Encryption
 from millpond_broker.rpc.peers.port import PeerPort
 from millpond_broker.rpc.peers.secret import read_secret
 from millpond_broker.rpc.peers.server import PeerPortOptions
+from millpond_broker.storage.cluster_record import read_cluster_record
 from millpond_broker.storage.directory import DataDirectory
 from millpond_broker.storage.files import Files, OsFiles
 from millpond_broker.system import DiskThread
@@ -39,6 +45,7 @@ class ClusterSetup:
         files: Files | None = None,
         *,
         encryption: Encryption | None = None,
+        alone: Alone | None = None,
     ) -> None:
         """Raises InvalidConfig if the secret cannot be read."""
         cluster, broker_id = config.cluster, config.broker.id
@@ -60,21 +67,26 @@ class ClusterSetup:
         self._configured = {voter.id: voter.address for voter in cluster.voters}
         # Without configured voters, the broker bootstraps a cluster of its own, which others can join.
         founders = self._configured or {broker_id: self._advertise}
-        self._bootstrap: Bootstrap | None = None
-        if broker_id in founders:
-            self._bootstrap = Bootstrap(
-                BootstrapOptions(broker_id=broker_id, voters=tuple(sorted(founders.items()))),
-                self._files,
-                self.streams,
-                disk=disk,
-                new_id=new_id,
-            )
+        self._bootstrap = Bootstrap(
+            BootstrapOptions(broker_id=broker_id, voters=tuple(sorted(founders.items()))),
+            self._files,
+            self.streams,
+            disk=disk,
+            new_id=new_id,
+        )
+        self._alone = alone
         self._log: MemberLog | None = None
 
     async def open_metadata(self, directory: DataDirectory) -> MetadataLog:
         """Implements `OpenMetadata`. Waits without limit until there is a cluster."""
-        if self._bootstrap is not None:
-            await self._bootstrap.make_formatted(directory)
+        files, disk, loop = self._files, self._disk, asyncio.get_running_loop()
+        if self._alone is None:
+            await on_disk(disk, directory, lambda: end_takeover(files, directory))
+        else:
+            me = Voter(self._broker_id, directory.directory_id, self._advertise)
+            await Takeover(files, directory, disk, self.streams, me).run(self._alone, self._new_id())
+        await self._bootstrap.make_formatted(directory)
+        record = await on_disk(disk, directory, lambda: read_cluster_record(files, directory.path))
 
         async def open_voter(addresses: Mapping[int, str]) -> GroupMetadataLog:
             return await GroupMetadataLog.open(
@@ -84,9 +96,10 @@ class ClusterSetup:
                 directory_id=directory.directory_id,
                 new_id=self._new_id,
                 run_blocking=self._disk.run,
-                make_links=self._port.links,
+                make_links=lambda events: self._port.links(_Admission(events, lambda: self._log, loop)),
                 configured=addresses,
                 address=self._advertise,
+                was_added=record is not None and record.added_as == self._broker_id,
             )
 
         log = await MemberLog.open(
@@ -98,17 +111,12 @@ class ClusterSetup:
             open_voter=open_voter,
         )
         self._log = log
-        if self._bootstrap is not None:
-            self._bootstrap.follow(lambda: log.image)
+        self._bootstrap.follow(lambda: log.image)
         return log
 
     def answer_bootstrap(self, peer: Peer, question: BootstrapQuery) -> Reply:
         """Implements `AnswerBootstrap`."""
-        if self._bootstrap is not None:
-            return self._bootstrap.answer(peer, question)
-        return (
-            Failed("the broker is starting") if self._log is None else answer_bootstrap(self._log.image, peer)
-        )
+        return self._bootstrap.answer(peer, question)
 
     async def make_ready(self) -> Reply:
         """Implements `VoterRole`."""
@@ -118,3 +126,30 @@ class ClusterSetup:
         """Implements `VoterRole`."""
         if self._log is not None:
             self._log.hand_over()
+
+
+class _Admission:
+    """Implements `PeerEvents` for a voter, and adds what the broker knows beyond the voter's own log."""
+
+    def __init__(
+        self, voter: PeerEvents, log: Callable[[], MemberLog | None], loop: asyncio.AbstractEventLoop
+    ) -> None:
+        self._voter = voter
+        self._log = log
+        self._loop = loop
+        self.identity = voter.identity
+        self.on_connected = voter.on_connected
+        self.on_disconnected = voter.on_disconnected
+        self.on_message = voter.on_message
+
+    def admit(self, peer: PeerIdentity) -> str | None:
+        """A voter whose log is behind still has a lost directory as that of its peer, who may be the leader
+        (rule 46). A peer that has taken the cluster over ends this broker (rule 47).
+        """
+        refusal, log = self._voter.admit(peer), self._log()
+        if refusal is None or log is None or (cluster_id := log.image.cluster_id) is None:
+            return refusal
+        if supersedes(peer.cluster_id, cluster_id):
+            self._loop.call_soon_threadsafe(log.supersede)
+        is_voter = peer.cluster_id == cluster_id and log.has_observed_voter(peer.broker_id, peer.directory_id)
+        return None if is_voter else refusal

@@ -253,8 +253,8 @@ class RebalanceAdmin:
                 )
 
     async def cancel_moves(self, *, timeout: Duration | None = None) -> list[TopicPartition]:
-        """Let all partitions that are being moved keep the replicas that they had, and return them. No broker is
-        leaving afterwards.
+        """Let all partitions that are being moved keep the replicas that they had, and return them. No
+        broker is leaving afterwards.
         """
         deadline = self._connection.deadline(timeout)
         cancelled, topics = [], await calls.describe(self._connection, (), deadline)

@@ -14,7 +14,7 @@ import pytest
 
 from millpond._local import broker_config
 from millpond._local.ports import free_ports
-from millpond.errors import BrokerNotReady, InternalError, InvalidConfig, OperationTimeout
+from millpond.errors import BrokerNotReady, InvalidConfig, OperationTimeout
 from millpond.testing import LocalCluster
 from tests.unit.embedded.leaks import nothing_left_behind
 
@@ -93,20 +93,6 @@ async def test_a_clean_stop_of_one_after_the_other_ends_with_status_0() -> None:
         for i in (1, 0, 2):
             await cluster.aio.stop(i)
         assert all('"event": "stopped"' in cluster.logs(i) for i in range(3))
-
-
-def test_a_wiped_disk_under_an_old_id_is_refused_in_one_line() -> None:
-    with LocalCluster(brokers=3) as cluster:
-        cluster.kill(1)
-        shutil.rmtree(cluster.data_dir / "broker-2" / "data")
-        with pytest.raises(InternalError, match="exited with status 1"):
-            cluster.restart(1)
-        said = [line for line in cluster.logs(1).splitlines() if line.startswith("millpond broker:")]
-        assert len(said) == 1
-        assert "broker 2" in said[0]
-        assert "a broker with a new disk needs a new id" in said[0]
-        for i in (0, 2):
-            assert cluster._broker(i).pid is not None, "the others go on"
 
 
 def test_a_broker_that_waits_for_the_bootstrap_can_be_stopped(

@@ -7,9 +7,10 @@ before it sends it to the others, which take it over when they ask again.
 
 - Only the voter with the lowest id creates the cluster. One that has metadata says so when it is asked.
 - If that voter crashes before it has stored the command, nothing has happened. Afterwards it sends it again.
-- A directory that is wiped comes back with another id, which is not in the first command. The voter is
-  refused, because it has forgotten its votes.
-- A broker that comes later learns that a cluster exists without it, and follows its metadata.
+- A directory that is wiped comes back with another id, which is not in the first command. It does not vote
+  in the place of the old one, whose votes it has forgotten, but joins anew (`new_disk`).
+- A broker that comes later, or is no configured voter, asks in the same way. It learns that a cluster exists
+  without it, and follows its metadata.
 - A voter that missed all this has never voted, so it can start with the first command as well; or, if more
   has happened since, with an empty log that the leader fills.
 
@@ -23,12 +24,13 @@ import asyncio
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 
-from millpond.wire.errors import NotADataDirectory, StorageFailed, StorageFull
+from millpond.wire.errors import NotADataDirectory
 from millpond_broker.core.metadata.apply import MetadataImage
 from millpond_broker.core.metadata.commands import REPLICATION_LEVEL, AddVoter, Envelope, InitCluster, Voter
 from millpond_broker.metadata.command_codec import decode, encode
+from millpond_broker.metadata.member_log import on_disk
 from millpond_broker.metadata.store import (
     FIRST_COMMAND_INDEX,
     format_directory,
@@ -47,10 +49,9 @@ from millpond_broker.peers.port import (
 )
 from millpond_broker.storage.cluster_record import read_cluster_record
 from millpond_broker.storage.directory import DataDirectory
-from millpond_broker.storage.files import DISK_FULL, Files
+from millpond_broker.storage.files import Files
 from millpond_broker.system import Blocking
 
-T = TypeVar("T")
 _log: Final = logging.getLogger(__name__)
 
 ASK_SECONDS: Final = 0.25
@@ -111,7 +112,6 @@ class Bootstrap:
         disk: Blocking,
         new_id: Callable[[], bytes],
     ) -> None:
-        assert options.broker_id in dict(options.voters), "only voters bootstrap a cluster"
         self._options = options
         self._files = files
         self._streams = streams
@@ -130,9 +130,9 @@ class Bootstrap:
 
         Raises NotADataDirectory if the directory was wiped, partly or completely; StorageFailed, StorageFull.
         """
-        if await self._on_disk(directory, lambda: self._is_settled(directory)):
+        if await on_disk(self._disk, directory, lambda: self._is_settled(directory)):
             return
-        if await self._on_disk(directory, lambda: self._files.list(directory.partitions)):
+        if await on_disk(self._disk, directory, lambda: self._files.list(directory.partitions)):
             raise NotADataDirectory(
                 path=str(directory.path), reason="it contains partitions, but its metadata are missing"
             )
@@ -179,13 +179,13 @@ class Bootstrap:
             if isinstance(one, NotADataDirectory):
                 raise one
         told = {broker_id: one for broker_id, one in said.items() if isinstance(one, _VoterAnswer)}
-        for one in told.values():
-            if one.answer.first is not None and await self._adopt(directory, one.peer, one.answer.first):
-                return True
         if any(one.answer.without_you for one in told.values()):
             self._is_empty = False
             event(_log, logging.INFO, "founded_without_it", broker=self._me)
             return True
+        for one in told.values():
+            if one.answer.first is not None and await self._adopt(directory, one.peer, one.answer.first):
+                return True
         waits = {broker_id: one for broker_id, one in said.items() if isinstance(one, str)}
         waits |= {
             broker_id: one.answer.refused for broker_id, one in told.items() if one.answer.refused is not None
@@ -269,7 +269,8 @@ class Bootstrap:
             raise NotADataDirectory(
                 path=str(directory.path),
                 reason=f"in its cluster, broker {self._me} belongs to data directory {own.directory_id}, not"
-                f" {directory.directory_id}: a broker with a new disk needs a new id",
+                f" {directory.directory_id}: a broker with a new disk needs a new id while that one runs,"
+                " or while brokers of older versions do",
             )
         await self._format(directory, first if isinstance(command, InitCluster) else None)
         event(_log, logging.INFO, "cluster_joined", by=type(command).__name__, told_by=peer.broker_id)
@@ -291,15 +292,7 @@ class Bootstrap:
             vote = str(command.voters[0].broker_id)
             format_directory(self._files, directory.path, first, term=1, vote=vote)
 
-        await self._on_disk(directory, make)
-
-    async def _on_disk(self, directory: DataDirectory, call: Callable[[], T]) -> T:
-        try:
-            return await self._disk.run(call)
-        except OSError as error:
-            if error.errno in DISK_FULL:
-                raise StorageFull(path=str(directory.path)) from None
-            raise StorageFailed(path=str(directory.path), reason=str(error)) from None
+        await on_disk(self._disk, directory, make)
 
 
 def _first_command(cluster_id: bytes, voters: tuple[Voter, ...], feature_level: int) -> bytes:

@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import Protocol
 
 from millpond_broker.cluster.controller import Controller
+from millpond_broker.cluster.new_disk import answer_new_disk, has_new_disk
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.peers.control_messages import (
     BootstrapQuery,
@@ -110,6 +111,8 @@ class PeerRequests:
             return f"it belongs to cluster {peer.cluster_id.hex()}, this broker to {image.cluster_id.hex()}"
         broker, voter = image.brokers.get(peer.broker_id), image.voters.get(peer.broker_id)
         disk = broker.directory_id if broker else voter.directory_id if voter else peer.directory_id
+        if not disk:
+            return f"the data directory of broker {peer.broker_id} was forgotten; start it with an empty one"
         if disk != peer.directory_id:
             return f"broker id {peer.broker_id} belongs to data directory {disk}, not {peer.directory_id}"
         return None
@@ -137,7 +140,7 @@ class PeerRequests:
         if isinstance(question, BootstrapQuery):
             if self._answer_bootstrap is None:
                 return Failed("this broker does not bootstrap clusters")
-            return self._answer_bootstrap(peer, question)
+            return self._bootstrap(self._answer_bootstrap, peer, question)
         if isinstance(question, Ping):
             return Pong(self._me.incarnation)
         if self._metadata is None or self._controller is None:
@@ -163,6 +166,12 @@ class PeerRequests:
         if question.envelope.proposer != peer.incarnation:
             return Failed("the proposal belongs to another broker")
         return self._propose(self._metadata, question)
+
+    async def _bootstrap(self, answer: AnswerBootstrap, peer: Peer, question: BootstrapQuery) -> Reply:
+        metadata = self._metadata
+        if metadata is not None and metadata.streams is not None and has_new_disk(metadata.image, peer):
+            return await answer_new_disk(metadata, metadata.streams, peer) or answer(peer, question)
+        return answer(peer, question)
 
     def _change_seat(self, question: ReadyToVote | HandOver) -> Reply | Awaitable[Reply]:
         if self._voter_role is None:

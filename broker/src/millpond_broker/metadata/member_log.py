@@ -60,6 +60,10 @@ DOUBT_SECONDS: Final = 5.0
 """How long a voter whose metadata are outdated also observes another one."""
 REACH_SECONDS_MAX: Final = 2.0
 """How long the voters may take to answer a broker that will be added."""
+SUPERSEDED: Final = (
+    "another broker has taken its cluster over with --alone. If this directory has newer records, read them"
+    " with millpond backup; then start this broker with an empty one"
+)
 
 
 class VoterLog(MetadataLog, Protocol):
@@ -121,6 +125,7 @@ class MemberLog:
         self._failure: BaseException | None = None
         self._has_failed = asyncio.Event()
         self._closing = False
+        self._is_superseded = False
         self._subscriber = Observer(
             streams,
             directory,
@@ -149,7 +154,7 @@ class MemberLog:
         The cluster of the data directory is recorded durably by then. Raises NotADataDirectory,
         UnsupportedFormat, StorageFailed, StorageFull.
         """
-        is_voters, cluster_record, partitions = await _on_disk(
+        is_voters, cluster_record, partitions = await on_disk(
             disk,
             directory,
             lambda: (
@@ -162,6 +167,8 @@ class MemberLog:
             raise NotADataDirectory(
                 path=str(directory.path), reason="it contains partitions, but its metadata are missing"
             )
+        if cluster_record is not None and cluster_record.part is DirectoryRole.SUPERSEDED:
+            raise NotADataDirectory(path=str(directory.path), reason=SUPERSEDED)
         if cluster_record is not None and cluster_record.part is DirectoryRole.VOTER and not is_voters:
             reason = "it voted, but its metadata are missing"
             raise NotADataDirectory(path=str(directory.path), reason=reason)
@@ -278,15 +285,26 @@ class MemberLog:
                 return Failed("its data directory is that of a removed voter; add a new broker id")
             if self._voter is None:
                 path = self._directory.path
-                await _on_disk(self._disk, self._directory, lambda: _format(self._files, path))
+                await on_disk(self._disk, self._directory, lambda: _format(self._files, path))
             if part is not DirectoryRole.VOTER:
                 # Recorded after the log is created and before the voter can send anything: a directory that
                 # has voted and has no log is refused at the next start.
-                await self._belong(DirectoryRole.VOTER)
+                await self._belong(DirectoryRole.VOTER, added_as=self._options.broker_id)
             if self._voter is None:
                 await self._begin_to_vote()
                 event(_log, logging.INFO, "ready_to_vote", broker=self._options.broker_id)
         return Ready(self._directory.directory_id, await self._reached(image))
+
+    def has_observed_voter(self, broker_id: int, directory_id: str) -> bool:
+        """Whether that directory votes by an image that is newer than the own voter's. For any thread."""
+        voter, image = self._voter, self._image
+        is_newer = voter is not None and image.version > voter.image.version
+        return is_newer and broker_id != self._options.broker_id and votes(image, broker_id, directory_id)
+
+    def supersede(self) -> None:
+        """Another broker has taken the cluster over alone (rule 47): end, and never start again."""
+        self._is_superseded = True
+        self._wake.set()
 
     def hand_over(self) -> None:
         """If this voter leads, try to let another one lead."""
@@ -369,6 +387,9 @@ class MemberLog:
     async def _decide(self) -> None:
         while True:
             self._wake.clear()
+            if self._is_superseded:
+                await self._belong(DirectoryRole.SUPERSEDED)
+                raise NotADataDirectory(path=str(self._directory.path), reason=SUPERSEDED)
             self._subscriber.want(wanted=self._needs_subscription())
             if self._was_removed():
                 try:
@@ -406,11 +427,11 @@ class MemberLog:
         event(_log, logging.INFO, "votes_no_more", broker=self._options.broker_id)
         self._follow()
 
-    async def _belong(self, part: DirectoryRole) -> None:
+    async def _belong(self, part: DirectoryRole, added_as: int = 0) -> None:
         cluster_id = self._image.cluster_id
         assert cluster_id is not None, "there is an image"
-        cluster_record = ClusterRecord(cluster_id, part)
-        await _on_disk(
+        cluster_record = ClusterRecord(cluster_id, part, added_as)
+        await on_disk(
             self._disk,
             self._directory,
             lambda: write_cluster_record(self._files, self._directory.path, cluster_record),
@@ -424,7 +445,8 @@ def _format(files: Files, directory: Path) -> None:
         format_joiner(files, directory)
 
 
-async def _on_disk(disk: Blocking, directory: DataDirectory, call: Callable[[], T]) -> T:
+async def on_disk(disk: Blocking, directory: DataDirectory, call: Callable[[], T]) -> T:
+    """Run a call on the data directory. Raises StorageFull and StorageFailed instead of OSError."""
     try:
         return await disk.run(call)
     except OSError as error:

@@ -67,6 +67,7 @@ class Metadata:
         other brokers.
         """
         self.log: Final = log
+        self.streams: Final = streams
         self._broker_id = broker_id
         self._proposer = incarnation
         self._client = None if streams is None else ControlClient(streams, self.controller_elsewhere)

@@ -367,7 +367,7 @@ def _start(
             _format(files, directory, voter, cluster_id)
         store = Store.open(files, directory)
         opened.append(store)
-        image = _replayed(store)
+        image = replayed(store)
         if [(known.broker_id, known.directory_id) for known in image.voters.values()] != [
             (voter.broker_id, voter.directory_id)
         ]:
@@ -404,7 +404,7 @@ def _format(files: Files, directory: Path, voter: Voter, cluster_id: bytes) -> N
     format_directory(files, directory, first, term=1, vote=str(voter.broker_id))
 
 
-def _replayed(store: Store) -> MetadataImage:
+def replayed(store: Store) -> MetadataImage:
     """Return the image from the snapshot and the journal. With a single voter, all entries are committed."""
     image = EMPTY
     if store.snapshot is not None:

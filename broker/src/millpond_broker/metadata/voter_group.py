@@ -118,6 +118,7 @@ class GroupMetadataLog:
         make_links: Callable[[PeerEvents], PeerLinks],
         configured: Mapping[int, str],
         address: str = "",
+        was_added: bool = False,
         options: GroupOptions | None = None,
     ) -> GroupMetadataLog:
         """Open the log in the formatted directory `<directory>/metadata`. The voter connects to the others at
@@ -142,6 +143,7 @@ class GroupMetadataLog:
                     options=options.voter,
                     configured=configured,
                     address=address,
+                    was_added=was_added,
                     on_applied=on_applied,
                 )
             except BaseException:  # closes the descriptor in every case; re-raised

@@ -9,18 +9,24 @@ rest must be running.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Iterable
 from typing import Final
 
-from millpond.wire.errors import BrokerNotReady, InvalidRequest, OperationTimeout
+from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, OperationTimeout
 from millpond_broker.cluster.peer_requests import VoterRole
 from millpond_broker.core.metadata.apply import BrokerState, MetadataImage
 from millpond_broker.core.metadata.commands import AddVoter, RemoveVoter, Voter
 from millpond_broker.metadata.proposer import Metadata
+from millpond_broker.observe.logs import event
 from millpond_broker.peers.control_messages import Failed, HandOver, Question, Ready, ReadyToVote, Reply
 from millpond_broker.peers.port import PeerStreams
 from millpond_broker.peers.requests import Target, Unanswered, ask_once
 
+_log: Final = logging.getLogger(__name__)
+
+REGAIN_SECONDS: Final = 1.0
+"""The pause after a failed attempt to take a vote back."""
 READY_SECONDS_MAX: Final = 10.0
 """How long a broker may take to create a voter's log and to connect to the other voters."""
 HAND_OVER_SECONDS_MAX: Final = 3.0
@@ -95,6 +101,20 @@ class Voters:
                     raise
         return self._metadata.image
 
+    async def regain(self) -> None:
+        """If this broker's lost directory was a voter, remove that one and add this one (rule 46). Both steps
+        are repeated until they succeed, also after a restart.
+        """
+        told, me = "", self._broker_id
+        while (broker := self._metadata.image.brokers.get(me)) is not None and broker.regains_vote:
+            try:
+                await (self.remove(me) if me in self._metadata.image.voters else self.add(me))
+            except MillpondError as error:
+                if str(error) != told:
+                    told = str(error)
+                    event(_log, logging.WARNING, "vote_not_regained", broker=me, reason=told)
+                await asyncio.sleep(REGAIN_SECONDS)
+
     @property
     def _leader(self) -> int | None:
         return self._metadata.log.leader
@@ -131,8 +151,10 @@ def running_voters(image: MetadataImage) -> set[int]:
     """Return the voters that the controller considers alive."""
     return {
         key
-        for key in image.voters
-        if (broker := image.brokers.get(key)) is not None and broker.state is not BrokerState.FENCED
+        for key, voter in image.voters.items()
+        if (broker := image.brokers.get(key)) is not None
+        and broker.state is not BrokerState.FENCED
+        and broker.directory_id == voter.directory_id
     }
 
 

@@ -74,6 +74,9 @@ ROLE: Final = "broker"
 LOGS_AT_ONCE: Final = 8
 """How many logs are opened, truncated or closed concurrently. Most of that time is spent on syncs, which the
 file system combines; more concurrency gains nothing (docs/decisions.md)."""
+REGAIN_SECONDS_MAX: Final = 5.0
+"""How long a broker with a new disk waits for its vote before it is ready. A rolling restart should not go on
+with one voter less, but clients must not wait for long."""
 
 
 class Phase(enum.Enum):
@@ -249,7 +252,11 @@ class Broker:
                 ),
             ]
             await until_stopped(stopping, member.join(registration))
+            assert self._voters is not None, "it is made with the other parts"
             if not stopping.is_set():
+                owned.append(tasks.create_task(self._voters.regain(), name="vote"))
+                if (me := member.registered()) is not None and me.regains_vote:
+                    await asyncio.wait(owned[-1:], timeout=REGAIN_SECONDS_MAX)
                 self.phase = Phase.RUNNING
                 member.heartbeats.touch.joined()
                 owned += await self._admin_token.provide(tasks, member.metadata, stopping)

@@ -30,6 +30,8 @@ class DirectoryRole(enum.Enum):
     """It contains, or should contain, the metadata of a voter."""
     REMOVED = "removed"
     """It was used for voting, and must not be again."""
+    SUPERSEDED = "superseded"
+    """Another broker has taken the cluster over alone, so this directory must not serve it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +40,10 @@ class ClusterRecord:
 
     cluster_id: bytes
     part: DirectoryRole
+    added_as: int = 0
+    """The broker id under which it was added as a voter. Its log may have another directory under that id."""
+    started_alone: bool = False
+    """The last start was one with `--alone`, which must not take the cluster over once more."""
 
 
 def read_cluster_record(files: Files, directory: Path) -> ClusterRecord | None:
@@ -49,12 +55,22 @@ def read_cluster_record(files: Files, directory: Path) -> ClusterRecord | None:
     if content is None:
         return None
     try:
-        return ClusterRecord(bytes.fromhex(content["cluster_id"]), DirectoryRole(content["part"]))
+        return ClusterRecord(
+            bytes.fromhex(content["cluster_id"]),
+            DirectoryRole(content["part"]),
+            content.get("added_as", 0),
+            content.get("started_alone", False),
+        )
     except (KeyError, TypeError, ValueError):
         raise UnsupportedFormat(what=f"{directory / _NAME}: {content}") from None
 
 
 def write_cluster_record(files: Files, directory: Path, cluster_record: ClusterRecord) -> None:
     """Write the document durably. Raises OSError."""
-    content = {"cluster_id": cluster_record.cluster_id.hex(), "part": cluster_record.part.value}
+    content: dict[str, object] = {
+        "cluster_id": cluster_record.cluster_id.hex(),
+        "part": cluster_record.part.value,
+    }
+    rare = {"added_as": cluster_record.added_as, "started_alone": cluster_record.started_alone}
+    content |= {name: value for name, value in rare.items() if value}
     write_document(files, directory / _NAME, _NAME, content)

@@ -102,11 +102,13 @@ class Voter:
         guards: Guards | None = None,
         configured: Mapping[int, str] | None = None,
         address: str = "",
+        was_added: bool = False,
         on_applied: Callable[[CommittedEntry, CommandResult], None] | None = None,
     ) -> None:
         """`now` returns the time of the library's clock in seconds. `configured` has the addresses of voters,
-        and `address` that of this one; both are used until the log contains them. Raises VoterFailed, and
-        NotADataDirectory for the metadata of another broker or directory.
+        and `address` that of this one; both are used until the log contains them. If it `was_added`, the log
+        may begin with another directory under its id. Raises VoterFailed, and NotADataDirectory for the
+        metadata of another broker or directory.
         """
         self._store = store
         self._broker_id = broker_id
@@ -118,7 +120,8 @@ class Voter:
         self._address = address
         self._on_applied = on_applied
         self._image = _image_at_start(store)
-        self._check_disk()
+        if not was_added:
+            self._check_disk()
         self._failure: Exception | None = None
         self.installed_index = self._image.version
         """The last index of the latest installed snapshot. Entries up to it were not applied individually."""

@@ -16,7 +16,10 @@ from millpond.cli.app import Command
 @click.option(
     "--config", metavar="FILE", type=click.Path(path_type=Path), help="The configuration file (TOML)."
 )
-def command(config: Path | None) -> int:
+@click.option("--alone", is_flag=True, help="The other voters are lost for good: go on as a cluster of one.")
+@click.option("--lose-records", is_flag=True, help="With --alone: although records are known to be missing.")
+@click.option("--dry-run", is_flag=True, help="With --alone: only say what may be missing.")
+def command(config: Path | None, **flags: bool) -> int:
     """Run one broker in the foreground, until Ctrl-C or SIGTERM stops it cleanly.
 
     When it is ready, it prints one line of JSON with its addresses on standard output; its log goes to
@@ -24,6 +27,7 @@ def command(config: Path | None) -> int:
 
     Examples:
       millpond broker --config broker.toml
+      millpond broker --config broker.toml --alone --dry-run
       MILLPOND_BROKER__ID=1 MILLPOND_BROKER__DATA_DIR=data millpond broker
 
     broker.toml:
@@ -34,4 +38,5 @@ def command(config: Path | None) -> int:
     """
     from millpond_broker.app import main  # noqa: PLC0415 - the server, for this command only
 
-    return main([] if config is None else ["--config", str(config)])
+    words = ["--" + name.replace("_", "-") for name, is_set in flags.items() if is_set]
+    return main(words if config is None else ["--config", str(config), *words])

@@ -1,0 +1,162 @@
+"""`millpond broker --alone`: the last broker of a cluster goes on as a cluster of its own (rule 47)."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import closing, suppress
+from dataclasses import dataclass, replace
+from typing import Final
+
+from millpond.wire.errors import InvalidRequest, NotADataDirectory, StorageFailed
+from millpond_broker.core.cluster.takeover import Gap, gaps, taken_over
+from millpond_broker.core.metadata.apply import MetadataImage
+from millpond_broker.core.metadata.commands import Voter
+from millpond_broker.metadata.command_codec import encode_snapshot
+from millpond_broker.metadata.journal import JournalFailed
+from millpond_broker.metadata.journal_records import JournalDamaged
+from millpond_broker.metadata.member_log import on_disk
+from millpond_broker.metadata.observer_feed import voter_addresses
+from millpond_broker.metadata.single_voter import replayed
+from millpond_broker.metadata.snapshots import Snapshot
+from millpond_broker.metadata.store import Store, is_formatted
+from millpond_broker.observe.logs import event
+from millpond_broker.peers.port import PeerStreams, PeerUnreachable, Purpose
+from millpond_broker.storage.cluster_record import (
+    ClusterRecord,
+    DirectoryRole,
+    read_cluster_record,
+    write_cluster_record,
+)
+from millpond_broker.storage.directory import DataDirectory, partition_of
+from millpond_broker.storage.files import Files
+from millpond_broker.system import Blocking
+
+_log: Final = logging.getLogger(__name__)
+
+ANSWER_SECONDS_MAX: Final = 3.0
+"""How long another voter may take to show that it is not lost."""
+GAPS_SHOWN: Final = 100
+
+
+@dataclass(frozen=True, slots=True)
+class Alone:
+    """What the administrator has asked for. `say` shows a line to that person."""
+
+    say: Callable[[str], None]
+    loses_records: bool = False
+    is_dry_run: bool = False
+
+
+class DryRunEnded(Exception):
+    """Everything was said, and nothing was changed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Takeover:
+    """Rewrites the metadata of a data directory before the broker opens them."""
+
+    files: Files
+    directory: DataDirectory
+    disk: Blocking
+    streams: PeerStreams
+    me: Voter
+
+    async def run(self, alone: Alone, random_id: bytes) -> None:
+        """Say what may be missing, and make this broker the only member of a new cluster.
+
+        Raises InvalidRequest if another voter runs, or if records would be lost without consent; DryRunEnded;
+        NotADataDirectory, StorageFailed, StorageFull.
+        """
+        path = self.directory.path
+        record = await on_disk(self.disk, self.directory, lambda: read_cluster_record(self.files, path))
+        if record is not None and record.started_alone:
+            alone.say("this broker has taken its cluster over already; start it without --alone from now on")
+            if alone.is_dry_run:
+                raise DryRunEnded
+            return
+        try:
+            image, found = await on_disk(self.disk, self.directory, self._inspect)
+            await self._check_others_are_lost(image)
+            self._ask_consent(alone, found)
+            await on_disk(self.disk, self.directory, lambda: self._rewrite(random_id))
+        except (JournalDamaged, JournalFailed) as error:
+            raise StorageFailed(path=str(path), reason=str(error)) from None
+        event(_log, logging.WARNING, "taken_over", broker=self.me.broker_id, partitions_in_doubt=len(found))
+
+    def _inspect(self) -> tuple[MetadataImage, list[Gap]]:
+        if not is_formatted(self.files, self.directory.path):
+            reason = "it has no metadata: only a broker that was a voter can go on alone"
+            raise NotADataDirectory(path=str(self.directory.path), reason=reason)
+        with closing((store := Store.open(self.files, self.directory.path)).journal):
+            image = replayed(store)
+        broker = image.brokers.get(self.me.broker_id)
+        if broker is None or broker.directory_id != self.me.directory_id:
+            reason = f"its metadata do not know it as that of broker {self.me.broker_id}"
+            raise NotADataDirectory(path=str(self.directory.path), reason=reason)
+        names = filter(None, map(partition_of, self.files.list(self.directory.partitions)))
+        logs = {(bytes.fromhex(topic_id), name.partition): name for name, topic_id in names}
+        unknown = [
+            Gap(f"{name.topic}-{name.partition}", "will be deleted: the metadata here do not have its topic")
+            for (topic_id, _), name in logs.items()
+            if topic_id not in image.topics
+        ]
+        return image, sorted([*gaps(image, self.me.broker_id, logs), *unknown])
+
+    async def _check_others_are_lost(self, image: MetadataImage) -> None:
+        """A voter that answers without metadata has lost its disk, and does not count."""
+
+        async def has_metadata(broker_id: int, address: str) -> bool:
+            with suppress(PeerUnreachable):
+                stream = await self.streams.open(broker_id, address, Purpose.CONTROL, ANSWER_SECONDS_MAX)
+                stream.close()
+                return stream.peer.cluster_id == image.cluster_id
+            return False
+
+        others = [each for each in voter_addresses(image) if each[0] != self.me.broker_id]
+        answers = await asyncio.gather(*(has_metadata(*each) for each in others))
+        if running := [
+            broker_id for (broker_id, _), is_there in zip(others, answers, strict=True) if is_there
+        ]:
+            raise InvalidRequest(
+                reason=f"broker {running[0]} of this cluster is running. Start this one without --alone; if"
+                " the two have no majority, stop both and take over with the one that has more"
+            )
+
+    def _ask_consent(self, alone: Alone, found: list[Gap]) -> None:
+        alone.say(
+            f"broker {self.me.broker_id} goes on alone. Whatever the others accepted after it had stopped or"
+            " was cut off is missing: records, topics, and changes of rights."
+        )
+        for gap in found[:GAPS_SHOWN]:
+            alone.say(f"  {gap.partition} {gap.reason}")
+        if len(found) > GAPS_SHOWN:
+            alone.say(f"  and {len(found) - GAPS_SHOWN:,} more partitions")
+        if not found:
+            alone.say("  As far as it knows, it has every acknowledged record of every partition.")
+        if alone.is_dry_run:
+            raise DryRunEnded
+        if found and not alone.loses_records:
+            raise InvalidRequest(
+                reason="nothing was changed; to go on without these records, add --lose-records"
+            )
+
+    def _rewrite(self, random_id: bytes) -> None:
+        """Replace the journal by a snapshot. After a crash, the same command does it again."""
+        with closing((store := Store.open(self.files, self.directory.path)).journal):
+            old = replayed(store)
+            term = max(store.journal.term, old.controller_epoch) + 1
+            image = taken_over(old, self.me, random_id, store.journal.last_index + 1)
+            store.journal.set_term(term, None)
+            store.install(Snapshot(image.version, term, encode_snapshot(image)))
+        assert image.cluster_id is not None, "it has a new one"
+        record = ClusterRecord(image.cluster_id, DirectoryRole.VOTER, started_alone=True)
+        write_cluster_record(self.files, self.directory.path, record)
+
+
+def end_takeover(files: Files, directory: DataDirectory) -> None:
+    """A start without `--alone` makes the option count again, for the next disaster. Raises OSError."""
+    record = read_cluster_record(files, directory.path)
+    if record is not None and record.started_alone:
+        write_cluster_record(files, directory.path, replace(record, started_alone=False))

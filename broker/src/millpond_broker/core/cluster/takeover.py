@@ -1,0 +1,77 @@
+"""The metadata with which the last broker of a cluster goes on alone (rule 47)."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Container, Iterator
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from millpond_broker.core.cluster.internal_topics import shown_name
+from millpond_broker.core.metadata.commands import ID_BYTES, Voter
+from millpond_broker.core.metadata.image import BrokerState, MetadataImage, PartitionImage, frozen
+
+MARK_BYTES: Final = ID_BYTES // 2
+EPOCHS_SKIPPED: Final = 1000
+"""The others may have gone on without this broker. Its epochs have to be newer than those that clients or its
+own logs have seen."""
+IDS_SKIPPED: Final = 1 << 32
+"""The same for producer ids."""
+
+
+class Gap(NamedTuple):
+    """A partition that lacks records on this broker, or may."""
+
+    partition: str
+    reason: str
+
+
+def successor_id(cluster_id: bytes, random_id: bytes) -> bytes:
+    """Return a unique id for a cluster that takes over, which members of the old one recognize."""
+    return hashlib.blake2b(cluster_id, digest_size=MARK_BYTES).digest() + random_id[MARK_BYTES:]
+
+
+def supersedes(other_id: bytes, cluster_id: bytes) -> bool:
+    """Whether the other cluster has taken this one over."""
+    return len(other_id) == ID_BYTES and other_id == successor_id(cluster_id, other_id)
+
+
+def gaps(image: MetadataImage, broker_id: int, logs: Container[tuple[bytes, int]]) -> Iterator[Gap]:
+    """Yield the partitions whose records this broker is not known to have. `logs` are those on its disk."""
+    for topic_id, topic in image.topics.items():
+        for number, state in enumerate(topic.partitions):
+            name, holders = f"{shown_name(topic)}-{number}", ", ".join(map(str, state.isr or state.replicas))
+            if (topic_id, number) not in logs:
+                yield Gap(name, f"will be empty: it is not on this disk (brokers {holders} had it)")
+            elif broker_id not in (*state.isr, *state.elr) or state.is_offline:
+                yield Gap(name, f"may lack its latest records: it was not in sync (brokers {holders} were)")
+
+
+def taken_over(image: MetadataImage, voter: Voter, random_id: bytes, index: int) -> MetadataImage:
+    """Return the image of a new cluster with the same topics and rights, which has only this broker."""
+    assert image.cluster_id is not None, "there was a cluster"
+    me = voter.broker_id
+
+    def alone(old: PartitionImage) -> PartitionImage:
+        epochs = old.leader_epoch + EPOCHS_SKIPPED, old.partition_epoch + EPOCHS_SKIPPED
+        return PartitionImage(None, *epochs, replicas=(me,), isr=(), elr=(me,), last_leader=me)
+
+    topics = {
+        key: replace(topic, replicas=1, min_insync=1, partitions=tuple(map(alone, topic.partitions)))
+        for key, topic in image.topics.items()
+    }
+    brokers = {
+        key: replace(broker, state=BrokerState.FENCED, since=index, is_leaving=False, regains_vote=False)
+        for key, broker in image.brokers.items()
+        if key == me
+    }
+    return replace(
+        image,
+        version=index,
+        cluster_id=successor_id(image.cluster_id, random_id),
+        voters=frozen({me: voter}),
+        brokers=frozen(brokers),
+        controller_id=None,
+        topics=frozen(topics),
+        next_producer_id=image.next_producer_id + IDS_SKIPPED,
+    )

@@ -1,0 +1,170 @@
+"""Real brokers lose their disks, and an operator follows the runbook (rules 46 and 47)."""
+
+import asyncio
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from millpond.errors import InternalError
+from millpond.testing import LocalCluster
+from tests.integration.cluster.conftest import HEALED_S, controller_of, healed
+
+RUNBOOK = Path(__file__).parents[3] / "docs" / "operations.md"
+VALUES = sorted(b"%d" % number for number in range(300))
+
+
+def commands_under(heading):
+    """The lines of the runbook's first block of commands under a heading, as words."""
+    block = re.search(rf"^#+ {heading}\n.*?```\n(.*?)```", RUNBOOK.read_text(), re.DOTALL | re.MULTILINE)
+    return [shlex.split(line, comments=True) for line in block[1].splitlines()]
+
+
+async def millpond(words, cwd=None):
+    assert words[0] == "millpond"
+    command = [sys.executable, "-m", *words]
+    return await asyncio.to_thread(
+        subprocess.run, command, cwd=cwd, capture_output=True, text=True, timeout=60
+    )
+
+
+def home(cluster, broker):
+    return cluster.data_dir / f"broker-{broker}"
+
+
+def wipe(cluster, broker):
+    shutil.rmtree(home(cluster, broker) / "data")
+
+
+@contextmanager
+def started_with(cluster, broker, flags):
+    process = cluster._broker(broker - 1)
+    usual, process._command = process._command, (*process._command, *flags)
+    yield
+    process._command = usual
+
+
+async def fill(client, topic="orders", **options):
+    await client.admin.create_topic(topic, partitions=3, **options)
+    async with client.producer() as producer:
+        await producer.send_many(topic, VALUES, keys=VALUES)
+
+
+async def values(client, topic="orders"):
+    async with client.consumer(topic, stop="end") as consumer:
+        return sorted([record.value async for record in consumer])
+
+
+async def logged(cluster, broker, text):
+    async with asyncio.timeout(HEALED_S):
+        while text not in cluster.logs(broker - 1):
+            await asyncio.sleep(0.1)
+
+
+async def test_each_broker_in_turn_comes_back_with_an_empty_disk_and_votes_again():
+    async with LocalCluster(brokers=4, voters=3) as cluster, cluster.client(timeout=60.0) as client:
+        await fill(client, replicas=4, min_insync=2)
+        for broker in (4, 1, 2, 3):
+            cluster.kill(broker - 1)
+            wipe(cluster, broker)
+            await cluster.aio.restart(broker - 1)
+            await healed(client)
+        await cluster.aio.restart(0, 1, 2, 3)
+        await healed(client)
+        cluster.kill(await controller_of(client) - 1)
+        await client.admin.create_topic("later")
+        assert [each.id for each in await client.admin.brokers() if each.voter] == [1, 2, 3]
+        assert await values(client) == VALUES
+
+
+async def test_an_empty_disk_does_not_replace_the_only_copy_unless_the_operator_says_so():
+    async with LocalCluster(brokers=3) as cluster, cluster.client(timeout=60.0) as client:
+        await fill(client, "scratch", replicas=1)
+        data, aside = home(cluster, 2) / "data", home(cluster, 2) / "unmounted"
+        cluster.kill(1)
+        data.rename(aside)
+        cluster._broker(1).launch()
+        await logged(cluster, 2, "has the only copy of records in scratch-")
+        cluster.kill(1)
+        wipe(cluster, 2)
+        shutil.copytree(aside, data)
+        await cluster.aio.restart(1)
+        assert await values(client, "scratch") == VALUES
+
+        cluster.kill(1)
+        wipe(cluster, 2)
+        async with asyncio.timeout(HEALED_S):
+            while (await client.admin.brokers())[1].state != "fenced":
+                await asyncio.sleep(0.1)
+        await client.admin.forget_broker(2, lose_records=True)
+        await cluster.aio.restart(1)
+        await healed(client)
+        assert set() < set(await values(client, "scratch")) < set(VALUES)
+
+        await cluster.aio.stop(1)
+        wipe(cluster, 2)
+        aside.rename(data)
+        cluster._broker(1).launch()
+        await logged(cluster, 2, "broker id 2 belongs to data directory")
+        cluster.kill(1)
+
+
+async def test_an_empty_directory_does_not_take_the_id_of_a_broker_that_runs(tmp_path):
+    async with LocalCluster(brokers=3) as cluster, cluster.client() as client:
+        text = (home(cluster, 2) / "broker.toml").read_text()
+        text = re.sub(r'(?m)^("(?:peer_)?listen" = ".*:)\d+"', r'\g<1>0"', text)
+        text = re.sub(r'(?m)^"data_dir" = .*', f'"data_dir" = "{tmp_path}/data"', text)
+        (home(cluster, 2) / "twin.toml").write_text(text)
+        twin = await millpond(["millpond", "broker", "--config", "twin.toml"], home(cluster, 2))
+        assert twin.returncode == 1
+        assert "needs a new id while that one runs" in twin.stderr.splitlines()[-1]
+        await healed(client)
+
+
+async def test_the_runbook_brings_a_cluster_back_from_its_last_broker():
+    dry_run, alone, *regrowing = commands_under("Most brokers are lost for good")
+    async with LocalCluster(brokers=3) as cluster:
+        async with cluster.client(timeout=60.0) as client:
+            await fill(client)
+            await fill(client, "scratch", replicas=1)
+            async with client.consumer("orders", group="readers", stop="end") as consumer:
+                assert len([record async for record in consumer]) == len(VALUES)
+            await healed(client)
+        cluster.kill(0)
+        refused = await millpond(alone, home(cluster, 1))
+        assert (refused.returncode, "of this cluster is running" in refused.stderr) == (1, True)
+        cluster.kill(1)
+        cluster.kill(2)
+        wipe(cluster, 2)
+
+        said = await millpond(dry_run, home(cluster, 1))
+        assert said.returncode == 0
+        assert len(re.findall(r"scratch-\d will be empty", said.stderr)) == 2
+        assert "orders-" not in said.stderr
+        refused = await millpond(alone, home(cluster, 1))
+        assert (refused.returncode, "add --lose-records" in refused.stderr) == (1, True)
+
+        with started_with(cluster, 1, [alone[-1], "--lose-records"]):
+            await cluster.aio.restart(0)
+            with pytest.raises(InternalError, match="has taken its cluster over"):
+                await cluster.aio.restart(2)  # it was not lost after all
+            wipe(cluster, 3)
+            await cluster.aio.restart(1, 2)
+            for command in regrowing:
+                done = await millpond([*command, "-b", cluster.bootstrap])
+                assert done.returncode == 0, done.stderr
+            await cluster.aio.restart(0)  # the option was left in its command
+
+        async with cluster.client(timeout=60.0) as client:
+            await healed(client)
+            cluster.kill(0)
+            assert await values(client) == VALUES
+            async with client.producer() as producer:
+                await producer.send("orders", b"new")
+            async with client.consumer("orders", group="readers", stop="end") as consumer:
+                assert [record.value async for record in consumer] == [b"new"]
