@@ -22,7 +22,8 @@ MINUTES: Final = 80
 BUCKETS: Final = ("0.001", "0.25", "0.5", "1.0", "+Inf")
 
 TROUBLES: Final = (
-    "disk_full open_files disk_hangs log_failed log_damaged records_lost clock address_unreachable certificate"
+    "disk_full open_files disk_hangs log_failed log_damaged records_lost clock address_unreachable"
+    " certificate"
 ).split()
 QUEUE: Final = 'topic="emails",group="mailers"'
 BY_BROKER: Final = {

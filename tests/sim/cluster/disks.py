@@ -1,7 +1,7 @@
 """Faults of disks that only a whole cluster can bear, and what is promised about them.
 
 rot         a bit turns in every replica of a partition, each in other records. Nothing may be lost, and
-            a run is not over before all of it is mended (rule 50)
+            a run is not over before all of it is mended (rule 48)
 held-up     a disk that stays full stops no partition whose other replicas are enough (rule 40). Judged
             where no other fault can delay the controller
 """

@@ -297,7 +297,7 @@ MUTANTS: Final = (
         found_by=3,
     ),
     Mutant(
-        "a damaged replica is not mended, but copies the leader's log (rule 50)",
+        "a damaged replica is not mended, but copies the leader's log (rule 48)",
         mender.Mender,
         "takes",
         lambda *_, can_copy: False,
@@ -307,7 +307,7 @@ MUTANTS: Final = (
         seconds=4.0,
     ),
     Mutant(
-        "nobody reads old segments (rule 50)",
+        "nobody reads old segments (rule 48)",
         scrubber.Scrubber,
         "_scrub",
         lambda *_: asyncio.sleep(0),

@@ -105,7 +105,7 @@ class Requests:
 
     def lead_again(self, partition: Partition, partition_epoch: int) -> None:
         """Request the leadership of a partition that is offline in this partition epoch because of this
-        replica, whose log is whole again (rule 50). The request is repeated until that epoch has ended.
+        replica, whose log is whole again (rule 48). The request is repeated until that epoch has ended.
         """
         self._returning[partition] = partition_epoch
         self._wake.set()

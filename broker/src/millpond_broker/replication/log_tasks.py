@@ -56,7 +56,7 @@ class Clear:
 
 @dataclass(frozen=True, slots=True)
 class Mend:
-    """Put a mended segment in the place of the damaged one, and open the log again (rule 50)."""
+    """Put a mended segment in the place of the damaged one, and open the log again (rule 48)."""
 
     mending: Mending
 

@@ -1,4 +1,4 @@
-"""Has damaged logs mended from the other replicas, and lends batches to those that ask (rule 50).
+"""Has damaged logs mended from the other replicas, and lends batches to those that ask (rule 48).
 
 A damaged replica neither leads nor follows while it is mended. If that fails and the partition has a leader,
 the replica copies the leader's log instead, and keeps its own segments until the copy has passed them (rule

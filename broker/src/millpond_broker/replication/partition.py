@@ -130,7 +130,7 @@ class Partition:
         # The partition epoch in which the log was found to be so damaged that it can neither be truncated nor
         # opened.
         self.spoilt_in: int | None = None
-        # The offset at which the log was mended last (rule 50).
+        # The offset at which the log was mended last (rule 48).
         self.mended_at: int | None = None
         # The greatest floor that the metadata have had for this replica: it has given up every ISR and ELR
         # membership from before that partition epoch. The metadata drop the floor when the replica is in sync

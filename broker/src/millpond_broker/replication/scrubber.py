@@ -1,4 +1,4 @@
-"""Reads all logs of this broker slowly, so that damage is found while other replicas are whole (rule 50).
+"""Reads all logs of this broker slowly, so that damage is found while other replicas are whole (rule 48).
 
 Nobody reads the segments of a follower, nor old ones of a leader. The scrubber reads them in another thread,
 with descriptors of its own, and only has the log itself read where something seems wrong.

@@ -8,7 +8,7 @@ A log has one owner at a time (an event loop, or the holder of its lock). Only t
     what was reported as durable was confirmed by a sync that returned without an error
 
 Two problems make a log refuse appends, while intact records can still be read: a failed sync (`failure`,
-until `reopen`: rule 40) and proven corruption (`corruption`, until the log is mended: rules 15 and 50).
+until `reopen`: rule 40) and proven corruption (`corruption`, until the log is mended: rules 15 and 48).
 """
 
 from __future__ import annotations
@@ -313,7 +313,7 @@ class Log(LogCleaning):
     def restart_at(self, offset: int) -> None:
         """Delete everything and start empty at `offset`, which may be any offset. This also ends corruption
         (rule 15: only after the replica has left the ISR) and a failure. The segments of a damaged log are
-        only set aside, since they may have the last sound copy of a batch (rule 50).
+        only set aside, since they may have the last sound copy of a batch (rule 48).
 
         Durable when it returns. After a crash, the log is unchanged, truncated or empty: first the checkpoint
         is lowered, then the segments are deleted from the last to the first, then their epochs and producers,

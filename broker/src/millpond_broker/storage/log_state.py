@@ -25,7 +25,7 @@ class LogState:
 
     def __init__(self, files: Files, directory: Path, partition: TopicPartition, options: LogOptions) -> None:
         """Open the log in an existing directory. Use `open`, which creates it and translates errors."""
-        # Whether segments of a damaged copy wait until this one has passed them (rule 50).
+        # Whether segments of a damaged copy wait until this one has passed them (rule 48).
         self.has_asides = has_asides(files, directory)
         found = recover(files, directory, options.index_interval_bytes)
         self.directory = directory

@@ -1,4 +1,4 @@
-"""Writes a damaged segment anew: its own sound batches, and those of other replicas in the holes (rule 50).
+"""Writes a damaged segment anew: its own sound batches, and those of other replicas in the holes (rule 48).
 
 The damaged file is only read. The new one is written beside it, and takes its place when it is whole and
 durable, in the steps of `replacing`. So a crash, or a hole that nobody can fill, costs no byte.

@@ -1,4 +1,4 @@
-"""Reads what is sound in segments that may be damaged, for mending here or on other replicas (rule 50).
+"""Reads what is sound in segments that may be damaged, for mending here or on other replicas (rule 48).
 
 Everything here works on the files, with descriptors of its own, so it may run in any thread, and also finds
 the batches behind the damage at which an open log ends.

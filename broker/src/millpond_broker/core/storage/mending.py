@@ -1,4 +1,4 @@
-"""Decides which batches of another replica may fill a hole in a damaged log (rule 50).
+"""Decides which batches of another replica may fill a hole in a damaged log (rule 48).
 
 Any replica may lend batches, in sync or not. A leader epoch has one leader, who gives no offset twice, so a
 batch belongs into this log if the log's own record of epochs has the batch's epoch at the batch's offsets.
