@@ -140,15 +140,7 @@ class Partitions:
             state_of=self._state_of,
         )
         self._held: dict[Key, Partition] = {}
-        self._upkeep = Upkeep(
-            self._held,
-            self._work,
-            clock,
-            corrupt=self.corrupt,
-            log_failed=self._log_failed,
-            place_again=self._place_again,
-            is_in_sync=lambda partition: options.broker_id in self._isr_of(partition),
-        )
+        self._upkeep = self._make_upkeep()
         self._mender, self.scrubber = self._make_mender(), self._make_scrubber()
         throttle = CatchUpThrottle(options.catch_up_bytes_per_second, clock)
         self._followers = StreamsToFollowers(
@@ -169,6 +161,17 @@ class Partitions:
         name, failed = self._options.incarnation.hex(), self._log_failed
         return Cleaner(
             self._files, cleaning, disk=self._disk, clock=self._clock, name=name, log_failed=failed
+        )
+
+    def _make_upkeep(self) -> Upkeep:
+        return Upkeep(
+            self._held,
+            self._work,
+            self._clock,
+            corrupt=self.corrupt,
+            log_failed=self._log_failed,
+            place_again=self._place_again,
+            is_in_sync=lambda partition: self.broker_id in self._isr_of(partition),
         )
 
     def _make_mender(self) -> Mender:

@@ -332,15 +332,7 @@ class Broker:
         )
         self._producer_ids = ProducerIds(metadata, options.broker_id)
         self._voters = Voters(metadata, options.broker_id, streams, self._voter_role)
-        member = Membership(
-            metadata,
-            partitions,
-            heartbeats,
-            options.broker_id,
-            incarnation,
-            is_alone=is_alone,
-            streams=streams,
-        )
+        member = Membership(metadata, partitions, heartbeats, broker_id, incarnation, is_alone, streams)
         hosted = self._make_coordinators(metadata, partitions)
         peer_requests.serve_queues(hosted[1].answer)
         return _Parts(partitions, controller, member, peer_requests, end_following, *hosted)

@@ -21,7 +21,8 @@ which topics keep, receipts, and messages that are opened again, and messages ca
 metadata have users, tokens and rights, queues have webhooks, and topics can be compacted
 and have the settings that were reserved before. Level 6: there are schemas and transactions, and topics can
 be restored from a backup. Level 7: compaction has guards, and transactions can schedule messages. Level 8:
-brokers can be leaving, be forgotten, and come back with an empty disk."""
+brokers can be leaving, be forgotten, and come back with an empty disk; they compare clocks and lend
+each other batches; scheduled messages have owners, and rights end with the membership of a tenant."""
 FEATURE_LEVEL_FIRST: Final = 1
 """The level of a new cluster until it is raised."""
 REPLICATION_LEVEL: Final = 2
