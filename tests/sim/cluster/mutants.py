@@ -16,6 +16,7 @@ from millpond._core.consumer import fetcher
 from millpond._core.producer import batch as pending_batch
 from millpond._core.producer import partition_queue
 from millpond_broker.cluster import heartbeats
+from millpond_broker.core.cluster import clocks
 from millpond_broker.core.metadata import partition_transitions
 from millpond_broker.core.replication import follower, follower_progress, leader
 from millpond_broker.core.replication import isr as in_sync
@@ -391,5 +392,15 @@ MUTANTS: Final = (
         ("poll-skip", "nonmonotonic-poll"),
         found_by=5,
         clients="sdk",
+    ),
+    Mutant(
+        "brokers take clocks that are days apart for equal (rule 45)",
+        clocks,
+        "SKEW_MS_MAX",
+        1 << 60,
+        ("log-start",),
+        found_by=0,
+        kinds=("wrong clock",),
+        seconds=6.0,
     ),
 )
