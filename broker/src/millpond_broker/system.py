@@ -6,7 +6,7 @@ import asyncio
 import queue
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final, Protocol, TypeVar, cast
 
@@ -44,10 +44,28 @@ class SystemClock:
         return time.clock_gettime(_COUNTS_SUSPEND)
 
 
+class IdleClock(SystemClock):
+    """The clocks of a broker that is only read: it tells the time, but no `chore` is ever done."""
+
+
+def is_idle(clock: Clock) -> bool:
+    """Whether the broker with this clock is only read, so that it has no producers, consumers or workers."""
+    return isinstance(clock.machine if isinstance(clock, ClusterClock) else clock, IdleClock)
+
+
+async def chore(clock: Clock, work: Callable[[], Awaitable[None]]) -> None:
+    """Run a task that deletes, posts or sends something although nobody has asked for it. An idle broker runs
+    none of them.
+    """
+    if not is_idle(clock):
+        await work()
+
+
 class ClusterClock:
     """Implements `Clock` with the cluster's time instead of the machine's (rule 45)."""
 
     def __init__(self, machine: Clock, *, is_alone: bool) -> None:
+        self.machine: Final = machine
         self.own_ms: Final = machine.now_ms
         """The machine's wall clock."""
         self.monotonic: Final = machine.monotonic

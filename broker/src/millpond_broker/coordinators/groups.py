@@ -53,7 +53,7 @@ from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.peers.port import PeerStreams
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import Partitions
-from millpond_broker.system import Clock
+from millpond_broker.system import Clock, chore
 
 _log: Final = logging.getLogger(__name__)
 
@@ -246,7 +246,7 @@ class GroupCoordinator:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._gather_commits(), name="commits")
             tasks.create_task(self._rebalance(), name="rebalances")
-            tasks.create_task(self._expire(), name="retention")
+            tasks.create_task(chore(self._clock, self._expire), name="retention")
             tasks.create_task(self._staged.run(), name="staged offsets")
             while True:
                 if self._machine.state.groups:

@@ -26,7 +26,7 @@ from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import Gauge
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import Partitions
-from millpond_broker.system import Clock
+from millpond_broker.system import Clock, is_idle
 
 _log: Final = logging.getLogger(__name__)
 
@@ -174,6 +174,7 @@ class OpenTransactions:
                 found.open_ms,
                 found.partition.topic_id.hex(),
                 found.partition.name.partition,
+                is_abandoned=is_idle(self._clock),
             )
             for found in due
         ]

@@ -34,7 +34,7 @@ from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import Gauge
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import Partitions
-from millpond_broker.system import Clock
+from millpond_broker.system import Clock, chore
 
 _log: Final = logging.getLogger(__name__)
 
@@ -123,8 +123,8 @@ class ScheduleCoordinator:
 
     async def _serve(self) -> None:
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._posting.run(), name="posting")
-            tasks.create_task(self._watch_clock(), name="clock")
+            tasks.create_task(chore(self._clock, self._posting.run), name="posting")
+            tasks.create_task(chore(self._clock, self._watch_clock), name="clock")
             tasks.create_task(self._release_forever(), name="releasing")
 
     async def _release_forever(self) -> None:

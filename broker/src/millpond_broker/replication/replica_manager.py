@@ -66,7 +66,7 @@ from millpond_broker.storage.files import Files
 from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.options import log_options_of
-from millpond_broker.system import Blocking, ClusterClock
+from millpond_broker.system import Blocking, ClusterClock, chore
 
 _log: Final = logging.getLogger(__name__)
 
@@ -261,7 +261,7 @@ class Partitions:
             tasks.create_task(self._work.run(), name="log work")
             tasks.create_task(self._requests.run(), name="requests")
             tasks.create_task(self._tick(), name="ticks")
-            tasks.create_task(self.cleaner.run(self._held.values), name="cleaner")
+            tasks.create_task(chore(self._clock, lambda: self.cleaner.run(self._held.values)), name="cleaner")
             tasks.create_task(self._mender.run(), name="mender")
             first = int.from_bytes(self._options.incarnation)
             tasks.create_task(self.scrubber.run(self._held.values, first), name="scrubber")

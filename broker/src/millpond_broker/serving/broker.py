@@ -61,7 +61,7 @@ from millpond_broker.storage.directory import DataDirectory
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.space import WatchedFiles
-from millpond_broker.system import Blocking, Clock, ClusterClock
+from millpond_broker.system import Blocking, Clock, ClusterClock, chore
 
 T = TypeVar("T")
 _log: Final = logging.getLogger(__name__)
@@ -244,7 +244,7 @@ class Broker:
                 tasks.create_task(parts.groups.run(), name="groups"),
                 tasks.create_task(parts.queues.run(), name="queues"),
                 tasks.create_task(member.heartbeats.run(), name="heartbeats"),
-                tasks.create_task(self._upkeep(partitions), name="upkeep"),
+                tasks.create_task(chore(self._clock, lambda: self._upkeep(partitions)), name="upkeep"),
                 tasks.create_task(self._look_for_trouble(partitions), name="troubles"),
                 tasks.create_task(member.metadata.log.failed(), name="metadata"),
                 tasks.create_task(

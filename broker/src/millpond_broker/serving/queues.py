@@ -55,7 +55,7 @@ from millpond_broker.serving.restoring import Restoring
 from millpond_broker.serving.visits import Visit
 from millpond_broker.serving.webhooks import Webhooks
 from millpond_broker.serving.work import CHUNK_BYTES, Leased, WorkSession
-from millpond_broker.system import Clock
+from millpond_broker.system import Clock, chore
 
 RANGES_MAX: Final = 10_000
 """Of one change, which is one record of the coordinator's log."""
@@ -165,7 +165,7 @@ class WorkQueues:
                 tasks.create_task(self.transactions.run(), name="transactions")
                 tasks.create_task(self._joined.run(), name="messages of transactions")
                 tasks.create_task(self.backlogs.run(), name="backlogs of queues")
-                tasks.create_task(self._webhooks.run(), name="webhooks")
+                tasks.create_task(chore(self._clock, self._webhooks.run), name="webhooks")
         finally:
             await self.record_checks.close()
             await self._others.close()
