@@ -108,6 +108,7 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond_broker.app": _BROKER_TOP,
         "millpond_broker.cluster_setup": _BROKER_TOP,
         "millpond_broker.tls_setup": _BROKER_TOP,
+        "millpond_broker.stopped": _BROKER_TOP,
         "millpond_broker.__main__": _BROKER_TOP,
         "millpond_gateway": Unit("the gateways' name", 0),  # an empty package
         "millpond_gateway.cluster": Unit("a gateway's connection", 1),
@@ -158,6 +159,12 @@ CROSSINGS: Final = (
         "millpond_broker.app",
         lazy=True,
         reason="`millpond broker` runs a broker in its own process, and loads it only then",
+    ),
+    Crossing(
+        "millpond.cli.commands.backup",
+        "millpond_broker.stopped",
+        lazy=True,
+        reason="`millpond backup --data-dir` runs a broker in its own process, and loads it only then",
     ),
     Crossing(
         "millpond.cli.commands.gateway",

@@ -17,6 +17,7 @@ import sys
 import uuid
 from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from functools import partial
 from importlib.metadata import version
 from pathlib import Path
@@ -29,6 +30,7 @@ from millpond_broker.cluster.takeover import Alone, DryRunEnded
 from millpond_broker.config import Config, load
 from millpond_broker.config_address import Address
 from millpond_broker.core.cluster.rollout import Rollout
+from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.storage.batch_checks import AdmissionLimits
 from millpond_broker.metadata.log import MetadataLogFailed
 from millpond_broker.observe.http import HttpServer, Routes
@@ -93,7 +95,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         parser.error("--lose-records and --dry-run need --alone")
     say = partial(print, file=sys.stderr, flush=True)
     alone = Alone(say, arguments.lose_records, arguments.dry_run) if arguments.alone else None
-    _raise_descriptor_limit()
+    raise_descriptor_limit()
     keep_freed_memory()
     try:
         config = load(arguments.config, os.environ, {})
@@ -126,7 +128,7 @@ def _leaves(error: BaseException) -> Iterator[BaseException]:
         yield error
 
 
-def _raise_descriptor_limit() -> None:
+def raise_descriptor_limit() -> None:
     """Raise the limit of open files to the maximum allowed: each partition and each client needs some."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
@@ -217,11 +219,18 @@ async def serve(config: Config, *, parent: int | None = None, alone: Alone | Non
         event(_log, logging.INFO, "stopped", broker=config.broker.id)
 
 
-def assemble(config: Config, files: Files, *, metrics: BrokerMetrics, **ports: Any) -> Broker:
+def assemble(
+    config: Config,
+    files: Files,
+    *,
+    metrics: BrokerMetrics,
+    original: MetadataImage | None = None,
+    **ports: Any,
+) -> Broker:
     """Put together the broker of this configuration. `ports` are what it has of its machine and cluster, as
-    `Broker` takes them: the simulator passes its own.
+    `Broker` takes them: the simulator passes its own. `original`: see `BrokerOptions`.
     """
-    broker = Broker(_broker_options(config), files, metrics=metrics, **ports)
+    broker = Broker(replace(_broker_options(config), original=original), files, metrics=metrics, **ports)
     metrics.gauges = broker.gauges
     return broker
 

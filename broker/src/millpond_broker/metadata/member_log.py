@@ -62,7 +62,7 @@ REACH_SECONDS_MAX: Final = 2.0
 """How long the voters may take to answer a broker that will be added."""
 SUPERSEDED: Final = (
     "another broker has taken its cluster over with --alone. If this directory has newer records, read them"
-    " with millpond backup; then start this broker with an empty one"
+    " with millpond backup --data-dir; then start this broker with an empty one"
 )
 
 

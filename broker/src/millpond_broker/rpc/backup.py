@@ -39,12 +39,13 @@ class BackupService:
         }
 
     async def _read_metadata(self, _request: pb.ReadMetadataRequest) -> pb.StoredMetadata:
-        image = self._broker.metadata()
+        current = self._broker.metadata()
+        image = self._broker.options.original or current
         topics = [image.topics[key] for key in image.topics if not is_internal(key)]
         rights = image.access.rights
         return pb.StoredMetadata(
             cluster_id=image.cluster_id or b"",
-            version=image.version,
+            version=current.version,
             has_withdrawals=image.access.has_withdrawals,
             topics=[pb.StoredTopic(topic_id=topic.topic_id, request=_topic(topic)) for topic in topics],
             queues=_queues(topics),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.queues.webhook import Network
 from millpond_broker.core.storage.batch_checks import AdmissionLimits
 from millpond_broker.replication.scrubber import ScrubOptions
@@ -42,3 +43,5 @@ class BrokerOptions:
     """The principals who may always do everything."""
     webhook_networks: tuple[Network, ...] = ()
     """Where webhooks of queues may be, besides public addresses."""
+    original: MetadataImage | None = None
+    """If the data directory is a copy with rewritten metadata: those that it had, which backups get."""

@@ -22,14 +22,14 @@ from millpond_broker.storage.replacing import remove_outputs
 LAYOUT: Final = 1
 """The version of the directory layout. Directories with a greater version are refused."""
 _IDENTITY: Final = "identity"
-_LOCK: Final = "lock"
+LOCK: Final = "lock"
 _PARTITIONS: Final = "partitions"
 _NOT_SUPPORTED: Final = frozenset({errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS})
 _NAME_BYTES_MAX: Final = 255
 """The limit for names of files and directories on Linux."""
 _LOG_DIRECTORY: Final = re.compile(r"(.+)-([0-9]+)-([0-9a-f]{32})")
-_OURS: Final = frozenset({_IDENTITY, _IDENTITY + ".new", _LOCK, _PARTITIONS})
-_OF_FILE_SYSTEMS: Final = frozenset(
+_OURS: Final = frozenset({_IDENTITY, _IDENTITY + ".new", LOCK, _PARTITIONS})
+OF_FILE_SYSTEMS: Final = frozenset(
     {"lost+found", ".snapshot", ".snapshots", ".zfs", "aquota.user", "aquota.group", ".autorelabel"}
 )
 """Names that the root directory of a new volume may contain. They are left alone, and do not count as foreign
@@ -64,7 +64,7 @@ class DataDirectory:
             files.make_directory(path)
             files.sync_directory(path.parent)
         try:
-            lock = files.lock(path / _LOCK)
+            lock = files.lock(path / LOCK)
         except BlockingIOError:
             raise DirectoryInUse(path=str(path), holder="another process or object") from None
         try:
@@ -136,7 +136,7 @@ def _check_before_touching(files: Files, path: Path) -> None:
         names = set(files.list(path))
     except NotADirectoryError:
         raise NotADataDirectory(path=str(path), reason="it is a file") from None
-    if _IDENTITY not in names and (foreign := names - _OURS - _OF_FILE_SYSTEMS):
+    if _IDENTITY not in names and (foreign := names - _OURS - OF_FILE_SYSTEMS):
         raise NotADataDirectory(path=str(path), reason=f"it contains other files, such as {min(foreign)!r}")
     _identity(files, path)
     _check_syncs(files, path, path)

@@ -22,6 +22,7 @@ from crc32c import crc32c
 
 from millpond._core.backup.planning import durable, lacking, merged, stand_in, usable, within
 from millpond._core.backup.snapshot import (
+    NO_TERM,
     Gap,
     GroupPosition,
     PartitionCopy,
@@ -120,6 +121,16 @@ class Saved:
         return {**asdict(self), "notes": list(self.notes), "missing": list(self.missing)}
 
 
+@dataclass(frozen=True, kw_only=True)
+class Stopped:
+    """What a stopped data directory lacks, which the broker that serves a copy of it does not show."""
+
+    absent: Sequence[TopicPartition] = ()
+    """Partitions that it does not have."""
+    doubts: Sequence[tuple[str, str]] = ()
+    """What else may be missing: the topic, or nothing if it concerns all of them, and a sentence."""
+
+
 async def snapshots(store: Store) -> list[str]:
     """The ids of all snapshots, the oldest first: a number, and when it was made."""
     names = [name.partition("/")[2] for name in await store.names(SNAPSHOTS)]
@@ -168,6 +179,7 @@ async def back_up(
     keep: int | None = None,
     dry_run: bool = False,
     progress: Progress | None = None,
+    stopped: Stopped | None = None,
 ) -> Saved:
     """Add a snapshot of the cluster, or only of some topics with what belongs to them. With `keep`, only so
     many snapshots stay of those with the same topics; earlier ones go first, which makes room on a full disk.
@@ -175,14 +187,14 @@ async def back_up(
     would be.
 
     Partitions that have no leader for the client's time-out, or are damaged, do not stop the backup: check
-    `missing` of the result.
+    `missing` of the result. `stopped` is for `millpond backup --data-dir`.
 
     The client needs the right to administer the cluster. Raises UnknownTopic, OSError, what the brokers
     report, and OperationTimeout if committed records wait behind a transaction that does not end.
     """
     if keep is not None and not dry_run:
         await prune(store, keep, _choice(topics))
-    saved = await _Run(client, store, progress or Silent()).run(topics, is_dry=dry_run)
+    saved = await _Run(client, store, progress or Silent(), stopped).run(topics, is_dry=dry_run)
     if keep is not None and not dry_run:
         await prune(store, keep, _choice(topics))
     return saved
@@ -230,8 +242,9 @@ class _Wanted(NamedTuple):
 
 
 class _Run:
-    def __init__(self, client: Client, store: Store, progress: Progress) -> None:
+    def __init__(self, client: Client, store: Store, progress: Progress, stopped: Stopped | None) -> None:
         self._client = client
+        self._stopped = stopped
         self._connection = client.connection
         self._store = store
         self._progress = progress
@@ -249,7 +262,7 @@ class _Run:
         self._files: set[str] = set()
         """Those of earlier runs that are whole."""
         self._outage = Outage(client.connection)
-        self._damaged: dict[TopicPartition, str] = {}
+        self._damaged = dict.fromkeys(stopped.absent if stopped else (), "is not in the directory")
         self._lacks: set[str] = set()
         """What is missing beside records."""
 
@@ -334,6 +347,9 @@ class _Run:
             has = f"its records from offset {end} on are missing" if end else "all its records are missing"
             why = self._damaged.get(key, "has no leader")
             yield Gap(key.topic, f"{key.topic}-{key.partition} {why}: {has}, also those of transactions")
+        for topic, text in self._stopped.doubts if self._stopped else ():
+            if not topic or topic in self._topics:
+                yield Gap(topic, text)
 
     def _earlier_progress(self, key: TopicPartition, group: str) -> QueueProgress | None:
         """How far a queue was in the last snapshot that has it."""
@@ -648,7 +664,7 @@ class _Run:
         by_topic: dict[str, list[PartitionCopy]] = {name: [] for name in self._topics}
         for key, copy in sorted(copies.items()):
             if key.topic in by_topic:
-                by_topic[key.topic].append(copy)
+                by_topic[key.topic].append(replace(copy, term=NO_TERM) if self._stopped else copy)
         return Snapshot(
             id=self._id,
             created_ms=time.time_ns() // 1_000_000,

@@ -202,10 +202,12 @@ def with_client(
     *,
     patience: float = TIMEOUT_SECONDS,
     has_program: bool = False,
+    reach: Callable[[float], contextlib.AbstractAsyncContextManager[Client]] | None = None,
 ) -> T:
     """Connect, do the work, close, and return the result. Ctrl-C cancels the work and raises
     KeyboardInterrupt; SIGTERM raises Terminated. Without --timeout, calls may take `patience` seconds once
     there is a connection. `has_program`: the user's code runs here, and logging is set up beside it.
+    `reach` connects within a time-out to another broker than the options name.
     """
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # our errors contain the same in one line
     if not has_program:
@@ -231,7 +233,9 @@ def with_client(
             asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, terminate)
         try:
             with _noting_interrupts(interrupts):
-                async with connect(bootstrap, client_id=CLIENT_ID, timeout=timeout) as client:
+                async with (
+                    reach(timeout) if reach else connect(bootstrap, client_id=CLIENT_ID, timeout=timeout)
+                ) as client:
                     if common.timeout is None:
                         client.connection.timeout = patience
                     return await work(client)

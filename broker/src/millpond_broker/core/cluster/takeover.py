@@ -24,6 +24,8 @@ class Gap(NamedTuple):
 
     partition: str
     reason: str
+    place: tuple[bytes, int] = (b"", 0)
+    """The id of its topic, and its number."""
 
 
 def successor_id(cluster_id: bytes, random_id: bytes) -> bytes:
@@ -42,9 +44,11 @@ def gaps(image: MetadataImage, broker_id: int, logs: Container[tuple[bytes, int]
         for number, state in enumerate(topic.partitions):
             name, holders = f"{shown_name(topic)}-{number}", ", ".join(map(str, state.isr or state.replicas))
             if (topic_id, number) not in logs:
-                yield Gap(name, f"will be empty: it is not on this disk (brokers {holders} had it)")
+                reason = f"will be empty: it is not on this disk (brokers {holders} had it)"
+                yield Gap(name, reason, (topic_id, number))
             elif broker_id not in (*state.isr, *state.elr) or state.is_offline:
-                yield Gap(name, f"may lack its latest records: it was not in sync (brokers {holders} were)")
+                reason = f"may lack its latest records: it was not in sync (brokers {holders} were)"
+                yield Gap(name, reason, (topic_id, number))
 
 
 def taken_over(image: MetadataImage, voter: Voter, random_id: bytes, index: int) -> MetadataImage:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Se
 from dataclasses import replace
 from itertools import takewhile
 
-from millpond._core.backup.snapshot import GroupPosition, PartitionCopy, Snapshot, TopicCopy
+from millpond._core.backup.snapshot import NO_TERM, GroupPosition, PartitionCopy, Snapshot, TopicCopy
 from millpond.wire.record import TopicPartition
 
 
@@ -26,7 +26,7 @@ def usable(
     is copied as a whole, unless nothing was written.
     """
     nothing = PartitionCopy(log_start=log_start, end=log_start, term=term)
-    if before is None or not before.log_start <= log_start <= before.end:
+    if before is None or before.term == NO_TERM or not before.log_start <= log_start <= before.end:
         return nothing
     if any(piece.file not in files for piece in before.pieces):
         return nothing

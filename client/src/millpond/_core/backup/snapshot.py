@@ -19,6 +19,8 @@ from millpond.wire.errors import CorruptBatch, UnsupportedFormat
 FORMAT: Final = 1
 MAGIC: Final = "millpond-backup"
 HEAD_BYTES_MAX: Final = 100
+NO_TERM: Final = -1
+"""Marks a copy that no later one builds on: its last offsets and epochs may never have been the cluster's."""
 
 
 class Piece(NamedTuple):
@@ -44,7 +46,8 @@ class PartitionCopy:
     log_start: int = 0
     end: int = 0
     term: int = 0
-    """The leader epoch of the partition when it was copied. In a later one, records may have been lost."""
+    """The leader epoch of the partition when it was copied. In a later one, records may have been lost.
+    `NO_TERM` if it was read from a stopped directory."""
     pieces: tuple[Piece, ...] = ()
 
     @property

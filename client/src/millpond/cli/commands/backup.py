@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import TYPE_CHECKING
+from urllib.parse import unquote
 
 import click
 
@@ -10,10 +14,11 @@ from millpond.cli import INCOMPLETE
 from millpond.cli.app import Command
 from millpond.cli.output import counted, say
 from millpond.cli.progress import record_bar
-from millpond.cli.session import PATIENT_SECONDS, CommonOptions, patient, with_client
+from millpond.cli.session import CLIENT_ID, ENCRYPTION, PATIENT_SECONDS, CommonOptions, patient, with_client
 
 if TYPE_CHECKING:
     from millpond.backup import Saved
+    from millpond.backup.writing import Stopped
     from millpond.client import Client
 
 
@@ -25,10 +30,22 @@ if TYPE_CHECKING:
 @click.option(
     "--keep", type=click.IntRange(min=1), help="Remove all but the last N snapshots.  [default: keep all]"
 )
+@click.option(
+    "--data-dir",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    metavar="DIRECTORY",
+    help="Read a stopped broker's data directory, not a cluster. Needs room for a copy of it in TMPDIR.",
+)
 @click.option("--dry-run", is_flag=True, help="Only say what would be copied.")
 @patient
 def command(
-    common: CommonOptions, where: str, *, topic: tuple[str, ...], keep: int | None, dry_run: bool
+    common: CommonOptions,
+    where: str,
+    *,
+    topic: tuple[str, ...],
+    keep: int | None,
+    data_dir: Path | None,
+    dry_run: bool,
 ) -> int:
     """Add a snapshot of the cluster to the backups in a directory or an object store, while it works.
 
@@ -46,21 +63,61 @@ def command(
       millpond backup /mnt/backups --keep 14
       millpond backup s3://backups/cluster
       millpond backup orders-only --topic orders
+      millpond backup /mnt/backups --data-dir /var/lib/millpond
     """
     from millpond.backup import back_up, opened  # noqa: PLC0415 - help needs none of it
+
+    directory = None if data_dir is None else _Directory(data_dir, where, common)
 
     async def work(client: Client) -> Saved:
         async with opened(where, is_new=True, is_dry=dry_run, timeout=client.connection.timeout) as store:
             with record_bar() as progress:
                 return await back_up(
-                    client, store, topics=topic, keep=keep, dry_run=dry_run, progress=progress
+                    client,
+                    store,
+                    topics=topic,
+                    keep=keep,
+                    dry_run=dry_run,
+                    progress=progress,
+                    stopped=directory.lacks if directory else None,
                 )
 
-    saved = with_client(common, work, patience=PATIENT_SECONDS)
+    saved = with_client(common, work, patience=PATIENT_SECONDS, reach=directory.reach if directory else None)
     for note in (*saved.notes, *(f"incomplete: {text}" for text in saved.missing)):
         say(f"millpond: {note}")
     _print(common, where, saved, dry_run=dry_run)
     return INCOMPLETE if saved.missing else 0
+
+
+class _Directory:
+    """A stopped data directory as the source of a backup. `lacks` is set once it has been reached."""
+
+    def __init__(self, path: Path, where: str, common: CommonOptions) -> None:
+        context = click.get_current_context()
+        for name in ("bootstrap", *ENCRYPTION):
+            if context.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE:
+                option = "--" + name.replace("_", "-")
+                raise click.UsageError(f"--data-dir reads no cluster, so it cannot be combined with {option}")
+        target = unquote(where.removeprefix("file://")) if where.startswith("file://") else where
+        if "://" not in target and Path(target).resolve().is_relative_to(path.resolve()):
+            raise click.UsageError("the backups cannot be inside the data directory")
+        self._path = path
+        self._patience = PATIENT_SECONDS if common.timeout is None else common.timeout
+        self.lacks: Stopped | None = None
+
+    @asynccontextmanager
+    async def reach(self, timeout: float) -> AsyncIterator[Client]:
+        """Connect to a broker that serves a copy of the directory for as long as the block runs."""
+        from millpond.backup.writing import Stopped  # noqa: PLC0415 - help needs none of it
+        from millpond.client import connect  # noqa: PLC0415 - as above
+        from millpond_broker.stopped import served_copy  # noqa: PLC0415 - the server, for this option only
+
+        async with served_copy(self._path, lambda line: say(f"millpond: {line}"), self._patience) as copy:
+            self.lacks = Stopped(absent=copy.absent, doubts=copy.doubts)
+            async with connect(
+                copy.address, client_id=CLIENT_ID, timeout=timeout, token=copy.token, tls=False, tracing=False
+            ) as client:
+                yield client
 
 
 def _print(common: CommonOptions, where: str, saved: Saved, *, dry_run: bool) -> None:

@@ -1,0 +1,264 @@
+"""Serves a copy of a stopped data directory, for `millpond backup --data-dir`.
+
+The copy is taken over as with `--alone`, and loses all users, tokens and rights. Its broker has no port for
+other brokers, listens on loopback, and accepts only the token that it writes into the copy. It does no chores
+(`system.chore`). Backups get the metadata as they were before all this.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import logging
+import os
+import shutil
+import tempfile
+import uuid
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, closing, contextmanager, suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from millpond.wire.errors import (
+    DirectoryInUse,
+    InvalidRequest,
+    MillpondError,
+    NotADataDirectory,
+    OperationTimeout,
+    StorageFailed,
+)
+from millpond.wire.record import TopicPartition
+from millpond_broker.app import assemble, raise_descriptor_limit
+from millpond_broker.config import load
+from millpond_broker.core.cluster.internal_topics import is_internal
+from millpond_broker.core.cluster.takeover import gaps, taken_over
+from millpond_broker.core.metadata.apply import EMPTY, MetadataImage
+from millpond_broker.core.metadata.commands import Voter
+from millpond_broker.metadata.command_codec import encode_snapshot
+from millpond_broker.metadata.journal import JournalFailed
+from millpond_broker.metadata.journal_records import JournalDamaged
+from millpond_broker.metadata.single_voter import replayed
+from millpond_broker.metadata.snapshots import Snapshot
+from millpond_broker.metadata.store import Store, is_formatted
+from millpond_broker.observe.metrics import BrokerMetrics
+from millpond_broker.rpc.server import RpcOptions, RpcServer
+from millpond_broker.serving import admin_token
+from millpond_broker.serving.broker import LOGS_AT_ONCE, ROLE, Broker
+from millpond_broker.storage.directory import LOCK, OF_FILE_SYSTEMS, DataDirectory, partition_of
+from millpond_broker.storage.files import OsFiles
+from millpond_broker.system import DiskThread, IdleClock
+
+HOST: Final = "127.0.0.1"
+SPARE_BYTES: Final = 64 << 20
+"""Room for what the broker writes to the copy."""
+LOOK_SECONDS: Final = 0.05
+STOP_SECONDS_MAX: Final = 30.0
+_LEFT_OUT: Final = OF_FILE_SYSTEMS | {LOCK, admin_token.FILE}
+
+
+@dataclass(frozen=True, kw_only=True)
+class ServedCopy:
+    """How to reach the broker, and what the directory lacks."""
+
+    address: str
+    token: str
+    absent: list[TopicPartition]
+    """Partitions of users' topics that it does not have."""
+    doubts: list[tuple[str, str]]
+    """What else may be missing: the topic, or nothing if it concerns all of them, and a sentence."""
+
+
+@asynccontextmanager
+async def served_copy(
+    path: Path, say: Callable[[str], None], seconds_max: float
+) -> AsyncIterator[ServedCopy]:
+    """Copy the directory, serve the copy in this process, and remove it. `say` shows a line to the user, and
+    `seconds_max` limits each wait for the broker.
+
+    Raises DirectoryInUse, NotADataDirectory, InvalidRequest if there is no room, OperationTimeout, OSError,
+    and what keeps a broker from starting.
+    """
+    raise_descriptor_limit()
+    logging.getLogger(__package__).setLevel(logging.CRITICAL)  # its events are about the copy, and mislead
+    if not is_formatted(OsFiles(), path):
+        reason = "it has no metadata: only the directory of a single broker or of a voter can be read"
+        raise NotADataDirectory(path=str(path), reason=reason)
+    if _holds_temporary_files(path):
+        raise InvalidRequest(reason="TMPDIR cannot be inside the data directory")
+    with (
+        tempfile.TemporaryDirectory(prefix="millpond-backup-") as home,
+        closing(DiskThread("copy")) as disk,
+    ):
+        copy = Path(home)
+        with _unused(path):
+            await _copy(path, copy, disk, say)
+        try:
+            original, me, logs = await disk.run(partial(_take_over, path, copy))
+        except (JournalDamaged, JournalFailed) as error:
+            raise StorageFailed(path=str(path), reason=str(error)) from None
+        if len(original.brokers) > 1:
+            say(f"what other brokers accepted after broker {me} had stopped or was cut off is not in {path}")
+        absent, doubts = _lacking(original, me, logs)
+        async with _running(copy, me, original, seconds_max) as (broker, address):
+            if not await _finish_transactions(broker, seconds_max):
+                doubts.append(
+                    ("", "some committed transactions could not be finished, and are there in part")
+                )
+            token = await disk.run((copy / admin_token.FILE).read_text)
+            yield ServedCopy(address=address, token=token.strip(), absent=absent, doubts=doubts)
+
+
+# --- the copy ---------------------------------------------------------------------------------------------
+
+
+def _holds_temporary_files(path: Path) -> bool:
+    return Path(tempfile.gettempdir()).resolve().is_relative_to(path.resolve())
+
+
+@contextmanager
+def _unused(path: Path) -> Iterator[None]:
+    """Keep brokers out of the directory, without writing to it. Raises DirectoryInUse."""
+    if not (path / LOCK).exists():  # a broker would have made it
+        yield
+        return
+    with (path / LOCK).open("rb") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            holder = "a broker; stop it, or back its cluster up without --data-dir"
+            raise DirectoryInUse(path=str(path), holder=holder) from None
+        yield
+
+
+async def _copy(path: Path, copy: Path, disk: DiskThread, say: Callable[[str], None]) -> None:
+    """Copy one file after another, so that an interrupt need not wait for all of them."""
+    found = await disk.run(lambda: dict(_contents(path, Path())))
+    size_bytes, free_bytes = sum(size or 0 for size in found.values()), shutil.disk_usage(copy).free
+    if size_bytes + SPARE_BYTES > free_bytes:
+        raise InvalidRequest(
+            reason=f"a copy of {path} needs {size_bytes + SPARE_BYTES:,} bytes, but {copy.parent} has only"
+            f" {free_bytes:,} free; set TMPDIR to a directory with more room"
+        )
+    say(f"copying {size_bytes:,} bytes to {copy} for the time of the backup")
+    for name, size in found.items():
+        if size is None:
+            await disk.run((copy / name).mkdir)
+        else:
+            await disk.run(partial(shutil.copyfile, path / name, copy / name))
+
+
+def _contents(root: Path, below: Path) -> Iterator[tuple[Path, int | None]]:
+    """Yield files with their sizes, and directories with None. Links are followed, so that the copy has none
+    that lead back.
+    """
+    for entry in list(os.scandir(root / below)):
+        if entry.name in _LEFT_OUT:
+            continue
+        if entry.is_dir():
+            yield below / entry.name, None
+            yield from _contents(root, below / entry.name)
+        else:
+            yield below / entry.name, entry.stat().st_size
+
+
+def _take_over(path: Path, copy: Path) -> tuple[MetadataImage, int, dict[tuple[bytes, int], TopicPartition]]:
+    """Rewrite the metadata of the copy. Return those that it had, the id of its broker, and its logs."""
+    files = OsFiles()
+    with (
+        closing(DataDirectory.open(files, copy, role=ROLE, new_id=uuid.uuid4().hex)) as directory,
+        closing((store := Store.open(files, copy)).journal),
+    ):
+        old = replayed(store)
+        me = next(
+            (key for key, its in old.brokers.items() if its.directory_id == directory.directory_id), None
+        )
+        if me is None:
+            raise NotADataDirectory(path=str(path), reason="its metadata have no broker with this directory")
+        term, index = max(store.journal.term, old.controller_epoch) + 1, store.journal.last_index + 1
+        image = taken_over(old, Voter(me, directory.directory_id), uuid.uuid4().bytes, index)
+        store.journal.set_term(term, None)
+        store.install(Snapshot(index, term, encode_snapshot(replace(image, access=EMPTY.access))))
+        names = filter(None, map(partition_of, files.list(directory.partitions)))
+        return old, me, {(bytes.fromhex(topic_id), name.partition): name for name, topic_id in names}
+
+
+def _lacking(
+    image: MetadataImage, me: int, logs: dict[tuple[bytes, int], TopicPartition]
+) -> tuple[list[TopicPartition], list[tuple[str, str]]]:
+    """Return `absent` and `doubts` of a `ServedCopy`."""
+    absent, doubts = [], []
+    for gap in gaps(image, me, logs):
+        topic_id, number = gap.place
+        topic = "" if is_internal(topic_id) else image.topics[topic_id].name
+        if topic and gap.place not in logs:
+            absent.append(TopicPartition(topic, number))
+        else:
+            doubts.append((topic, f"{gap.partition} {gap.reason}"))
+    for (topic_id, _), name in logs.items():
+        if topic_id not in image.topics:
+            doubts.append(
+                ("", f"{name.topic}-{name.partition} is left out: the metadata do not have its topic")
+            )
+    return absent, doubts
+
+
+# --- its broker -------------------------------------------------------------------------------------------
+
+
+@asynccontextmanager
+async def _running(
+    copy: Path, me: int, original: MetadataImage, seconds_max: float
+) -> AsyncIterator[tuple[Broker, str]]:
+    """Run the broker for as long as the block does, which gets it with its address."""
+    settings = {
+        "broker.id": str(me),
+        "broker.data_dir": str(copy),
+        "broker.listen": f"{HOST}:0",
+        "security.required": "true",
+        "limits.scrub_bytes_per_second": "0",
+        "limits.stop_timeout_ms": "0",
+    }
+    async with AsyncExitStack() as cleanup:
+        broker = assemble(
+            load(None, {}, settings),
+            OsFiles(),
+            metrics=BrokerMetrics(),
+            original=original,
+            syncs=cleanup.enter_context(closing(DiskThread("syncs"))),
+            disk=cleanup.enter_context(closing(DiskThread("disk"))),
+            logs=cleanup.enter_context(closing(DiskThread("logs", LOGS_AT_ONCE))),
+            clock=IdleClock(),
+            new_id=lambda: uuid.uuid4().bytes,
+        )
+        server = RpcServer(broker, RpcOptions(listen=f"{HOST}:0"))
+        address = f"{HOST}:{await server.start()}"
+        cleanup.push_async_callback(server.stop, 0)
+        ready, stopping = asyncio.Event(), asyncio.Event()
+        async with asyncio.TaskGroup() as tasks:
+            running = tasks.create_task(broker.run(address, ready.set, stopping), name="broker")
+            try:
+                try:
+                    await asyncio.wait_for(ready.wait(), seconds_max)
+                except TimeoutError:
+                    raise OperationTimeout(what="opening the copy", timeout=seconds_max) from None
+                yield broker, address
+            finally:
+                stopping.set()
+                await asyncio.wait([running], timeout=STOP_SECONDS_MAX)
+                running.cancel()
+
+
+async def _finish_transactions(broker: Broker, seconds_max: float) -> bool:
+    """Wait until partitions, groups and queues know of every transaction that was committed, so that the
+    snapshot has its offsets with its records. Return False if they do not in time.
+    """
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds_max):
+            while True:
+                with suppress(MillpondError):  # its coordinators are still loading
+                    if not any(each.untold for each in await broker.queues().transactions.list()):
+                        return True
+                await asyncio.sleep(LOOK_SECONDS)
+    return False
