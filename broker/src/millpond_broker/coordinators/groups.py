@@ -274,10 +274,12 @@ class GroupCoordinator:
                 self.serve(None, Leave(group, members))
                 self._staged.lost(group, members)
                 event(_log, logging.INFO, "members_expired", group=group, members=len(members))
-        by_name, counts = self._topics().by_name, self._feature_level() >= GROUP_BEGINNINGS_LEVEL
-        if by_name is not self._known_topics or counts != self._counts_partitions:
-            self._known_topics, self._counts_partitions = by_name, counts
-            self._due.update(self._machine.state.groups)
+        groups = self._machine.state.groups
+        if any(group.depends_on_topics for group in groups.values()):
+            by_name, counts = self._topics().by_name, self._feature_level() >= GROUP_BEGINNINGS_LEVEL
+            if by_name is not self._known_topics or counts != self._counts_partitions:
+                self._known_topics, self._counts_partitions = by_name, counts
+                self._due.update(name for name, group in groups.items() if group.depends_on_topics)
         if self._due or self._machine.unbalanced():
             self._is_due.set()
 

@@ -112,6 +112,11 @@ class Group:
     staged: dict[Transaction, StagedPositions] = field(default_factory=dict)
     """Of transactions that have not ended, as far as the group knows (rule 23)."""
 
+    @property
+    def depends_on_topics(self) -> bool:
+        """Whether a change of topics can concern it. None concerns a group that only keeps a queue's name."""
+        return bool(self.members or self.held or self.positions or self.counted)
+
     def is_staged(self, partitions: Iterable[Partition]) -> bool:
         """Whether it is not known yet where the group goes on in one of these."""
         return bool(self.staged) and any(
