@@ -8,7 +8,7 @@ have the changes.
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
@@ -119,8 +119,9 @@ class ClusterView(NamedTuple):
             return self
         topics = {topic.name: topic for topic in update.topics}
         if not update.whole:
-            kept = _without(self.topics.values(), set(update.removed_topic_ids))
-            topics = kept | topics
+            kept = _without(self.topics, set(update.removed_topic_ids))
+            kept.update(topics)
+            topics = kept
         return ClusterView(
             cluster_id=update.cluster_id,
             version=update.version,
@@ -144,8 +145,10 @@ class ClusterView(NamedTuple):
         return None if leader is None else self.brokers.get(leader)
 
 
-def _without(topics: Iterable[TopicView], removed: set[bytes]) -> dict[str, TopicView]:
-    return {topic.name: topic for topic in topics if topic.topic_id not in removed}
+def _without(topics: Mapping[str, TopicView], removed: set[bytes]) -> dict[str, TopicView]:
+    if not removed and isinstance(topics, MappingProxyType):
+        return topics.copy()
+    return {topic.name: topic for topic in topics.values() if topic.topic_id not in removed}
 
 
 class Unreached(enum.StrEnum):
