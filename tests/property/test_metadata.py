@@ -7,6 +7,7 @@ another, and now and then from nowhere; every one travels as bytes, and some of 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 from hypothesis import HealthCheck, given, settings
@@ -58,6 +59,7 @@ from millpond_broker.core.metadata.commands import (
     UnfenceBroker,
     Voter,
 )
+from millpond_broker.core.metadata.topic_changes import changed_topics, tally
 from millpond_broker.metadata.command_codec import decode, decode_snapshot, encode, encode_snapshot
 from tests.unit.core.metadata.clusters import alive
 
@@ -187,6 +189,9 @@ def set_up(setup: Sequence[Command] = SETUP) -> MetadataImage:
 def check(before: MetadataImage, after: MetadataImage, result: CommandResult) -> None:
     """What holds after every command, whatever it was."""
     assert after.topic_ids == {topic.name: key for key, topic in after.topics.items()}
+    scanned = replace(after, summary=None)
+    assert tally(after) == tally(scanned)
+    assert sorted(changed_topics(before, after)) == sorted(changed_topics(before, scanned))
     assert len(after.proposers) <= machine.PROPOSERS_MAX
     assert after.controller_epoch >= before.controller_epoch
     assert after.next_producer_id >= before.next_producer_id

@@ -33,6 +33,7 @@ from millpond_broker.core.metadata.commands import (
     TRANSACTIONS_LEVEL,
     TruncationReport,
 )
+from millpond_broker.core.metadata.topic_changes import changed_topics
 from millpond_broker.core.metadata.topic_config import TopicConfig
 from millpond_broker.core.replication.follower import Follower
 from millpond_broker.core.replication.isr import Committed, Member, WantedIsr
@@ -86,6 +87,10 @@ class PartitionsOptions:
     catch_up_bytes_per_second: int = 64 << 20
     """The total rate at which data are pushed to replicas that are not in sync."""
     scrub: ScrubOptions = field(default_factory=ScrubOptions)
+
+
+def _may_lose_replicas(before: TopicImage | None, after: TopicImage | None) -> bool:
+    return before is not None and (after is None or after.partitions is not before.partitions)
 
 
 class Partitions:
@@ -329,11 +334,12 @@ class Partitions:
             has_new_level = image.feature_level != before.feature_level
             is_new = not was_registered or has_new_level or image.brokers is not before.brokers
             known = {} if is_new else before.topics
-            for topic_id, topic in image.topics.items():
-                if known.get(topic_id) is not topic:
+            changed = list(image.topics) if is_new else changed_topics(before, image)
+            for topic_id in changed:
+                if (topic := image.topics.get(topic_id)) is not None:
                     for number, state in topic.changed_since(known.get(topic_id)):
                         self._place((topic_id, number), topic, state)
-            if is_new or image.topics is not before.topics:
+            if is_new or any(_may_lose_replicas(known.get(key), image.topics.get(key)) for key in changed):
                 for key in [key for key in self._held if not self._is_ours(key)]:
                     self._drop(self._held[key])
         self._has_progressed()

@@ -14,6 +14,7 @@ from millpond.wire.errors import BrokerNotReady, MillpondError
 from millpond_broker.cluster.readiness import CURRENT_SECONDS_MAX
 from millpond_broker.core.cluster.internal_topics import topic_id_of
 from millpond_broker.core.metadata.apply import MetadataImage, TopicImage
+from millpond_broker.core.metadata.topic_changes import changed_topics
 from millpond_broker.metadata.feed import Feed
 from millpond_broker.rpc.calls import Context, parse, refuse, unary
 from millpond_broker.rpc.convert import bounded, cluster_metadata
@@ -196,9 +197,9 @@ class MetadataService:
         return keeper.encoded[1] + more.SerializeToString()
 
     def _update(self, known: MetadataImage, image: MetadataImage) -> metadata_pb2.MetadataUpdate:
-        # Unchanged topics are the same objects in both images.
-        topics = [topic for key, topic in image.topics.items() if known.topics.get(key) is not topic]
-        removed = [key for key in known.topics if key not in image.topics]
+        changed = changed_topics(known, image)
+        topics = [image.topics[key] for key in changed if key in image.topics]
+        removed = [key for key in changed if key not in image.topics]
         return metadata_pb2.MetadataUpdate(changed=self._cluster(image, topics), removed_topic_ids=removed)
 
 

@@ -31,6 +31,7 @@ from millpond_broker.core.metadata.commands import (
     SetTopicConfig,
 )
 from millpond_broker.core.metadata.queues import check_no_queue
+from millpond_broker.core.metadata.topic_changes import tally
 from millpond_broker.core.metadata.topic_config import TopicConfig, needs_level
 from millpond_broker.metadata.feed import Feed
 from millpond_broker.metadata.proposer import Proposing
@@ -295,7 +296,7 @@ class Topics:
             )
 
     def _check_room(self, added: int) -> None:
-        held = _partitions_of(self._metadata.image)
+        held = tally(self._metadata.image).partitions
         if held + added > self._partitions_max:
             raise InvalidConfig(
                 key="partitions",
@@ -306,11 +307,10 @@ class Topics:
     def _check_files(self, command: Placed) -> Placed:
         """Refuse replicas for which a broker would lack descriptors if all were written to."""
         image = self._metadata.image
-        if _partitions_of(image) + len(command.assignments) <= self._replicas_max:
+        if tally(image).partitions + len(command.assignments) <= self._replicas_max:
             return command
         added = Counter(member for replicas in command.assignments for member in replicas)
-        states = (state for topic in image.topics.values() for state in topic.partitions)
-        held = Counter(member for state in states for member in state.replicas)
+        held = Counter(tally(image).held)
         for broker_id, count in sorted(added.items()):
             if held[broker_id] + count > self._replicas_max:
                 raise InvalidConfig(
@@ -343,10 +343,6 @@ class Topics:
             raise UnknownTopic(topic=name)
         check_not_internal(topic_id)
         return image.topics[topic_id]
-
-
-def _partitions_of(image: MetadataImage) -> int:
-    return sum(len(topic.partitions) for topic in image.topics.values())
 
 
 def _accept_losses(

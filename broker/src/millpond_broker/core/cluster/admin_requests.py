@@ -34,6 +34,7 @@ from millpond_broker.core.metadata.commands import (
 )
 from millpond_broker.core.metadata.partition_transitions import next_leader
 from millpond_broker.core.metadata.replicas import leaving, members, running
+from millpond_broker.core.metadata.topic_changes import tally
 from millpond_broker.core.metadata.topic_config import TopicConfig
 from millpond_broker.core.metadata.topics import PARTITIONS_MAX, check_may_grow
 
@@ -241,4 +242,4 @@ def _racks(image: MetadataImage, replicas: int) -> dict[int, str]:
 
 def _load(image: MetadataImage) -> Counter[int]:
     """Return for each broker how many partitions prefer it as their leader."""
-    return Counter(state.target[0] for topic in image.topics.values() for state in topic.partitions)
+    return Counter(tally(image).preferred)

@@ -40,6 +40,7 @@ from millpond_broker.core.metadata.commands import (
 )
 from millpond_broker.core.metadata.partition_transitions import next_leader, why_not_finished
 from millpond_broker.core.metadata.replicas import recoverable, running
+from millpond_broker.core.metadata.topic_changes import tally
 from millpond_broker.core.metadata.topics import EPOCH_MAX
 
 CHANGES_MAX: Final = 5000
@@ -191,6 +192,8 @@ def _next_steps(look: _PlanInput) -> tuple[list[Election], list[PartitionSeen]]:
     settled_at_ms = look.now_ms - look.options.rebalance_after_ms
     settled = {key for key in look.alive if key in look.live and look.live[key].opened_at_ms <= settled_at_ms}
     off = _with_wrong_clocks(look)
+    if not off and not tally(look.image).unsettled:
+        return [], []
     settled -= off
     moves_left = look.options.rebalance_max
     elections: list[Election] = []

@@ -37,6 +37,7 @@ from millpond_broker.core.metadata.image import (
 from millpond_broker.core.metadata.partition_transitions import led_if_possible, registered, settled, without
 from millpond_broker.core.metadata.replicas import running, start_of, with_partitions
 from millpond_broker.core.metadata.results import Applied
+from millpond_broker.core.metadata.topic_changes import with_topics
 
 BROKER_ID_MAX: Final = (1 << 31) - 1
 """Ids start at 1, because 0 means "none" in messages."""
@@ -193,7 +194,7 @@ def _with_losses(image: MetadataImage, command: RegisterBroker, before: BrokerIm
             partitions.append(registered(old, broker_id, report, image.brokers, lost_seat=lost_seat))
         if any(new is not old for new, old in zip(partitions, topic.partitions, strict=True)):
             topics[topic_id] = replace(topic, partitions=tuple(partitions))
-    return replace(image, topics=frozen({**image.topics, **topics})) if topics else image
+    return with_topics(image, topics.values())
 
 
 def fence_broker(image: MetadataImage, index: int, command: FenceBroker) -> tuple[MetadataImage, Applied]:
@@ -331,7 +332,7 @@ def _without(image: MetadataImage, broker_id: int) -> MetadataImage:
         )
         if any(new is not old for new, old in zip(partitions, topic.partitions, strict=True)):
             changed[topic_id] = replace(topic, partitions=partitions)
-    return replace(image, topics=frozen({**image.topics, **changed})) if changed else image
+    return with_topics(image, changed.values())
 
 
 def fenced(partition: PartitionImage, broker_id: int, min_insync: int) -> PartitionImage:

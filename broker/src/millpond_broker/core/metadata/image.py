@@ -191,6 +191,31 @@ def frozen(mapping: dict[Any, Any]) -> Mapping[Any, Any]:
 
 
 @dataclass(frozen=True, slots=True)
+class Tally:
+    """Counts over the partitions of all topics."""
+
+    partitions: int
+    unsettled: int
+    """Those that are being moved, or are not led by their first replica."""
+    preferred: Mapping[int, int]
+    """How many prefer each broker as their leader. Brokers with none are left out, also of `held`."""
+    held: Mapping[int, int]
+    """How many have a replica on each broker."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class TopicSummary:
+    """What is known of `topics` without a scan. Only `topic_changes` reads it."""
+
+    topics: Mapping[bytes, TopicImage]
+    tally: Tally
+    mark: object
+    """Stands for this summary in later ones, which so keep no old topics in memory."""
+    steps: tuple[tuple[object, tuple[bytes, ...]], ...]
+    """The latest changes, oldest first: the mark before each, and the ids of the topics that it changed."""
+
+
+@dataclass(frozen=True, slots=True)
 class MetadataImage:
     """See the module. `version` is the index of the last applied command, including refused ones."""
 
@@ -210,6 +235,8 @@ class MetadataImage:
     queue_defaults: Mapping[str, QueueSettings] = field(default_factory=lambda: frozen({}))
     """The settings of new queues by pattern, sorted by it: see `core.queues.settings.new_settings`."""
     access: AccessImage = NO_ACCESS
+    summary: TopicSummary | None = field(default=None, compare=False, repr=False)
+    """Derived from `topics`, so it is in no snapshot and no digest."""
 
 
 EMPTY = MetadataImage()

@@ -17,6 +17,7 @@ from millpond_broker.core.metadata.commands import (
 )
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage, frozen
 from millpond_broker.core.metadata.results import Applied
+from millpond_broker.core.metadata.topic_changes import with_topics
 from millpond_broker.core.metadata.topic_config import TopicConfig
 from millpond_broker.core.queues.settings import (
     DEFAULTS,
@@ -108,8 +109,7 @@ def _topic(image: MetadataImage, topic_id: bytes) -> TopicImage:
 def _with_queues(
     image: MetadataImage, topic: TopicImage, queues: Mapping[str, QueueSettings]
 ) -> MetadataImage:
-    changed_topic = replace(topic, queues=_sorted(queues))
-    return replace(image, topics=frozen({**image.topics, topic.topic_id: changed_topic}))
+    return with_topics(image, [replace(topic, queues=_sorted(queues))])
 
 
 def _sorted(queues: Mapping[str, QueueSettings]) -> Mapping[str, QueueSettings]:

@@ -43,7 +43,6 @@ from millpond_broker.core.metadata.image import (
     MetadataImage,
     PartitionImage,
     TopicImage,
-    frozen,
 )
 from millpond_broker.core.metadata.partition_transitions import (
     finished,
@@ -57,6 +56,7 @@ from millpond_broker.core.metadata.partition_transitions import (
     without,
 )
 from millpond_broker.core.metadata.results import Applied, Refused, RefusedItem
+from millpond_broker.core.metadata.topic_changes import tally, with_topics
 from millpond_broker.core.metadata.topics import EPOCH_MAX, REPLICAS_MAX
 
 
@@ -250,8 +250,7 @@ def members(image: MetadataImage) -> frozenset[int]:
     """Return the brokers that are expected to run: those that are running, vote, or hold replicas. All other
     registered brokers have left permanently.
     """
-    holding = (state.replicas for topic in image.topics.values() for state in topic.partitions)
-    return running(image).union(image.voters, *holding).intersection(image.brokers)
+    return running(image).union(image.voters, tally(image).held).intersection(image.brokers)
 
 
 def leaving(image: MetadataImage) -> frozenset[int]:
@@ -278,7 +277,7 @@ def with_partitions(
         partitions = tuple([change(topic, old) for old in topic.partitions])
         if any(map(_is_not, partitions, topic.partitions)):
             changed[topic_id] = replace(topic, partitions=partitions)
-    return replace(image, topics=frozen({**image.topics, **changed})) if changed else image
+    return with_topics(image, changed.values())
 
 
 def _is_not(one: object, other: object) -> bool:
@@ -352,7 +351,7 @@ def _with_states(image: MetadataImage, changed: dict[bytes, dict[int, PartitionI
             for number, state in states.items():
                 partitions[number] = state
             topics[topic_id] = replace(there, partitions=tuple(partitions))
-    return replace(image, topics=frozen({**image.topics, **topics})) if topics else image
+    return with_topics(image, topics.values())
 
 
 def _partition(topic: TopicImage, number: int) -> PartitionImage:

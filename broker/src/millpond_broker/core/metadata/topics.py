@@ -34,10 +34,11 @@ from millpond_broker.core.metadata.commands import (
     PartitionChange,
     SetTopicConfig,
 )
-from millpond_broker.core.metadata.image import BrokerState, MetadataImage, PartitionImage, TopicImage, frozen
+from millpond_broker.core.metadata.image import BrokerState, MetadataImage, PartitionImage, TopicImage
 from millpond_broker.core.metadata.partition_transitions import with_cleared_elr
 from millpond_broker.core.metadata.queues import check_no_queue
 from millpond_broker.core.metadata.results import Applied, Refused, RefusedItem
+from millpond_broker.core.metadata.topic_changes import tally, with_topics
 from millpond_broker.core.metadata.topic_config import TopicConfig
 
 PARTITIONS_MAX: Final = 10_000
@@ -76,20 +77,13 @@ def create_topic(image: MetadataImage, _index: int, command: CreateTopic) -> tup
         partitions=_new_partitions(image, command.assignments, command.replicas),
     )
     topic.config.check_together()
-    changed = replace(
-        image,
-        topics=frozen({**image.topics, topic.topic_id: topic}),
-        topic_ids=frozen({**image.topic_ids, topic.name: topic.topic_id}),
-    )
-    return changed, Applied()
+    return with_topics(image, [topic]), Applied()
 
 
 def delete_topic(image: MetadataImage, _index: int, command: DeleteTopic) -> tuple[MetadataImage, Applied]:
     """Delete a topic. Its name can be used again."""
     topic = _topic(image, command.topic_id)
-    topics, topic_ids = dict(image.topics), dict(image.topic_ids)
-    del topics[topic.topic_id], topic_ids[topic.name]
-    return replace(image, topics=frozen(topics), topic_ids=frozen(topic_ids)), Applied()
+    return with_topics(image, removed=[topic.topic_id]), Applied()
 
 
 def add_partitions(
@@ -112,7 +106,7 @@ def add_partitions(
         check_may_grow(topic)
         config_set = _merged(image, topic.config_set, (("has_grown", "true"),), ())
         topic = replace(topic, config=replace(topic.config, has_grown="true"), config_set=config_set)
-    return _with_topics(image, [replace(topic, partitions=topic.partitions + added)]), Applied()
+    return with_topics(image, [replace(topic, partitions=topic.partitions + added)]), Applied()
 
 
 def check_may_grow(topic: TopicImage) -> None:
@@ -149,7 +143,7 @@ def set_topic_config(
             raise InvalidRequest(reason=f"min_insync {command.min_insync} of {replicas} replicas")
         partitions = tuple(map(with_cleared_elr, topic.partitions))
         changed = replace(changed, min_insync=command.min_insync, partitions=partitions)
-    return _with_topics(image, [changed]), Applied()
+    return with_topics(image, [changed]), Applied()
 
 
 def change_partitions(
@@ -174,7 +168,7 @@ def change_partitions(
         there = image.topics[topic_id]
         partitions = tuple(states.get(number, state) for number, state in enumerate(there.partitions))
         topics.append(replace(there, partitions=partitions))
-    return _with_topics(image, topics), Applied(tuple(refused))
+    return with_topics(image, topics), Applied(tuple(refused))
 
 
 # --- one partition ---------------------------------------------------------------------------------------
@@ -276,19 +270,13 @@ def _topic(image: MetadataImage, topic_id: bytes) -> TopicImage:
     return topic
 
 
-def _with_topics(image: MetadataImage, topics: Sequence[TopicImage]) -> MetadataImage:
-    if not topics:
-        return image
-    return replace(image, topics=frozen({**image.topics, **{topic.topic_id: topic for topic in topics}}))
-
-
 def _runs(image: MetadataImage, broker_id: int) -> bool:
     broker = image.brokers.get(broker_id)
     return broker is not None and broker.state is BrokerState.RUNNING
 
 
 def _check_total(image: MetadataImage, added: int) -> None:
-    there = sum(len(topic.partitions) for topic in image.topics.values())
+    there = tally(image).partitions
     if there + added > PARTITIONS_TOTAL_MAX:
         raise InvalidRequest(
             reason=f"{there} partitions there and {added} more; a cluster has up to {PARTITIONS_TOTAL_MAX}"

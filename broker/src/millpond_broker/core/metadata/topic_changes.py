@@ -1,0 +1,93 @@
+"""Changes the topics of an image, and answers questions about all of them without looking at each.
+
+`with_topics` carries a `TopicSummary` from image to image. An image whose topics were made in another way,
+as from a snapshot, has none that fits; the answers are then the same, and found by a scan.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from types import MappingProxyType
+from typing import Final, TypeVar
+
+from millpond_broker.core.metadata.image import MetadataImage, Tally, TopicImage, TopicSummary, frozen
+
+STEPS_MAX: Final = 32
+"""How many changes a summary remembers. A reader that is further behind compares all topics."""
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+
+def with_topics(
+    image: MetadataImage, put: Iterable[TopicImage] = (), removed: Sequence[bytes] = ()
+) -> MetadataImage:
+    """Return the image with these topics added or replaced, and without those removed."""
+    new = {topic.topic_id: topic for topic in put}
+    ids = (*new, *removed)
+    if not ids:
+        return image
+    topics, topic_ids = _copy(image.topics), image.topic_ids
+    old = [topics[key] for key in ids if key in topics]
+    if removed or len(old) < len(ids):
+        by_name = _copy(topic_ids)
+        for key in removed:
+            del by_name[topics.pop(key).name]
+        by_name.update((topic.name, key) for key, topic in new.items())
+        topic_ids = frozen(by_name)
+    topics.update(new)
+    before = _summary(image)
+    steps = () if before is None else (*before.steps, (before.mark, ids))[-STEPS_MAX:]
+    summary = TopicSummary(frozen(topics), _counted(tally(image), new.values(), old), object(), steps)
+    return replace(image, topics=summary.topics, topic_ids=topic_ids, summary=summary)
+
+
+def tally(image: MetadataImage) -> Tally:
+    """Return the counts over all partitions."""
+    summary = _summary(image)
+    return _counted(Tally(0, 0, {}, {}), image.topics.values(), ()) if summary is None else summary.tally
+
+
+def changed_topics(before: MetadataImage, after: MetadataImage) -> list[bytes]:
+    """Return the ids of the topics that were added, changed or removed between two images."""
+    old, new = before.topics, after.topics
+    if old is new:
+        return []
+    return [key for key in _candidates(before, after) if old.get(key) is not new.get(key)]
+
+
+def _candidates(before: MetadataImage, after: MetadataImage) -> Iterable[bytes]:
+    old, new = _summary(before), _summary(after)
+    if old is not None and new is not None:
+        for at in reversed(range(len(new.steps))):
+            if new.steps[at][0] is old.mark:
+                return dict.fromkeys(key for _mark, ids in new.steps[at:] for key in ids)
+    return _copy(after.topics) | _copy(before.topics)
+
+
+def _summary(image: MetadataImage) -> TopicSummary | None:
+    summary = image.summary
+    return summary if summary is not None and summary.topics is image.topics else None
+
+
+def _counted(base: Tally, added: Iterable[TopicImage], taken: Iterable[TopicImage]) -> Tally:
+    partitions, unsettled = base.partitions, base.unsettled
+    preferred, held = Counter(base.preferred), Counter(base.held)
+    for sign, topics in ((1, added), (-1, taken)):
+        for topic in topics:
+            partitions += sign * len(topic.partitions)
+            for state in topic.partitions:
+                if state.leader != state.replicas[0] or state.adding or state.removing:
+                    unsettled += sign
+                for member in state.target[:1]:
+                    preferred[member] += sign
+                for member in state.replicas:
+                    held[member] += sign
+    return Tally(partitions, unsettled, frozen(+preferred), frozen(+held))
+
+
+def _copy(mapping: Mapping[K, V]) -> dict[K, V]:
+    # `dict(view)` would look up each key, which takes ten times as long.
+    return mapping.copy() if isinstance(mapping, MappingProxyType) else dict(mapping)
