@@ -209,8 +209,8 @@ class LimitsConfig:
     streams_max: int = _integer(1, 1_000_000, default=10_000)
     """The maximum number of open streams. Each client has some. Each takes memory and tasks."""
     partitions_max: int = _integer(1, 100_000, default=4096)
-    """The maximum number of partitions of all topics. Each takes three open files, memory, and some
-    milliseconds at startup."""
+    """The maximum number of partitions of all topics. Each takes memory, some milliseconds at startup,
+    and an open file while it is written."""
     timestamp_ahead_ms_max: int = _integer(0, 2**62, default=3_600_000)
     """How far a record's timestamp may be ahead of the broker's clock. A timestamp in the future delays
     retention of its segment by as much."""
