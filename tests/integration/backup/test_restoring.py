@@ -177,6 +177,17 @@ async def test_what_was_withdrawn_comes_back_only_when_asked(old, new, store, wh
         assert await access(client.admin) == granted
 
 
+async def test_no_rights_come_back_once_another_cluster_has_made_a_later_snapshot(old, new, store, tmp_path):
+    await grant(old.admin)
+    first = await back_up(old, store)
+    async with serving(tmp_path / "successor") as broker, millpond.connect(broker.address) as successor:
+        await back_up(successor, store)
+    before = await access(new.admin)
+    (note,) = (await restore(new, store, snapshot=first.id)).notes
+    assert "--rights" in note
+    assert await access(new.admin) == before
+
+
 async def test_an_older_snapshot_comes_to_a_new_cluster_with_the_rights_of_the_last(old, new, store):
     await grant(old.admin)
     first = await back_up(old, store)

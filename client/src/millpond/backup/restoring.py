@@ -469,7 +469,7 @@ class _Restore:
         present = await read_metadata(connection, connection.deadline(None))
         rights: Mapping[str, Any] = {}
         if present.cluster.hex() != snapshot.cluster and not present.has_withdrawals:
-            rights = (await self._last_of_cluster()).requests
+            rights = await self._last_rights()
         kept = {kind: [*rights.get(kind, ()), *present.requests.get(kind, ())] for kind in RIGHTS}
         if left := absent(snapshot.requests, kept, _now_ms()):
             self._notes.append(
@@ -480,12 +480,14 @@ class _Restore:
             self._notes += await _repeat(self._client, snapshot.requests, ["queue_defaults"])
             self._notes += await _repeat(self._client, rights, RIGHTS)
 
-    async def _last_of_cluster(self) -> Snapshot:
-        """The last snapshot of the same cluster that can be read. Each has all the rights of its time."""
+    async def _last_rights(self) -> Mapping[str, Any]:
+        """The rights of the last snapshot that can be read, since each has all of its time. None at all if
+        that is of another cluster, which may have taken this one over and withdrawn some.
+        """
         for name in reversed(await snapshots(self._store)):
             if name == self._snapshot.id:
                 break
             with suppress(CorruptBatch, UnsupportedFormat):
-                if (later := await read_snapshot(self._store, name)).cluster == self._snapshot.cluster:
-                    return later
-        return self._snapshot
+                later = await read_snapshot(self._store, name)
+                return later.requests if later.cluster == self._snapshot.cluster else {}
+        return self._snapshot.requests
