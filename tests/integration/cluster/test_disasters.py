@@ -146,7 +146,11 @@ async def test_the_runbook_brings_a_cluster_back_from_its_last_broker():
         assert said.returncode == 0
         assert len(re.findall(r"scratch-\d will be empty", said.stderr)) == 2
         assert "orders-" not in said.stderr
+        segment = next((home(cluster, 1) / "data" / "partitions").glob("orders-1-*/*.log"))
+        segment.rename(home(cluster, 1) / "aside")
         refused = await millpond(alone, home(cluster, 1))
+        (home(cluster, 1) / "aside").rename(segment)
+        assert "orders-1 lacks records" in refused.stderr
         assert (refused.returncode, "add --lose-records" in refused.stderr) == (1, True)
 
         with started_with(cluster, 1, [alone[-1], "--lose-records"]):

@@ -31,6 +31,7 @@ from millpond_broker.storage.cluster_record import (
 )
 from millpond_broker.storage.directory import DataDirectory, partition_of
 from millpond_broker.storage.files import Files
+from millpond_broker.storage.missing import has_known_loss
 from millpond_broker.system import Blocking
 
 _log: Final = logging.getLogger(__name__)
@@ -102,7 +103,13 @@ class Takeover:
             for (topic_id, _), name in logs.items()
             if topic_id not in image.topics
         ]
-        return image, sorted([*gaps(image, self.me.broker_id, logs), *unknown])
+        damaged = [
+            Gap(f"{name.topic}-{name.partition}", "lacks records: its log is damaged, or files are missing")
+            for (topic_id, _), name in logs.items()
+            if topic_id in image.topics
+            and has_known_loss(self.files, self.directory.log_directory(name, topic_id.hex()))
+        ]
+        return image, sorted([*gaps(image, self.me.broker_id, logs), *unknown, *damaged])
 
     async def _check_others_are_lost(self, image: MetadataImage) -> None:
         """A voter that answers without metadata has lost its disk, and does not count."""
@@ -134,7 +141,7 @@ class Takeover:
         if len(found) > GAPS_SHOWN:
             alone.say(f"  and {len(found) - GAPS_SHOWN:,} more partitions")
         if not found:
-            alone.say("  As far as it knows, it has every acknowledged record of every partition.")
+            alone.say("  It was in sync for every partition. Its records are verified once it runs.")
         if alone.is_dry_run:
             raise DryRunEnded
         if found and not alone.loses_records:

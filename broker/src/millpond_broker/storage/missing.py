@@ -42,6 +42,19 @@ def known_of(log: Log) -> KnownEnd:
     return KnownEnd(log.log_start, max(log.log_start, log.durable_end), log.cuts)
 
 
+def has_known_loss(files: Files, directory: Path) -> bool:
+    """Whether a closed log lacks records, as far as its checkpoint and the names of its files show that. It
+    changes nothing. Raises OSError.
+    """
+    stored, bases = Checkpoint.read(files, directory) or Checkpoint(), segment_bases(files, directory)
+    if not bases or stored.corrupt_at is not None or stored.has_lost or stored.holes:
+        return True
+    lacks_first = min(bases) > stored.log_start and not stored.may_have_gaps
+    return lacks_first or max(bases) < (
+        stored.last_base if stored.clean is None else stored.clean.base_offset
+    )
+
+
 def open_log(
     files: Files, inventory: Inventory, directory: Path, partition: TopicPartition, options: LogOptions
 ) -> tuple[Log, Missing | None]:
