@@ -77,21 +77,29 @@ def test_after_a_power_cut_two_brokers_that_disagree_delete_nothing():
         world.hosts[1].clock.wrong_ms = 8 * DAY_MS
         world.hosts[1].start()
         world.hosts[2].start()
-        await until(lambda: leaders(world, "orders") == {2} and world.hosts[1].is_ready)
-        await asyncio.sleep(5)
+        await until(
+            lambda: all(
+                "no majority" in trouble(world.hosts[key]) for key in (1, 2) if world.hosts[key].broker
+            )
+        )
+        await asyncio.sleep(20)
+        assert None not in leaders(world, "orders")
         assert [kept_by(world.hosts[key]) for key in (1, 2)] == [30, 30]
 
     play(story)
 
 
 def test_when_all_clocks_jump_retention_waits_and_then_goes_by_the_new_time(monkeypatch):
-    monkeypatch.setattr(clocks, "JUMP_HOLD_MS", 20_000)
+    monkeypatch.setattr(clocks, "JUMP_HOLD_MS", 40_000)
 
     async def story(world, client):
         await fill(client)
         for host in world.hosts.values():
             host.clock.wrong_ms = 8 * DAY_MS
-        await asyncio.sleep(15)
+        await asyncio.sleep(5)
+        world.hosts[1].kill()  # it learns of the jump from the others
+        world.hosts[1].start()
+        await asyncio.sleep(25)
         assert await count(client) == 30
         assert all("has jumped" in trouble(host) for host in world.hosts.values())
         await until(lambda: not any(map(kept_by, world.hosts.values())))
@@ -124,5 +132,56 @@ def test_a_follower_whose_clock_is_behind_follows_a_trim():
         await until(lambda: 3 not in leaders(world, "orders"))
         await client.admin.trim_topic("orders", before="end", partition=0)
         assert kept_by(world.hosts[3]) == 20
+
+    play(story)
+
+
+def test_the_only_voter_does_not_outvote_the_other_brokers():
+    async def story(world, client):
+        await fill(client, replicas=1)
+        for key in (3, 2, 1):
+            world.hosts[key].kill(power=True)
+        world.hosts[1].clock.wrong_ms = 8 * DAY_MS
+        for key in (1, 2, 3):
+            world.hosts[key].start()
+            await asyncio.sleep(15)
+        assert await count(client) == 30
+
+    play(story, voters=1)
+
+
+def test_compaction_waits_after_a_jump():
+    async def story(world, client):
+        lags = {"compaction_lag_ms_min": DAY_MS, "compaction_lag_ms_max": 2 * DAY_MS}
+        await client.admin.create_topic("orders", partitions=1, config={"cleanup_policy": "compact", **lags})
+        async with client.producer() as producer:
+            for number in range(10):
+                await producer.send("orders", b"%d" % number * 100, key=b"one")
+        for host in world.hosts.values():
+            host.clock.wrong_ms = 8 * DAY_MS
+        await asyncio.sleep(60)
+        assert await count(client) == 10
+
+    play(story)
+
+
+def test_files_that_were_written_by_a_clock_that_is_behind_get_the_right_time():
+    async def story(world, client):
+        host, dated = world.hosts[1], {}
+        host.clock.wrong_ms = -8 * DAY_MS
+        now_ms = world.hosts[2].clock.now_ms()
+        host.disk.written_ms = lambda path: dated.get(path, now_ms - 8 * DAY_MS)
+        host.disk.set_written_ms = dated.__setitem__
+        for key in (2, 3):
+            world.hosts[key].disk.all_written_ms = now_ms
+        await client.admin.create_topic("orders", partitions=3)
+        async with client.producer() as producer:
+            for partition in range(3):
+                await producer.send("orders", b"old", partition=partition, timestamp=now_ms - 30 * DAY_MS)
+        await until(lambda: trouble(host))
+        host.clock.wrong_ms = 0
+        await asyncio.sleep(30)
+        assert 1 in leaders(world, "orders")
+        assert await count(client) == 3
 
     play(story)

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final, Protocol, TypeVar, cast
 
-from millpond_broker.core.cluster.clocks import ClockReport, ClusterTime, Correction
+from millpond_broker.core.cluster.clocks import SKEW_MS_MAX, ClockReport, ClusterTime, Correction
 
 T = TypeVar("T")
 
@@ -71,6 +71,7 @@ class ClusterClock:
         self.monotonic: Final = machine.monotonic
         self.boottime: Final = machine.boottime
         self._correction = Correction(self.own_ms(), self._steady_ms(), is_alone=is_alone)
+        self._behind: tuple[int, int] | None = None
 
     def _steady_ms(self) -> int:
         return int(self.boottime() * 1000)
@@ -83,7 +84,12 @@ class ClusterClock:
         cluster's time is in doubt.
         """
         now_ms = min(self.now_ms(), self.own_ms())
-        return now_ms if self._correction.is_confirmed and not self.held_ms() else 0
+        return 0 if self.is_in_doubt() else now_ms
+
+    def is_in_doubt(self) -> bool:
+        """Whether no majority has confirmed the time, or it has just jumped ahead."""
+        self.now_ms()  # notices a jump
+        return not self._correction.is_confirmed or self.held_ms() > 0
 
     def held_ms(self) -> int:
         """Return for how long a jump of the cluster's time still holds deletions up."""
@@ -91,7 +97,19 @@ class ClusterClock:
 
     def report(self) -> ClockReport:
         """Return what a heartbeat says of this clock."""
-        return self._correction.report(self.own_ms(), self._steady_ms())
+        report = self._correction.report(self.own_ms(), self._steady_ms())
+        if report.correction_ms > 0:
+            first, last = self._behind or (report.own_ms, report.own_ms)
+            self._behind = min(first, report.own_ms), max(last, report.own_ms)
+        return report
+
+    def take_behind(self) -> range | None:
+        """Return what the machine's clock has shown while it was behind, since the last call. Files that were
+        written then seem older than they are.
+        """
+        behind, self._behind = self._behind, None
+        self.report()
+        return None if behind is None else range(behind[0] - SKEW_MS_MAX, behind[1] + SKEW_MS_MAX)
 
     def told(self, time: ClusterTime | None) -> None:
         """Take the time from the controller's answer, as `Correction.told`."""

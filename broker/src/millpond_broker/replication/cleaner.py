@@ -27,7 +27,7 @@ from millpond_broker.storage.files import DISK_FULL, Files
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.replacing import remove_outputs
 from millpond_broker.storage.scan import LogDamaged
-from millpond_broker.system import Blocking, Clock
+from millpond_broker.system import Blocking, ClusterClock
 
 _log: Final = logging.getLogger(__name__)
 
@@ -89,7 +89,7 @@ class Cleaner:
         cleaning: Cleaning,
         *,
         disk: Blocking,
-        clock: Clock,
+        clock: ClusterClock,
         name: str,
         log_failed: Callable[[Partition], None],
     ) -> None:
@@ -119,7 +119,8 @@ class Cleaner:
                 look_at = now + LOOK_SECONDS
                 due += filter(_is_compacted, partitions())
             for partition in due:
-                if partition not in self._retry_at:
+                # Lags and the life of tombstones go by the time of day (rule 45).
+                if partition not in self._retry_at and not self._clock.is_in_doubt():
                     await self._clean_if_due(partition)
 
     async def _clean_if_due(self, partition: Partition) -> None:

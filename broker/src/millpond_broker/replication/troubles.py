@@ -79,13 +79,16 @@ class Troubles:
             self._seen = seen
             self._update()
 
-    def look_at_clock(self, clock: ClusterClock) -> None:
+    def look_at_clock(self, clock: ClusterClock, *, is_serving: bool) -> None:
         """Check whether this machine's clock disagrees with the others, or has jumped (rule 45)."""
         report = clock.report()
         if report.is_off:
             by = timedelta(seconds=round(abs(report.correction_ms) / 1000))
             where = "ahead of" if report.correction_ms < 0 else "behind"
             self.report(TroubleKind.CLOCK, reason=f"it is {by} {where} the other brokers")
+        elif not report.is_confirmed and is_serving:
+            reason = "no majority of the brokers has confirmed it, so no records are deleted for their age"
+            self.report(TroubleKind.CLOCK, reason=reason)
         elif clock.held_ms():
             reason = "it has jumped ahead; no records are deleted for their age in the hour after that"
             self.report(TroubleKind.CLOCK, reason=reason)

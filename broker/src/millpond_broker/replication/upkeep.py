@@ -14,7 +14,7 @@ from millpond_broker.observe.logs import event
 from millpond_broker.replication.log_tasks import LogWork
 from millpond_broker.replication.partition import Key, Partition, State
 from millpond_broker.storage.log import Log
-from millpond_broker.system import Clock
+from millpond_broker.system import ClusterClock
 
 _log: Final = logging.getLogger(__name__)
 
@@ -35,7 +35,7 @@ class Upkeep:
         self,
         held: Mapping[Key, Partition],
         work: LogWork,
-        clock: Clock,
+        clock: ClusterClock,
         *,
         corrupt: Callable[[Partition], bool],
         log_failed: Callable[[Partition], None],
@@ -53,8 +53,11 @@ class Upkeep:
     async def run(self, is_needed: IsNeeded) -> None:
         """Do one round, with turns for other tasks in between."""
         checkpoints_until = self._clock.monotonic() + CHECKPOINTS_SECONDS_MAX
+        behind = self._clock.take_behind()
         for partition in list(self._held.values()):
             if partition.log is not None and partition.state in (State.LEADING, State.FOLLOWING):
+                if behind is not None:
+                    self._redate(partition, partition.log, behind)
                 partition.log.note_high_watermark(partition.high_watermark)
                 if self._clock.monotonic() < checkpoints_until:
                     self._checkpoint(partition, partition.log)
@@ -69,6 +72,13 @@ class Upkeep:
                     self._place_again(partition.key)
             await asyncio.sleep(0)
         await self._work.note_ends(self._held.values())
+
+    def _redate(self, partition: Partition, log: Log, behind: range) -> None:
+        """Retention goes by the times of files, which the machine's clock sets (rules 35 and 45)."""
+        try:
+            log.redate(behind, self._clock.now_ms())
+        except OSError as error:
+            event(_log, logging.WARNING, "not_redated", log=str(partition.name), error=str(error))
 
     def _retain(self, partition: Partition, is_needed: IsNeeded) -> None:
         if partition.log is not None and partition.log.corruption is not None:

@@ -384,7 +384,9 @@ class Broker:
         while True:
             self._files.look(self.options.data_dir)
             self.troubles.look(partitions, partitions.syncer, self._files)
-            self.troubles.look_at_clock(self._clock)
+            self.troubles.look_at_clock(
+                self._clock, is_serving=self.phase is Phase.RUNNING and self.is_in_touch()
+            )
             await asyncio.sleep(LOOK_SECONDS)
 
     async def _drain(self) -> None:

@@ -392,6 +392,12 @@ class Log(LogCleaning):
             if error.errno not in DISK_FULL:
                 raise
 
+    def redate(self, wrong_ms: range, now_ms: int) -> None:
+        """Let segments whose files were written at these times count as written now. Raises OSError."""
+        for segment in self._segments.as_list():
+            if self._files.written_ms(segment.path) in wrong_ms:
+                self._files.set_written_ms(segment.path, now_ms)
+
     def retain(self, now_ms: int, below: int, is_needed: IsNeeded = nothing_needed) -> None:
         """Apply the retention below offset `below`, the high watermark (rule 35). Raises as `trim`."""
         options = self.options

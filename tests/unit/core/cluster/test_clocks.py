@@ -27,7 +27,7 @@ NOW, WEEK = 1_800_000_000_000, 7 * 86_400_000
     ],
 )
 def test_the_time_is_that_of_a_majority_or_the_last_confirmed_or_the_earliest(reports, voters, expected):
-    assert cluster_time(reports, voters) == expected
+    assert cluster_time(reports, voters)[:2] == expected
 
 
 def test_a_jump_has_no_effect_before_the_controller_has_answered():

@@ -32,6 +32,8 @@ class ClockReport(NamedTuple):
     """Whether a majority has confirmed the corrected time since the broker started."""
     is_off: bool = False
     """Whether the machine's clock has disagreed for a while, so that the broker should not lead."""
+    held_ms: int = 0
+    """For how long a jump of the cluster's time still holds its deletions up."""
 
     @property
     def used_ms(self) -> int:
@@ -39,7 +41,7 @@ class ClockReport(NamedTuple):
         return self.own_ms + self.correction_ms
 
     def later(self, by_ms: int) -> ClockReport:
-        """The report as it would be after that time."""
+        """The report with its clocks as they would be after that time."""
         return self._replace(own_ms=self.own_ms + by_ms)
 
 
@@ -48,20 +50,24 @@ class ClusterTime(NamedTuple):
 
     now_ms: int
     is_confirmed: bool
+    held_ms: int = 0
+    """The longest hold that a broker has reported, for brokers that have started since the jump."""
 
 
-def cluster_time(reports: Collection[ClockReport], voters: int) -> ClusterTime:
-    """Return the time by the reports of the live brokers, all of the same instant.
+def cluster_time(reports: Collection[ClockReport], expected: int) -> ClusterTime:
+    """Return the time by the reports of the live brokers, all of the same instant. `expected` is the number
+    of brokers that should be running.
 
     Without a majority of clocks, the time that an earlier majority confirmed goes on. If no broker knows such
-    a time, the earliest clock counts, because it makes nothing expire or come due too soon.
+    a time, the earliest clock counts, because nothing that is stored expires or comes due too soon by it.
     """
     clocks = sorted(report.own_ms for report in reports)
+    held_ms = max(report.held_ms for report in reports)
     median = clocks[(len(clocks) - 1) // 2]
-    if 2 * sum(agree(clock, median) for clock in clocks) > max(len(clocks), voters):
-        return ClusterTime(median, is_confirmed=True)
+    if 2 * sum(agree(clock, median) for clock in clocks) > max(len(clocks), expected):
+        return ClusterTime(median, is_confirmed=True, held_ms=held_ms)
     confirmed = [report.used_ms for report in reports if report.is_confirmed]
-    return ClusterTime(min(confirmed or clocks), is_confirmed=bool(confirmed))
+    return ClusterTime(min(confirmed or clocks), is_confirmed=bool(confirmed), held_ms=held_ms)
 
 
 def agree(one_ms: int, other_ms: int) -> bool:
@@ -111,6 +117,8 @@ class Correction:
             self._move(0, steady_ms)
         elif not self.ms or abs(wanted_ms - self.ms) > skew_ms_max:
             self._move(wanted_ms, steady_ms)
+        if not self.is_confirmed:
+            self._held_until_ms = steady_ms + time.held_ms
         self.is_confirmed = time.is_confirmed
 
     def _move(self, correction_ms: int, steady_ms: int) -> None:
@@ -123,8 +131,8 @@ class Correction:
     def report(self, own_ms: int, steady_ms: int) -> ClockReport:
         """Return what the next heartbeat says."""
         self.read(own_ms, steady_ms)
-        is_off = steady_ms - self._needless_at_ms >= OFF_AFTER_MS
-        return ClockReport(own_ms, self.ms, self.is_confirmed, is_off)
+        is_off = self.is_confirmed and steady_ms - self._needless_at_ms >= OFF_AFTER_MS
+        return ClockReport(own_ms, self.ms, self.is_confirmed, is_off, self.held_ms(steady_ms))
 
     def held_ms(self, steady_ms: int) -> int:
         """Return for how long a jump still holds deletions up."""

@@ -19,6 +19,7 @@ from dataclasses import dataclass, replace
 from millpond_broker.core.cluster.clocks import ClockReport, ClusterTime, cluster_time
 from millpond_broker.core.metadata.commands import CLOCKS_LEVEL
 from millpond_broker.core.metadata.image import BrokerImage, BrokerState, MetadataImage
+from millpond_broker.core.metadata.replicas import members
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -93,7 +94,10 @@ def time_of(live: Mapping[int, Session], image: MetadataImage, now_ms: int) -> C
     reports = [session.clock.later(now_ms) for session in live.values() if session.clock is not None]
     if not reports or image.feature_level < CLOCKS_LEVEL:
         return None
-    return cluster_time(reports, len(image.voters))
+    expected = image.brokers.keys() | image.voters.keys()
+    if len(reports) < len(expected):  # it takes a look at every partition to find those that have left
+        expected = {*members(image), *image.voters}
+    return cluster_time(reports, len(expected))
 
 
 @dataclass(frozen=True, slots=True)

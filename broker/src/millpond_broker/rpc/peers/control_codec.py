@@ -198,7 +198,7 @@ def _to_beat(m: pb.ControlBeat) -> HeartbeatRequest:
         applied_index=m.applied_index,
         feature_level=m.feature_level,
         loop_lag_ms=m.loop_lag_ms,
-        clock=ClockReport(c.own_ms, c.correction_ms, c.is_confirmed, c.is_off)
+        clock=ClockReport(c.own_ms, c.correction_ms, c.is_confirmed, c.is_off, c.held_ms)
         if m.HasField("clock")
         else None,
     )
@@ -225,7 +225,7 @@ def _to_beaten(m: pb.ControlBeaten) -> HeartbeatReply:
         _leader(m),
         m.everywhere,
         differs=m.differs,
-        time=ClusterTime(m.time.now_ms, m.time.is_confirmed) if m.HasField("time") else None,
+        time=ClusterTime(m.time.now_ms, m.time.is_confirmed, m.time.held_ms) if m.HasField("time") else None,
     )
 
 

@@ -171,24 +171,28 @@ class ControlBeat(_message.Message):
     def __init__(self, broker_id: _Optional[int] = ..., broker_epoch: _Optional[int] = ..., applied_index: _Optional[int] = ..., feature_level: _Optional[int] = ..., loop_lag_ms: _Optional[int] = ..., digest: _Optional[bytes] = ..., clock: _Optional[_Union[ControlClock, _Mapping]] = ...) -> None: ...
 
 class ControlClock(_message.Message):
-    __slots__ = ("own_ms", "correction_ms", "is_confirmed", "is_off")
+    __slots__ = ("own_ms", "correction_ms", "is_confirmed", "is_off", "held_ms")
     OWN_MS_FIELD_NUMBER: _ClassVar[int]
     CORRECTION_MS_FIELD_NUMBER: _ClassVar[int]
     IS_CONFIRMED_FIELD_NUMBER: _ClassVar[int]
     IS_OFF_FIELD_NUMBER: _ClassVar[int]
+    HELD_MS_FIELD_NUMBER: _ClassVar[int]
     own_ms: int
     correction_ms: int
     is_confirmed: bool
     is_off: bool
-    def __init__(self, own_ms: _Optional[int] = ..., correction_ms: _Optional[int] = ..., is_confirmed: bool = ..., is_off: bool = ...) -> None: ...
+    held_ms: int
+    def __init__(self, own_ms: _Optional[int] = ..., correction_ms: _Optional[int] = ..., is_confirmed: bool = ..., is_off: bool = ..., held_ms: _Optional[int] = ...) -> None: ...
 
 class ControlTime(_message.Message):
-    __slots__ = ("now_ms", "is_confirmed")
+    __slots__ = ("now_ms", "is_confirmed", "held_ms")
     NOW_MS_FIELD_NUMBER: _ClassVar[int]
     IS_CONFIRMED_FIELD_NUMBER: _ClassVar[int]
+    HELD_MS_FIELD_NUMBER: _ClassVar[int]
     now_ms: int
     is_confirmed: bool
-    def __init__(self, now_ms: _Optional[int] = ..., is_confirmed: bool = ...) -> None: ...
+    held_ms: int
+    def __init__(self, now_ms: _Optional[int] = ..., is_confirmed: bool = ..., held_ms: _Optional[int] = ...) -> None: ...
 
 class ControlBeaten(_message.Message):
     __slots__ = ("heard", "controller_epoch", "version", "leader", "everywhere", "differs", "time")
