@@ -267,19 +267,18 @@ async def test_a_damaged_batch_that_a_leader_finds_when_it_is_read_moves_the_lea
         assert first.log().corruption is None
 
 
-async def test_a_full_disk_of_a_follower_is_waited_for_and_heals() -> None:
+async def test_a_follower_with_a_full_disk_holds_nothing_up_and_catches_up_later() -> None:
     """Rule 40."""
     async with brokers() as cluster:
         await cluster.create()
         await cluster.send(b"before")
         node = follower_of(cluster)
         node.files.capacity_bytes = node.used_bytes() + 100
-        sending = asyncio.ensure_future(cluster.send(b"x" * 5000))
-        await cluster.until(lambda: cluster.leader().log().log_end == 2)
-        assert not sending.done()
+        assert await cluster.send(b"x" * 5000) == 1
+        assert node.broker_id not in cluster.state().isr
         node.files.capacity_bytes = None
-        assert await sending == 1
         await cluster.settled()
+        assert node.log().log_end == 2
 
 
 async def test_flush_interval_counts_what_was_appended() -> None:
