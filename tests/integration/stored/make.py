@@ -19,7 +19,15 @@ from typing import Final
 
 HERE: Final = Path(__file__).parent
 ROOT: Final = HERE.parents[2]
-VERSIONS: Final = {2: "aca6f84", 3: "6069f6b", 4: "00574bf", 5: "c325af8", 6: "2aa1131", 7: "6532a6b3"}
+VERSIONS: Final = {
+    2: "aca6f84",
+    3: "6069f6b",
+    4: "00574bf",
+    5: "c325af8",
+    6: "2aa1131",
+    7: "6532a6b3",
+    8: "2c31163e",
+}
 """A commit with each feature level: the last one, where there is a later level."""
 KINDS: Final = ("broker", "queue")
 """Those that there is one of for each version. There is one `up`, of the first."""
