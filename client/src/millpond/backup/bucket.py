@@ -16,6 +16,7 @@ from contextlib import asynccontextmanager, suppress
 from typing import Any, Final, TypeVar
 from urllib.parse import urlsplit
 
+from millpond._core.durations import Duration, in_seconds
 from millpond.backup.bucket_lock import BucketLock
 from millpond.wire.errors import InvalidConfig
 
@@ -83,7 +84,7 @@ class ObjectStore:
     for what the store refuses, or when it has been away for `timeout` seconds.
     """
 
-    def __init__(self, url: str, *, timeout: float = AWAY_SECONDS) -> None:
+    def __init__(self, url: str, *, timeout: Duration = AWAY_SECONDS) -> None:
         check_settings(url, os.environ)
         try:
             import obstore  # noqa: PLC0415 - in an extra
@@ -94,7 +95,7 @@ class ObjectStore:
             ) from None
         self.where = url
         self._api: Any = obstore
-        self._timeout = timeout
+        self._timeout = in_seconds(timeout)
         self._is_away = False
         self._lock = BucketLock(self)
         try:

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final, Protocol, runtime_checkable
 from urllib.parse import unquote
 
+from millpond._core.durations import Duration
 from millpond.backup.bucket import AWAY_SECONDS, ObjectStore
 from millpond.backup.bucket_lock import LOCK
 from millpond.wire.errors import DirectoryInUse, InvalidConfig, NotADataDirectory
@@ -72,7 +73,7 @@ async def sizes_in(store: Store, folder: str) -> dict[str, int | None]:
 
 @asynccontextmanager
 async def opened(
-    where: str, *, is_new: bool = False, is_dry: bool = False, timeout: float = AWAY_SECONDS
+    where: str, *, is_new: bool = False, is_dry: bool = False, timeout: Duration = AWAY_SECONDS
 ) -> AsyncIterator[Store]:
     """Open the backups at a path or URL. With `is_new`, to add one: other backups are locked out, and the
     directory is made if it is missing, unless `is_dry` says that nothing will be written. An object store
