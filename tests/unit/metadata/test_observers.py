@@ -293,7 +293,9 @@ def test_a_crash_before_a_new_voter_is_recorded_has_no_effect() -> None:
         log = await cluster.open(4)
         assert log.image.version == cluster.voters.logs[1].image.version
         assert isinstance(await log.make_ready(), Ready)
-        assert read_cluster_record(cluster.files[4], DATA) == ClusterRecord(CLUSTER_ID, DirectoryRole.VOTER)
+        assert read_cluster_record(cluster.files[4], DATA) == ClusterRecord(
+            CLUSTER_ID, DirectoryRole.VOTER, added_as=4
+        )
 
     play(story)
 
@@ -316,7 +318,9 @@ def test_a_new_voter_prepares_its_log_and_observes_until_it_has_caught_up() -> N
         answer = await log.make_ready()
         assert answer == Ready(directory_of(4), (1, 2, 3))
         assert is_formatted(cluster.files[4], DATA)
-        assert read_cluster_record(cluster.files[4], DATA) == ClusterRecord(CLUSTER_ID, DirectoryRole.VOTER)
+        assert read_cluster_record(cluster.files[4], DATA) == ClusterRecord(
+            CLUSTER_ID, DirectoryRole.VOTER, added_as=4
+        )
         assert await log.make_ready() == answer, "asking twice is asking once"
         added = decide(cluster, AddVoter(Voter(4, directory_of(4), address_of(4))))
         await until(lambda: log.image.version == added, 0.1)

@@ -108,6 +108,9 @@ class Node:
 
     # PeerStreams, as far as they are used
 
+    def allowance(self, broker_id: int) -> float:
+        return 0.0
+
     async def open(self, broker_id: int, address: str, purpose: Purpose, seconds: float) -> PeerStream:
         other = self.cluster.nodes[broker_id]
         if other.task is None or {self.broker_id, broker_id} & self.cluster.cut:
