@@ -122,7 +122,8 @@ class RawClient:
     async def create_topic(self, name: str, partitions: int = 1, **config: str) -> bytes:
         """A topic's id."""
         request = admin_pb2.CreateTopicRequest(name=name, partitions=partitions, config=config)
-        response = await self.call("AdminService", "CreateTopic", request)
+        # A thousand partitions take seconds of processor time.
+        response = await self.call("AdminService", "CreateTopic", request, timeout=60.0)
         return bytes(response.topic.topic_id)
 
     async def send(

@@ -62,18 +62,19 @@ async def test_a_new_token_is_known_to_every_broker_and_a_revoked_one_to_none(cl
 
 async def test_a_change_of_rights_counts_everywhere_when_the_call_returns(cluster: LocalCluster) -> None:
     async with cluster.client() as admin:
-        token = await admin.admin.create_token("wanderer")
-        links = [
-            Link(address, "tests", lambda: None, None, f"Bearer {token}")
-            for address in cluster.bootstrap.split(",")
-        ]
         for number in range(5):
-            await admin.admin.add_members(f"tenant:t{number}", "wanderer")
-            told = [(await link.call(METADATA, "Describe", NOTHING, 10)).tenant for link in links]
-            assert told == [f"t{number}"] * len(links)
-            await admin.admin.remove_members(f"tenant:t{number}", "wanderer")
-        for link in links:
-            await link.close()
+            token = await admin.admin.create_token(f"member{number}")
+            links = [
+                Link(address, "tests", lambda: None, None, f"Bearer {token}")
+                for address in cluster.bootstrap.split(",")
+            ]
+            for tenant in ("", f"t{number}"):
+                if tenant:
+                    await admin.admin.add_members(f"tenant:{tenant}", f"member{number}")
+                told = [(await link.call(METADATA, "Describe", NOTHING, 10)).tenant for link in links]
+                assert told == [tenant] * len(links)
+            for link in links:
+                await link.close()
 
 
 async def test_groups_workers_and_fail_over_go_on_with_a_token(cluster: LocalCluster) -> None:
