@@ -70,6 +70,18 @@ class ServedCopy:
     """What else may be missing: the topic, or nothing if it concerns all of them, and a sentence."""
 
 
+@contextmanager
+def _quiet() -> Iterator[None]:
+    """Silence the broker's log meanwhile: its events are about the copy, and would mislead."""
+    logger = logging.getLogger(__package__)
+    level = logger.level
+    logger.setLevel(logging.CRITICAL)
+    try:
+        yield
+    finally:
+        logger.setLevel(level)
+
+
 @asynccontextmanager
 async def served_copy(
     path: Path, say: Callable[[str], None], seconds_max: float
@@ -81,13 +93,13 @@ async def served_copy(
     and what keeps a broker from starting.
     """
     raise_descriptor_limit()
-    logging.getLogger(__package__).setLevel(logging.CRITICAL)  # its events are about the copy, and mislead
     if not is_formatted(OsFiles(), path):
         reason = "it has no metadata: only the directory of a single broker or of a voter can be read"
         raise NotADataDirectory(path=str(path), reason=reason)
     if _holds_temporary_files(path):
         raise InvalidRequest(reason="TMPDIR cannot be inside the data directory")
     with (
+        _quiet(),
         tempfile.TemporaryDirectory(prefix="millpond-backup-") as home,
         closing(DiskThread("copy")) as disk,
     ):
