@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import gc
 import time
 import uuid
 from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
@@ -13,6 +16,25 @@ from tests.integration.gateway.conftest import running
 from tests.integration.kafka.raw import RawClient
 
 WAIT_S = 30.0
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _no_client_is_left() -> Iterator[None]:
+    """A client of librdkafka ends when it is collected, and a caught error keeps it in a cycle. Until then it
+    reconnects to a gateway that is gone, and writes that to the standard error of later tests.
+    """
+    yield
+    gc.collect()
+    until = time.monotonic() + WAIT_S
+    while left := [name for name in _thread_names() if name.startswith("rdk:")]:
+        assert time.monotonic() < until, f"a client of librdkafka still runs: {left}"
+        time.sleep(0.05)
+
+
+def _thread_names() -> Iterator[str]:
+    for name in Path("/proc/self/task").glob("*/comm"):
+        with suppress(OSError):  # the thread has ended
+            yield name.read_text()
 
 
 @pytest.fixture(scope="session")

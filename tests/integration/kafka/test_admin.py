@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -19,8 +20,9 @@ from millpond.testing import LocalCluster
 
 
 @pytest.fixture(scope="module")
-def admin(gateways: tuple[str, str]) -> AdminClient:
-    return AdminClient({"bootstrap.servers": ",".join(gateways)})
+def admin(gateways: tuple[str, str]) -> Iterator[AdminClient]:
+    with AdminClient({"bootstrap.servers": ",".join(gateways)}) as client:
+        yield client
 
 
 def code(future: Any) -> str:
