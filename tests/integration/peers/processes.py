@@ -28,6 +28,7 @@ class VoterProcess:
             cwd=ROOT,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
+            process_group=0,  # in ours, it gets SIGHUP if it is paused while the shell that started us ends
         )
         self._lines: queue.SimpleQueue[dict[str, Any]] = queue.SimpleQueue()
         self._reader = threading.Thread(target=self._read)

@@ -31,6 +31,7 @@ def process(broker_id: int, opens: str = "") -> Iterator[tuple[subprocess.Popen[
         cwd=ROOT,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
+        process_group=0,  # as in VoterProcess, for it is paused
         text=True,
     ) as running:
         assert running.stdout is not None
