@@ -22,6 +22,9 @@ CHECKPOINTS_SECONDS_MAX: Final = 0.01
 """The time that each round may spend on checkpoints of high watermarks. Each takes two syncs, and their
 timing does not matter."""
 
+TURN_SECONDS: Final = 0.001
+"""How long a round runs before other tasks get a turn. A turn costs more than an idle partition's upkeep."""
+
 IsNeeded = Callable[[Partition, int, bool], bool]
 """Whether a queue still needs a partition's records before an offset (rule Q12)."""
 
@@ -54,6 +57,7 @@ class Upkeep:
         """Do one round, with turns for other tasks in between."""
         checkpoints_until = self._clock.monotonic() + CHECKPOINTS_SECONDS_MAX
         behind = self._clock.take_behind()
+        turn_until = 0.0
         for partition in list(self._held.values()):
             if partition.log is not None and partition.state in (State.LEADING, State.FOLLOWING):
                 if behind is not None:
@@ -70,7 +74,9 @@ class Upkeep:
                     self._log_failed(partition)
                 elif partition.state is State.OFFLINE:
                     self._place_again(partition.key)
-            await asyncio.sleep(0)
+            if self._clock.monotonic() >= turn_until:
+                await asyncio.sleep(0)
+                turn_until = self._clock.monotonic() + TURN_SECONDS
         await self._work.note_ends(self._held.values())
 
     def _redate(self, partition: Partition, log: Log, behind: range) -> None:
