@@ -79,6 +79,7 @@ class Following:
         self._again: asyncio.TimerHandle | None = None
         self._again_seconds = AGAIN_SECONDS_MIN
         self._is_withdrawn = False
+        self._write_error = ""
         # The high watermark that readers were last woken for.
         self._shown = machine.high_watermark
         self.settled_below = 0
@@ -169,7 +170,7 @@ class Following:
         except (StorageFull, StorageFailed, CorruptBatch, UnsupportedFormat) as error:
             self._failed(log, error)
             return
-        self._again_seconds = AGAIN_SECONDS_MIN
+        self._again_seconds, self._write_error = AGAIN_SECONDS_MIN, ""
         self._host.request_sync(self._partition)
         self._do(self._machine.appended(log.position()))
 
@@ -281,7 +282,7 @@ class Following:
         if send is None:
             return
         if turn.state is not None:
-            send(Stated(topic_id, number, turn.state))
+            send(Stated(topic_id, number, replace(turn.state, write_error=self._write_error)))
         if turn.acknowledge is not None:
             send(Acknowledged(topic_id, number, turn.acknowledge))
 
@@ -300,6 +301,7 @@ class Following:
             self._host.request_sync(self._partition)  # this also schedules the repair of failed logs
         else:
             if isinstance(error, StorageFull | StorageFailed):
+                self._write_error = "no space left" if isinstance(error, StorageFull) else error.reason
                 self._host.cannot_write(self._partition)
             self._interrupt()
 

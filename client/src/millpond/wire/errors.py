@@ -169,8 +169,12 @@ class NotEnoughReplicas(
     partition: int
     in_sync: int
     needed: int
+    reason: str = ""
     outcome: Outcome = Outcome.NOT_WRITTEN
     message = "{topic}-{partition} has {in_sync} replicas in sync and needs {needed}"
+
+    def __str__(self) -> str:
+        return super().__str__() + (f" ({self.reason})" if self.reason else "")
 
 
 class NotEnoughReplicasAfterAppend(

@@ -69,6 +69,9 @@ class Follower:
     is_joining: bool = False
     # If its log ends before this offset, it may have records whose tombstones are gone from here (rule 43).
     whole_from: int = 0
+    # Why it could not write, according to its latest statement. That holds until `end` passes `stuck_at`.
+    write_error: str = ""
+    stuck_at: int = 0
 
     def close(self) -> None:
         """End the session. Later messages of it are ignored."""
@@ -124,6 +127,11 @@ class Followers:
         """Every replica has everything below this offset, whether it is in sync or not."""
         return min((follower.end for follower in self), default=self._ends.high_watermark)
 
+    def write_errors(self) -> str:
+        """Name the followers that cannot write, and why."""
+        stuck = [each for each in self if each.write_error and each.end <= each.stuck_at]
+        return "; ".join(f"broker {each.broker_id} cannot write: {each.write_error}" for each in stuck)
+
     def settle(self, settled_below: int) -> None:
         """Compaction may remove tombstones below this offset from now on. Every replica has them."""
         self._ends.settled_below = max(self._ends.settled_below, settled_below)
@@ -144,6 +152,7 @@ class Followers:
             follower.close()
             follower.broker_epoch, follower.session = statement.broker_epoch, statement.session
             follower.stated_in = statement.stated_in
+            follower.write_error, follower.stuck_at = statement.write_error, statement.fetch_offset
             if isinstance(answer, Serving):
                 self._open(follower, statement)
         return answer

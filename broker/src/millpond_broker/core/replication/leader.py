@@ -157,10 +157,10 @@ class Leader(Generic[W]):
         if self.in_sync.is_asking:
             return False
         isr, log_end = self.in_sync.committed.isr, self._ends.log_end
-        return not any(
-            follower.is_joining or (follower.broker_id in isr and follower.end < log_end)
-            for follower in self._followers
-        )
+        for follower in self._followers:  # not `any`, which costs twice as much, for each partition and tick
+            if follower.is_joining or (follower.end < log_end and follower.broker_id in isr):
+                return False
+        return True
 
     # --- producers ------------------------------------------------------------------------------------
 
@@ -180,6 +180,7 @@ class Leader(Generic[W]):
                 partition=self.reign.partition,
                 in_sync=in_sync,
                 needed=committed.min_insync,
+                reason=self._followers.write_errors(),
             )
 
     def wait(self, next_offset: int, acks: Acks, token: W) -> bool:

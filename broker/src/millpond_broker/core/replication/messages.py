@@ -42,6 +42,8 @@ class Statement:
     deleted, or that it was new (rule 15)."""
     log_start: int = 0
     """The durable start of its log (rule 7)."""
+    write_error: str = ""
+    """Why its last write was refused, if none has succeeded since. The leader passes that on to producers."""
 
 
 # --- messages of the leader, with the leader epoch and the session of the statement -----------------------

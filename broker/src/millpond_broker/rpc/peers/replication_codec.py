@@ -66,6 +66,7 @@ def _stated(m: Stated) -> pb.ReplicaStatement:
         last_epoch=s.last_epoch,
         durable_end=s.durable_end,
         stated_in=s.stated_in,
+        write_error=s.write_error,
         log_start=s.log_start,
     )
 
@@ -80,6 +81,7 @@ def _to_stated(m: pb.ReplicaStatement) -> Stated:
         last_epoch=m.last_epoch if m.HasField("last_epoch") else None,
         durable_end=m.durable_end,
         stated_in=m.stated_in,
+        write_error=m.write_error,
         log_start=m.log_start,
     )
     return Stated(_topic_id(m.session.topic_id), m.session.partition, statement)

@@ -52,7 +52,7 @@ class ReplicaSession(_message.Message):
     def __init__(self, topic_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., leader_epoch: _Optional[int] = ..., session: _Optional[int] = ...) -> None: ...
 
 class ReplicaStatement(_message.Message):
-    __slots__ = ("session", "follower", "broker_epoch", "fetch_offset", "last_epoch", "durable_end", "stated_in", "log_start")
+    __slots__ = ("session", "follower", "broker_epoch", "fetch_offset", "last_epoch", "durable_end", "stated_in", "log_start", "write_error")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     FOLLOWER_FIELD_NUMBER: _ClassVar[int]
     BROKER_EPOCH_FIELD_NUMBER: _ClassVar[int]
@@ -61,6 +61,7 @@ class ReplicaStatement(_message.Message):
     DURABLE_END_FIELD_NUMBER: _ClassVar[int]
     STATED_IN_FIELD_NUMBER: _ClassVar[int]
     LOG_START_FIELD_NUMBER: _ClassVar[int]
+    WRITE_ERROR_FIELD_NUMBER: _ClassVar[int]
     session: ReplicaSession
     follower: int
     broker_epoch: int
@@ -69,7 +70,8 @@ class ReplicaStatement(_message.Message):
     durable_end: int
     stated_in: int
     log_start: int
-    def __init__(self, session: _Optional[_Union[ReplicaSession, _Mapping]] = ..., follower: _Optional[int] = ..., broker_epoch: _Optional[int] = ..., fetch_offset: _Optional[int] = ..., last_epoch: _Optional[int] = ..., durable_end: _Optional[int] = ..., stated_in: _Optional[int] = ..., log_start: _Optional[int] = ...) -> None: ...
+    write_error: str
+    def __init__(self, session: _Optional[_Union[ReplicaSession, _Mapping]] = ..., follower: _Optional[int] = ..., broker_epoch: _Optional[int] = ..., fetch_offset: _Optional[int] = ..., last_epoch: _Optional[int] = ..., durable_end: _Optional[int] = ..., stated_in: _Optional[int] = ..., log_start: _Optional[int] = ..., write_error: _Optional[str] = ...) -> None: ...
 
 class ReplicaAcknowledgement(_message.Message):
     __slots__ = ("session", "log_end", "durable_end", "log_start", "leaves")
