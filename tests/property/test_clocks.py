@@ -89,6 +89,45 @@ def test_after_a_power_cut_two_brokers_that_disagree_delete_nothing():
     play(story)
 
 
+@pytest.mark.parametrize("wrong", [1, 2])
+def test_after_a_power_cut_a_clock_that_is_behind_the_stored_time_does_not_count(wrong):
+    async def story(world, client):
+        await fill(client)
+        await asyncio.sleep(5)
+        for host in world.hosts.values():
+            host.kill(power=True)
+        world.hosts[wrong].clock.wrong_ms = -8 * DAY_MS
+        world.hosts[1].start()
+        world.hosts[2].start()
+        await asyncio.sleep(25)
+        async with client.producer() as producer:
+            await producer.send("orders", b"today", timestamp=world.hosts[3].clock.now_ms())
+            await producer.schedule("orders", b"tomorrow", delay=timedelta(days=1))
+        world.hosts[3].start()
+        await asyncio.sleep(20)
+        assert await count(client) == 31
+
+    play(story)
+
+
+def test_the_stored_time_follows_a_jump_only_after_the_hold_and_comes_back_with_the_clocks(monkeypatch):
+    monkeypatch.setattr(clocks, "JUMP_HOLD_MS", 20_000)
+
+    async def story(world, _client):
+        await until(lambda: world.image.agreed_at_ms)
+        before_ms = world.image.agreed_at_ms
+        for host in world.hosts.values():
+            host.clock.wrong_ms = 8 * DAY_MS
+        await asyncio.sleep(15)
+        assert world.image.agreed_at_ms == before_ms
+        await until(lambda: world.image.agreed_at_ms > before_ms + DAY_MS)
+        for host in world.hosts.values():
+            host.clock.wrong_ms = 0
+        await until(lambda: world.image.agreed_at_ms < before_ms + DAY_MS)
+
+    play(story)
+
+
 def test_when_all_clocks_jump_retention_waits_and_then_goes_by_the_new_time(monkeypatch):
     monkeypatch.setattr(clocks, "JUMP_HOLD_MS", 40_000)
 

@@ -47,6 +47,7 @@ from millpond_broker.core.metadata.commands import (
     RegisterBroker,
     RemoveVoter,
     RevokeToken,
+    SetAgreedTime,
     SetLeaving,
     SetQueue,
     SetQueueDefaults,
@@ -112,6 +113,7 @@ EXAMPLES: list[Command] = [
     ChangeQuota("tenant:acme", (("topics", 10), ("write_rate", 2**63)), ("groups",)),
     SetLeaving((2, 5)),
     ForgetBroker(2, "old", "new", loses_records=True),
+    SetAgreedTime(2**41),
 ]
 FULL: list[Command] = [
     RegisterBroker(

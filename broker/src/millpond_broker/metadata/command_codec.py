@@ -56,6 +56,7 @@ from millpond_broker.core.metadata.commands import (
     RemoveVoter,
     RevokeToken,
     RuleTexts,
+    SetAgreedTime,
     SetLeaving,
     SetQueue,
     SetQueueDefaults,
@@ -384,6 +385,11 @@ ROWS: Final[dict[type, Row]] = {
             loses_records=c.loses_records,
         ),
         lambda m: ForgetBroker(m.broker_id, m.directory_id, m.successor, m.loses_records),
+    ),
+    SetAgreedTime: Row(
+        "set_agreed_time",
+        lambda c: pb.SetAgreedTime(time_ms=c.time_ms),
+        lambda m: SetAgreedTime(m.time_ms),
     ),
     AlterPartitions: Row(
         "alter_partitions",

@@ -8,6 +8,7 @@ depends on the time of day uses the cluster's time without knowing of this modul
 from __future__ import annotations
 
 from collections.abc import Collection
+from statistics import median_low
 from typing import Final, NamedTuple
 
 SKEW_MS_MAX: Final = 60_000
@@ -19,6 +20,9 @@ clock, and to correct it."""
 OFF_AFTER_MS: Final = 2000
 """How long a clock must disagree before that counts as a fault. If all clocks jump together, each disagrees
 until the controller has heard the others."""
+FLOOR_STEP_MS: Final = 600_000
+"""How far the agreed time moves before it is stored again. Each step is a write to the metadata, and a clock
+that is behind by less may pass for right after a restart."""
 
 
 class ClockReport(NamedTuple):
@@ -54,20 +58,41 @@ class ClusterTime(NamedTuple):
     """The longest hold that a broker has reported, for brokers that have started since the jump."""
 
 
-def cluster_time(reports: Collection[ClockReport], expected: int) -> ClusterTime:
+def cluster_time(reports: Collection[ClockReport], expected: int, floor_ms: int = 0) -> ClusterTime:
     """Return the time by the reports of the live brokers, all of the same instant. `expected` is the number
-    of brokers that should be running.
+    of brokers that should be running, and `floor_ms` the last `agreed_time` that was stored.
 
     Without a majority of clocks, the time that an earlier majority confirmed goes on. If no broker knows such
-    a time, the earliest clock counts, because nothing that is stored expires or comes due too soon by it.
+    a time, the earliest clock counts, because nothing that is stored expires or comes due too soon by it. A
+    clock that is far behind the floor is wrong, though, and if all are, the time goes on from the floor.
     """
-    clocks = sorted(report.own_ms for report in reports)
+    clocks = [report.own_ms for report in reports]
     held_ms = max(report.held_ms for report in reports)
-    median = clocks[(len(clocks) - 1) // 2]
-    if 2 * sum(agree(clock, median) for clock in clocks) > max(len(clocks), expected):
-        return ClusterTime(median, is_confirmed=True, held_ms=held_ms)
-    confirmed = [report.used_ms for report in reports if report.is_confirmed]
-    return ClusterTime(min(confirmed or clocks), is_confirmed=bool(confirmed), held_ms=held_ms)
+    if (majority_ms := _of_majority(clocks, max(len(clocks), expected))) is not None:
+        return ClusterTime(majority_ms, is_confirmed=True, held_ms=held_ms)
+    if confirmed := [report.used_ms for report in reports if report.is_confirmed]:
+        return ClusterTime(min(confirmed), is_confirmed=True, held_ms=held_ms)
+    possible = [clock for clock in clocks if clock >= floor_ms - SKEW_MS_MAX]
+    now_ms = min(possible) if possible else max(floor_ms, *(report.used_ms for report in reports))
+    return ClusterTime(now_ms, is_confirmed=False, held_ms=held_ms)
+
+
+def agreed_time(reports: Collection[ClockReport], expected: int) -> int | None:
+    """Return a time that is safe to store as the floor, or None. Arguments as in `cluster_time`.
+
+    A clock that has jumped is corrected at first and held afterwards, so it has no say until the hold is
+    over. A single clock agrees with nothing.
+    """
+    clocks = [
+        each.own_ms for each in reports if each.is_confirmed and not (each.correction_ms or each.held_ms)
+    ]
+    return _of_majority(clocks, max(len(reports), expected)) if len(clocks) > 1 else None
+
+
+def _of_majority(clocks: Collection[int], brokers: int) -> int | None:
+    """Return the median, if the clocks of most of that many brokers are near it."""
+    median = median_low(clocks)
+    return median if 2 * sum(agree(clock, median) for clock in clocks) > brokers else None
 
 
 def agree(one_ms: int, other_ms: int) -> bool:

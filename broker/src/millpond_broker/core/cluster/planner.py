@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Final, TypeVar
 
 from millpond_broker.core.cluster.clocks import agree
-from millpond_broker.core.cluster.sessions import Session, time_of
+from millpond_broker.core.cluster.sessions import Session, time_of, time_to_store
 from millpond_broker.core.metadata.apply import (
     BrokerImage,
     BrokerState,
@@ -35,6 +35,7 @@ from millpond_broker.core.metadata.commands import (
     PartitionChange,
     PartitionSeen,
     RaiseFeatureLevel,
+    SetAgreedTime,
     StopBroker,
     UnfenceBroker,
 )
@@ -87,10 +88,12 @@ def plan(
     if comings_and_goings := [*_fences(image, live), *unfences, *_stops(image)]:
         return comings_and_goings
     elections, finishes = _next_steps(_PlanInput(image, live, running(image), now_ms, options))
+    time_ms = time_to_store(live, image, now_ms)
     return [
         *_raised(image, live),
         *map(ElectLeaders, _chunks(elections)),
         *map(FinishReassignments, _chunks(finishes)),
+        *([] if time_ms is None else [SetAgreedTime(time_ms)]),
     ]
 
 

@@ -16,7 +16,14 @@ import enum
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 
-from millpond_broker.core.cluster.clocks import ClockReport, ClusterTime, cluster_time
+from millpond_broker.core.cluster.clocks import (
+    FLOOR_STEP_MS,
+    SKEW_MS_MAX,
+    ClockReport,
+    ClusterTime,
+    agreed_time,
+    cluster_time,
+)
 from millpond_broker.core.metadata.commands import CLOCKS_LEVEL
 from millpond_broker.core.metadata.image import BrokerImage, BrokerState, MetadataImage
 from millpond_broker.core.metadata.replicas import members
@@ -91,13 +98,26 @@ class Session:
 
 def time_of(live: Mapping[int, Session], image: MetadataImage, now_ms: int) -> ClusterTime | None:
     """Return the cluster's time at `now_ms`; None while there may be brokers that report no clock."""
-    reports = [session.clock.later(now_ms) for session in live.values() if session.clock is not None]
-    if not reports or image.feature_level < CLOCKS_LEVEL:
+    reports = _clocks(live, image, now_ms)
+    return cluster_time(reports, _expected(image), image.agreed_at_ms) if reports else None
+
+
+def time_to_store(live: Mapping[int, Session], image: MetadataImage, now_ms: int) -> int | None:
+    """Return the time that most clocks agree on, if the one in the metadata is too far from it."""
+    time_ms = agreed_time(_clocks(live, image, now_ms), _expected(image))
+    if time_ms is None or -SKEW_MS_MAX <= time_ms - image.agreed_at_ms < FLOOR_STEP_MS:
         return None
-    expected = image.brokers.keys() | image.voters.keys()
-    if len(reports) < len(expected):  # it takes a look at every partition to find those that have left
-        expected = {*members(image), *image.voters}
-    return cluster_time(reports, len(expected))
+    return time_ms
+
+
+def _clocks(live: Mapping[int, Session], image: MetadataImage, now_ms: int) -> list[ClockReport]:
+    if image.feature_level < CLOCKS_LEVEL:
+        return []
+    return [session.clock.later(now_ms) for session in live.values() if session.clock is not None]
+
+
+def _expected(image: MetadataImage) -> int:
+    return len(members(image).union(image.voters))
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,6 +23,7 @@ from millpond.wire.errors import (
 from millpond_broker.core.metadata import brokers, credentials, leaving, queues, replicas, rights, topics
 from millpond_broker.core.metadata.commands import (
     ACCESS_LEVEL,
+    CLOCKS_LEVEL,
     FEATURE_LEVEL,
     ID_BYTES,
     LEAVING_LEVEL,
@@ -56,6 +57,7 @@ from millpond_broker.core.metadata.commands import (
     RegisterBroker,
     RemoveVoter,
     RevokeToken,
+    SetAgreedTime,
     SetLeaving,
     SetQueue,
     SetQueueDefaults,
@@ -130,6 +132,7 @@ LEVEL_OF: Final[dict[type, int]] = {
     ChangeQuota: ACCESS_LEVEL,
     SetLeaving: LEAVING_LEVEL,
     ForgetBroker: LEAVING_LEVEL,
+    SetAgreedTime: CLOCKS_LEVEL,
 }
 """The feature level from which a command has an effect, unless that is the first."""
 
@@ -178,6 +181,7 @@ HANDLERS: Final[dict[type, _Handler]] = {
     ChangeQuota: rights.change_quota,
     SetLeaving: leaving.set_leaving,
     ForgetBroker: leaving.forget_broker,
+    SetAgreedTime: brokers.set_agreed_time,
     Undecodable: _undecodable,
 }
 """The effect of each command. A handler raises a MillpondError to refuse a command, without having changed

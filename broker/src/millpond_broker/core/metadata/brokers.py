@@ -23,6 +23,7 @@ from millpond_broker.core.metadata.commands import (
     RaiseFeatureLevel,
     RegisterBroker,
     RemoveVoter,
+    SetAgreedTime,
     StopBroker,
     UnfenceBroker,
 )
@@ -353,3 +354,10 @@ def fenced(partition: PartitionImage, broker_id: int, min_insync: int) -> Partit
         elr=tuple(member for member in partition.replicas if member in eligible),
         partition_epoch=partition.partition_epoch + 1,
     )
+
+
+def set_agreed_time(
+    image: MetadataImage, _index: int, command: SetAgreedTime
+) -> tuple[MetadataImage, Applied]:
+    """Store the time by which a clock that is behind is recognized after a restart (rule 45)."""
+    return replace(image, agreed_at_ms=command.time_ms), Applied()

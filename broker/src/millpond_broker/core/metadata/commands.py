@@ -553,6 +553,15 @@ class ForgetBroker:
 
 
 @dataclass(frozen=True, slots=True)
+class SetAgreedTime:
+    """Stores a time that the clocks of most brokers have shown, in ms UTC (rule 45). It may be earlier than
+    the stored one, if those clocks were set back.
+    """
+
+    time_ms: int
+
+
+@dataclass(frozen=True, slots=True)
 class Undecodable:
     """Represents bytes that this version cannot decode. It is created only by decoding, and refused by all
     voters alike. `reason` depends only on the bytes.
@@ -595,6 +604,7 @@ Command = (
     | ChangeQuota
     | SetLeaving
     | ForgetBroker
+    | SetAgreedTime
 )
 """All commands that can be proposed."""
 

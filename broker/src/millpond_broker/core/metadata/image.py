@@ -235,6 +235,8 @@ class MetadataImage:
     queue_defaults: Mapping[str, QueueSettings] = field(default_factory=lambda: frozen({}))
     """The settings of new queues by pattern, sorted by it: see `core.queues.settings.new_settings`."""
     access: AccessImage = NO_ACCESS
+    agreed_at_ms: int = 0
+    """A recent time that the clocks of most brokers have shown; 0 if none was stored (rule 45)."""
     summary: TopicSummary | None = field(default=None, compare=False, repr=False)
     """Derived from `topics`, so it is in no snapshot and no digest."""
 

@@ -44,8 +44,9 @@ def digest(image: MetadataImage) -> bytes:
 
 def to_snapshot(image: MetadataImage) -> dict[str, Any]:
     """Convert an image to plain values."""
-    # Both are missing from the images of a cluster that never had any, as from those of older versions.
+    # These are missing from the images of a cluster that never had any, as from those of older versions.
     later = _queues("queue_defaults", image.queue_defaults) | access.to_values(image.access)
+    later |= {"agreed_at_ms": image.agreed_at_ms} if image.agreed_at_ms else {}
     return later | {
         "format": FORMAT if _is_replicated(image) else 1,
         "version": image.version,
@@ -88,6 +89,7 @@ def from_snapshot(values: Mapping[str, Any]) -> MetadataImage:
         ),
         queue_defaults=_to_queues(values.get("queue_defaults", {})),
         access=access.from_values(values),
+        agreed_at_ms=values.get("agreed_at_ms", 0),
     )
 
 
