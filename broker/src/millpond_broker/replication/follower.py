@@ -178,7 +178,8 @@ class Following:
         """Return the leader's message without a deletion that this replica does not follow."""
         if not log.log_start < message.log_start <= log.log_end:
             return message
-        return replace(message, log_start=self._partition.followed_start(log, message.log_start))
+        start = self._partition.followed_start(log, message.log_start)
+        return message if start == message.log_start else replace(message, log_start=start)
 
     # --- the log and the metadata ---------------------------------------------------------------------
 
