@@ -201,6 +201,33 @@ async def test_a_transaction_reaches_no_message_of_another_writer(
     assert [each.size_bytes for each in await cluster.admin.admin.list_scheduled("orders")] == [len(b"hers")]
 
 
+async def test_a_transaction_cancels_no_message_that_another_writer_schedules_before_the_commit(
+    cluster: Secured, writers: tuple[millpond.Client, millpond.Client]
+) -> None:
+    alice, bob = writers
+    async with alice.producer() as hers, bob.producer(transactional_id="bob") as his, his.transaction():
+        assert not await his.cancel("orders", "x")
+        await hers.schedule("orders", b"hers", delay=3600, id="x")
+        await his.schedule("orders", b"his", delay=3600, id="y")
+        assert await his.cancel("orders", "y")
+    assert [each.id for each in await cluster.admin.admin.list_scheduled("orders")] == ["x"]
+
+
+async def test_an_id_is_taken_while_the_transaction_that_has_scheduled_it_is_open(
+    cluster: Secured, writers: tuple[millpond.Client, millpond.Client]
+) -> None:
+    """Otherwise the commit would replace the message of another writer."""
+    alice, bob = writers
+    async with alice.producer() as hers, bob.producer(transactional_id="bob") as his:
+        async with his.transaction():
+            await his.schedule("orders", b"his", delay=3600, id="x")
+            with pytest.raises(Forbidden):
+                await hers.schedule("orders", b"hers", delay=3600, id="x")
+        assert [each.size_bytes for each in await cluster.admin.admin.list_scheduled("orders")] == [
+            len(b"his")
+        ]
+
+
 async def test_only_an_administrator_schedules_for_another_owner(
     cluster: Secured, writers: tuple[millpond.Client, millpond.Client]
 ) -> None:

@@ -78,6 +78,8 @@ class ScheduledLog(MachineHost):
         self._record_bytes = self._stored_bytes = 1
         # Whose messages are appended in this step.
         self._producer = ANONYMOUS
+        # The owners of the messages with ids that transactions have staged, by topic id and id.
+        self._claims: dict[Transaction, dict[tuple[bytes, str], str]] = {}
 
     # --- writing --------------------------------------------------------------------------------------
 
@@ -107,13 +109,22 @@ class ScheduledLog(MachineHost):
         now_ms = self._clock.now_ms()
         batch = encode_batch(records, now_ms, producer=producer, codec=Codec.LZ4, is_transactional=True)
         appended = self.partition.produce(bytes(batch.data), Acks.ALL, None)
-        self._note_staged(batch.header._replace(base_offset=appended.base_offset))
+        self._note_staged(batch.header._replace(base_offset=appended.base_offset), records)
         await self.ask(Post())
         return appended.base_offset
 
-    def _note_staged(self, header: BatchHeader) -> None:
-        transaction = Transaction(header.producer_id, header.producer_epoch)
-        self.messages.staged.setdefault(transaction, []).append(header.base_offset)
+    def _note_staged(self, header: BatchHeader, records: Sequence[bytes]) -> None:
+        transaction, staged = Transaction(header.producer_id, header.producer_epoch), self.messages.staged
+        if transaction not in staged:
+            self._claims = {each: self._claims[each] for each in staged} | {transaction: {}}
+        staged.setdefault(transaction, []).append(header.base_offset)
+        messages = (decode_message(data) for data in records if data[0] == MESSAGE)
+        self._claims[transaction] |= {(each.topic_id, each.id): each.owner for each in messages if each.id}
+
+    def claimant(self, topic_id: bytes, message_id: str) -> str:
+        """The owner of a message with this id that a transaction has staged; empty: there is none."""
+        owners = (self._claims[each].get((topic_id, message_id)) for each in self.messages.staged)
+        return next(filter(None, owners), "")
 
     def next_committed(self) -> tuple[Transaction, int, Sequence[bytes]] | None:
         """The next batch to be released, with its offset and records; None: there is none. What was aborted
@@ -234,7 +245,7 @@ class ScheduledLog(MachineHost):
                     machine.load(records)
                     self._count(records, found.batch)
                 elif header.record_count:  # else it is a marker
-                    self._note_staged(header)
+                    self._note_staged(header, _values(found.batch))
                 offset = self._restored_to = header.next_offset
                 await turn.over()
         return self.is_leading

@@ -153,7 +153,9 @@ class ScheduleCoordinator:
         """What a staged batch asks for, as things are now."""
         if isinstance(first := CODEC.decode(records[0]), Cancelling):
             entry = self._find(bytes.fromhex(first.topic_id), first.id)
-            return Remove([], []) if entry is None else self._removal(entry)
+            if entry is None or self._message(entry).owner not in ("", first.owner):
+                return Remove([], [])
+            return self._removal(entry)
         now_ms = self._clock.now_ms()
         messages = [decode_message(data)._replace(number=at) for at, data in enumerate(records, offset)]
         return Schedule([self._declared(each, now_ms) if each.cron else each for each in messages])
@@ -182,7 +184,7 @@ class ScheduleCoordinator:
         due_ms = due_ms_of(entry.when)
         if due_ms <= now_ms + CLOCKS_DIFFER_MS or self._machine.pending.find(*entry[:2]) is None:
             return
-        message = decode_message(self.host.records([entry.offset])[entry.offset])
+        message = self._message(entry)
         try:
             last_ms = message.last_run_ms
             next_ms = next_run(message.cron, message.timezone, max(now_ms, last_ms))
@@ -231,8 +233,10 @@ class ScheduleCoordinator:
     async def _stage_cancellation(self, producer: Producer, named: NewMessage, guard: Guard) -> ScheduledId:
         is_there = self._find(named.topic_id, named.id) is not None
         if await self.host.repeated(producer, 1) is None:
-            self._checked_owner(self._find(named.topic_id, named.id), guard)
-            await self.host.stage(producer, [CODEC.encode(Cancelling(named.topic_id.hex(), named.id))])
+            owner = self._checked_owner(self._find(named.topic_id, named.id), guard) or named.owner
+            if self._metadata.image.feature_level < OWN_RIGHTS_LEVEL:
+                owner = ""
+            await self.host.stage(producer, [CODEC.encode(Cancelling(named.topic_id.hex(), named.id, owner))])
         return ScheduledId(named.id, 0, is_there)
 
     def _ids(self, messages: Sequence[NewMessage], found: Sequence[Stored]) -> list[ScheduledId]:
@@ -269,15 +273,23 @@ class ScheduleCoordinator:
             return message
         guard(message)
         before = self._checked_owner(self._machine.named(message.topic_id, message.id), guard)
-        return message._replace(owner=before or message.owner)
+        # A staged message is going to replace whatever has its id at the commit, so the id is taken already.
+        claimant = self.host.claimant(message.topic_id, message.id) if message.id else ""
+        if claimant:
+            guard(message._replace(owner=claimant))
+        return message._replace(owner=before or claimant or message.owner)
 
     def _checked_owner(self, entry: Entry | None, guard: Guard) -> str:
         """Return the owner of a message that is to be cancelled or replaced. Raises Forbidden."""
-        if entry is None or guard is None:
+        if entry is None:
             return ""
-        message = decode_message(self.host.records([entry.offset])[entry.offset])
-        guard(message)
+        message = self._message(entry)
+        if guard is not None:
+            guard(message)
         return message.owner
+
+    def _message(self, entry: Entry) -> Message:
+        return decode_message(self.host.records([entry.offset])[entry.offset])
 
     def _declared(self, message: Message, now_ms: int) -> Message:
         """A schedule that is declared again keeps a run that is due and not posted yet. Programs declare
@@ -286,7 +298,7 @@ class ScheduleCoordinator:
         entry = self._machine.named(message.topic_id, message.id)
         if entry is None:
             return message
-        before = decode_message(self.host.records([entry.offset])[entry.offset])
+        before = self._message(entry)
         if not before.cron:
             return message
         if before.last_run_ms:

@@ -53,7 +53,7 @@ class ScheduleService:
         producer = Producer(request.producer_id, request.producer_epoch if is_staged else 0, request.sequence)
         if (without_right := _refused(request)) is not None:
             return without_right
-        messages = [_new_message(message) for message in request.messages]
+        messages = [_new_message(message, is_staged=is_staged) for message in request.messages]
         checks = self._broker.queues().record_checks
         for position, message in enumerate(request.messages):
             is_checked = message.HasField("value") and checks.are_needed(message.topic_id)
@@ -107,7 +107,7 @@ def _guard() -> Guard:
     return None if its is None else its.check_scheduled
 
 
-def _new_message(message: pb.MessageToSchedule) -> NewMessage:
+def _new_message(message: pb.MessageToSchedule, *, is_staged: bool) -> NewMessage:
     caller = "" if (its := gate()) is None else its.caller.name
     when = message.WhichOneof("when")
     times = message.expiring_cron.times if when == "expiring_cron" else message.cron  # empty if it has none
@@ -124,7 +124,7 @@ def _new_message(message: pb.MessageToSchedule) -> NewMessage:
         times.timezone,
         is_cancellation=when == "cancel",
         ttl_ms=message.expiring_cron.ttl_ms if when == "expiring_cron" else None,
-        owner=message.owner if message.HasField("owner") else caller,
+        owner=message.owner if message.HasField("owner") and not is_staged else caller,
     )
 
 

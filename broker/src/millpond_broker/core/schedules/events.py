@@ -60,6 +60,8 @@ class Cancelling(NamedTuple):
 
     topic_id: str
     id: str
+    owner: str = ""
+    """A message that has another owner by the time of the commit stays. Needs `OWN_RIGHTS_LEVEL`."""
 
 
 class Released(NamedTuple):
