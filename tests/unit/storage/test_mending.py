@@ -137,6 +137,19 @@ def test_trimmed_records_need_no_lender(spoilt: tuple[int, ...]) -> None:
     assert read(log, 6) == expected(6, COUNT)
 
 
+def test_a_transaction_whose_trimmed_marker_was_damaged_is_not_open_again() -> None:
+    files = disk()
+    log = open_log(files)
+    first = encode_batch([b"committed"], 1000, producer=Producer(7, 0, 0), is_transactional=True)
+    log.append([first, marker(Transaction(7, 0), is_committed=True), batch(b"wanted")], EPOCH)
+    sync(log)
+    log.note_high_watermark(3)
+    log.trim(2)
+    files.flip_bit(segment_path(0), 8 * (2 * FRAME_BYTES + first.header.size_bytes + 30))
+    log = mended(files, restarted(files, log))
+    assert log.producers.transactions.stable_end(3) == 3
+
+
 def test_segments_that_were_set_aside_lend() -> None:
     (files, log), (lender, other) = replica(), replica()
     spoil(lender, 1)

@@ -307,7 +307,9 @@ class Log(LogCleaning):
             self._segments.cut(end, keep_none=keep_none)
             self.epochs.cut_from(self.log_end)
             save_epochs(self._files, self.directory, self.epochs)
-            self.producers = load_producers(self._files, self.directory, self._segments.as_list())
+            self.producers = load_producers(
+                self._files, self.directory, self._segments.as_list(), self.log_start
+            )
             self.last_epoch = self._segments.last_epoch()
 
     def restart_at(self, offset: int) -> None:

@@ -149,7 +149,7 @@ def _judge(
     if report.corruption is None and epochs.entries() != on_record:
         # Otherwise removed epochs would be valid again once the log has grown past their start.
         save_epochs(files, directory, epochs)
-    producers = load_producers(files, directory, segments)
+    producers = load_producers(files, directory, segments, checkpoint.log_start)
     if report.clean_epoch is not None and checkpoint.clean is not None:
         last_epoch = checkpoint.clean.last_epoch
     else:

@@ -89,7 +89,7 @@ def save_producers(files: Files, directory: Path, producers: Producers, log_end:
         files.unlink(directory / (segment_name(offset) + _PRODUCERS_SUFFIX))
 
 
-def load_producers(files: Files, directory: Path, segments: list[Segment]) -> Producers:
+def load_producers(files: Files, directory: Path, segments: list[Segment], log_start: int) -> Producers:
     """Return the producer state at the log end, from the newest valid snapshot and the batches after it.
 
     Snapshots beyond the log end belong to truncated records, and are deleted.
@@ -112,6 +112,7 @@ def load_producers(files: Files, directory: Path, segments: list[Segment]) -> Pr
         files.sync_directory(directory)
     for header in _headers_from(segments, offset):
         producers.observe(header)
+    producers.transactions.close_before(log_start)
     return producers
 
 

@@ -183,6 +183,12 @@ class LogTransactions:
         if len(gone) > GONE_RANGES_MAX:
             self.aborted.discard(0, gone[-GONE_RANGES_MAX - 1].end)
 
+    def close_before(self, log_start: int) -> None:
+        """Forget open transactions that have only trimmed batches. Trimming stops at open ones, so these have
+        ended, and a mended log may have lost their markers with other trimmed batches (rule 48).
+        """
+        self.open = {name: offsets for name, offsets in self.open.items() if [*offsets][-1].end > log_start}
+
     # --- snapshots ------------------------------------------------------------------------------------
 
     def snapshot(self) -> dict[str, Any]:
