@@ -196,3 +196,23 @@ async def test_an_older_snapshot_comes_to_a_new_cluster_with_the_rights_of_the_l
     (note,) = (await restore(new, store, snapshot=first.id)).notes
     assert "of billing" in note
     assert await access(new.admin) == await access(old.admin)
+
+
+@pytest.mark.parametrize("bring_back", [restore, restore_rights])
+async def test_a_principal_that_has_moved_to_another_tenant_opens_that_to_nobody(old, new, store, bring_back):
+    await old.admin.add_members("tenant:acme", "alice", "bob")
+    await old.admin.add_members("role:staff", "alice")
+    for subject in ("alice", "bob", "role:staff"):
+        await old.admin.add_rule(subject, "read", "topic:*")
+    await old.admin.create_user("alice", "a long password")
+    for name in ("alice", "bob"):
+        await old.admin.create_token(name)
+    await back_up(old, store)
+    await new.admin.add_members("tenant:globex", "alice")
+    (note,) = (await bring_back(new, store)).notes
+    for name in ("alice", "bob"):
+        assert not (await new.admin.test_access(name, "read", "topic:globex.orders")).allowed
+    assert (await new.admin.test_access("bob", "read", "topic:acme.orders")).allowed
+    assert [each.name for each in await new.admin.list_tokens()] == ["bob"]
+    assert not await new.admin.list_users()
+    assert note.endswith("another tenant now: alice")

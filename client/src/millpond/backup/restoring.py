@@ -19,7 +19,7 @@ from crc32c import crc32c
 
 from millpond._core.backup.batches import Part, nothing_in, parts_of
 from millpond._core.backup.renaming import renamed
-from millpond._core.backup.rights import RIGHTS, absent
+from millpond._core.backup.rights import RIGHTS, absent, without_moved
 from millpond._core.backup.snapshot import GroupPosition, PartitionCopy, Piece, Snapshot, TopicCopy
 from millpond._transport.admin import topics as admin
 from millpond._transport.admin.groups import list_groups
@@ -131,11 +131,12 @@ async def restore_rights(
     found = await _snapshots_with(store, snapshot)
     chosen, connection = await read_snapshot(store, snapshot or found[-1]), client.connection
     present = await read_metadata(connection, connection.deadline(None))
-    added = absent(chosen.requests, present.requests, _now_ms())
-    notes = [] if dry_run else await _repeat(client, chosen.requests, RIGHTS)
+    rights, moved = without_moved(chosen.requests, present.requests)
+    added, notes = absent(rights, present.requests, _now_ms()), _of_moved(moved)
     if not dry_run:
+        notes += await _repeat(client, rights, RIGHTS)
         present = await read_metadata(connection, connection.deadline(None))
-        refused = {*absent(chosen.requests, present.requests, _now_ms())}
+        refused = {*absent(rights, present.requests, _now_ms())}
         added = [name for name in added if name not in refused]
     return RestoredRights(id=chosen.id, added=tuple(added), notes=tuple(notes))
 
@@ -156,6 +157,10 @@ async def _repeat(client: Client, requests: Mapping[str, Any], kinds: Sequence[s
         for request in requests.get(kind, ())
         if (refusal := await calls.repeat(client.connection, kind, request, _now_ms()))
     ]
+
+
+def _of_moved(names: Sequence[str]) -> list[str]:
+    return [f"no access is restored for those who are in another tenant now: {_some(names)}"] if names else []
 
 
 def _now_ms() -> int:
@@ -476,6 +481,8 @@ class _Restore:
                 f"not restored, because they may have been withdrawn since the snapshot: {_some(left)};"
                 " `millpond restore --rights` brings them back"
             )
+        rights, moved = without_moved(rights, present.requests)
+        self._notes += _of_moved(moved)
         if not is_dry:
             self._notes += await _repeat(self._client, snapshot.requests, ["queue_defaults"])
             self._notes += await _repeat(self._client, rights, RIGHTS)

@@ -15,6 +15,33 @@ def absent(stored: Mapping[str, Any], present: Mapping[str, Any], now_ms: int) -
     return [name for name in _named(stored, now_ms) if name not in there]
 
 
+def without_moved(stored: Mapping[str, Any], present: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
+    """Leave out all access of the principals that are in another tenant now, and return their names.
+
+    Their rules and credentials would count in that tenant. The cluster would also refuse their old tenant's
+    list of members as a whole, and nothing would confine the others on it.
+    """
+    now = _tenants(present)
+    moved = {name for name, tenant in _tenants(stored).items() if now.get(name, tenant) != tenant}
+    parties = [
+        {**party, "added": [name for name in party.get("added", ()) if name not in moved]}
+        for party in stored.get("members", ())
+    ]
+    return {
+        **stored,
+        "members": [party for party in parties if party["added"]],
+        "rules": [rule for rule in stored.get("rules", ()) if rule["subject"] not in moved],
+        "users": [user for user in stored.get("users", ()) if user["name"] not in moved],
+        "tokens": [token for token in stored.get("tokens", ()) if token["request"]["name"] not in moved],
+    }, sorted(moved)
+
+
+def _tenants(requests: Mapping[str, Any]) -> dict[str, str]:
+    """The tenant of each principal that has one."""
+    parties = (party for party in requests.get("members", ()) if party["party"].startswith("tenant:"))
+    return {name: party["party"] for party in parties for name in party.get("added", ())}
+
+
 def _named(requests: Mapping[str, Any], now_ms: int) -> Iterator[str]:
     for token in requests.get("tokens", ()):
         if "expires_ms" not in token or int(token["expires_ms"]) > now_ms:
