@@ -92,6 +92,18 @@ async def test_compatibility_is_kept_where_it_is_inherited_and_where_there_is_no
     assert [(each.compatibility, each.mode) for each in found] == [(each, None) for each in expected]
 
 
+@pytest.mark.parametrize("kind", ["integer", "string"])
+async def test_a_schema_that_has_taken_the_version_of_a_deleted_one_stays(old, store, kind):
+    await old.admin.create_topic("orders", partitions=1)
+    await old.admin.register_schema("orders-value", {"type": "string"})
+    await old.admin.delete_schema("orders-value")
+    await back_up(old, store)
+    await old.admin.delete_schema("orders-value", permanent=True)
+    in_use = await old.admin.register_schema("orders-value", {"type": kind})
+    await restore(old, store, topics=["orders"], as_name="yesterday")
+    assert (await old.admin.get_schema("orders-value")).id == in_use.id
+
+
 async def test_a_topic_is_restored_beside_itself_under_another_name(old, store):
     await fill(old)
     await back_up(old, store)

@@ -73,14 +73,16 @@ async def restore_schemas(admin: Admin, stored: Mapping[str, Any], topics: Colle
             after[subject] = {**own, "compatibility": own.get("compatibility") or inherited}
         if subject in with_versions:
             await admin.set_schema_settings(subject, mode="IMPORT", force=True)
-    refusals = []
+    refusals, registered = [], []
     try:
         for each in schemas:
             try:
                 await _register(admin, each)
             except (InvalidSchema, SchemaProtected, UnknownSchema) as error:
-                refusals.append(str(error))
-        for each in reversed(schemas):  # none that others use
+                refusals.append(str(error))  # its version may be another schema here, which has to stay
+            else:
+                registered.append(each)
+        for each in reversed(registered):  # none that others use
             if each["deleted"]:
                 with suppress(SchemaProtected, UnknownSchema):  # by an earlier run
                     await admin.delete_schema(each["subject"], each["version"])
