@@ -7,6 +7,7 @@ import pytest_asyncio
 
 import millpond
 from millpond.backup import back_up, opened, restore, restore_rights
+from millpond.backup.store import SNAPSHOTS
 from millpond.errors import InvalidRecord, InvalidRequest, InvalidTopicName
 from tests.integration.backup.everything import contents, fill
 from tests.integration.broker.serving import serving
@@ -198,6 +199,16 @@ async def test_no_rights_come_back_once_another_cluster_has_made_a_later_snapsho
     (note,) = (await restore(new, store, snapshot=first.id)).notes
     assert "--rights" in note
     assert await access(new.admin) == before
+
+
+async def test_no_rights_come_back_if_the_last_snapshot_is_damaged(old, new, store):
+    await grant(old.admin)
+    first = await back_up(old, store)
+    await withdraw(old.admin, "token")
+    await store.write(f"{SNAPSHOTS}/{(await back_up(old, store)).id}", b"damaged")
+    restored = await restore(new, store, snapshot=first.id)
+    assert not await new.admin.list_tokens()
+    assert "--rights" in restored.notes[0]
 
 
 async def test_an_older_snapshot_comes_to_a_new_cluster_with_the_rights_of_the_last(old, new, store):

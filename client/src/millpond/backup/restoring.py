@@ -488,13 +488,13 @@ class _Restore:
             self._notes += await _repeat(self._client, rights, RIGHTS)
 
     async def _last_rights(self) -> Mapping[str, Any]:
-        """The rights of the last snapshot that can be read, since each has all of its time. None at all if
-        that is of another cluster, which may have taken this one over and withdrawn some.
+        """The rights of the last snapshot, since each has all of its time. None at all if that is damaged,
+        or of another cluster, which may have taken this one over: some may have been withdrawn there.
         """
-        for name in reversed(await snapshots(self._store)):
-            if name == self._snapshot.id:
-                break
-            with suppress(CorruptBatch, UnsupportedFormat):
-                later = await read_snapshot(self._store, name)
-                return later.requests if later.cluster == self._snapshot.cluster else {}
-        return self._snapshot.requests
+        if (name := (await snapshots(self._store))[-1]) == self._snapshot.id:
+            return self._snapshot.requests
+        try:
+            last = await read_snapshot(self._store, name)
+        except (CorruptBatch, UnsupportedFormat):
+            return {}
+        return last.requests if last.cluster == self._snapshot.cluster else {}
