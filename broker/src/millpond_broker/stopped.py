@@ -31,22 +31,21 @@ from millpond.wire.errors import (
 )
 from millpond.wire.record import TopicPartition
 from millpond_broker.app import assemble, raise_descriptor_limit
+from millpond_broker.cluster.takeover import logs_in, take_over
 from millpond_broker.config import load
 from millpond_broker.core.cluster.internal_topics import is_internal
-from millpond_broker.core.cluster.takeover import gaps, taken_over
+from millpond_broker.core.cluster.takeover import gaps
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage
 from millpond_broker.core.metadata.commands import Voter
-from millpond_broker.metadata.command_codec import encode_snapshot
 from millpond_broker.metadata.journal import JournalFailed
 from millpond_broker.metadata.journal_records import JournalDamaged
 from millpond_broker.metadata.single_voter import replayed
-from millpond_broker.metadata.snapshots import Snapshot
 from millpond_broker.metadata.store import Store, is_formatted
 from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.rpc.server import RpcOptions, RpcServer
 from millpond_broker.serving import admin_token
 from millpond_broker.serving.broker import LOGS_AT_ONCE, ROLE, Broker
-from millpond_broker.storage.directory import LOCK, OF_FILE_SYSTEMS, DataDirectory, partition_of
+from millpond_broker.storage.directory import LOCK, OF_FILE_SYSTEMS, DataDirectory
 from millpond_broker.storage.files import OsFiles
 from millpond_broker.system import DiskThread, IdleClock
 
@@ -188,12 +187,9 @@ def _take_over(path: Path, copy: Path) -> tuple[MetadataImage, int, dict[tuple[b
         )
         if me is None:
             raise NotADataDirectory(path=str(path), reason="its metadata have no broker with this directory")
-        term, index = max(store.journal.term, old.controller_epoch) + 1, store.journal.last_index + 1
-        image = taken_over(old, Voter(me, directory.directory_id), uuid.uuid4().bytes, index)
-        store.journal.set_term(term, None)
-        store.install(Snapshot(index, term, encode_snapshot(replace(image, access=EMPTY.access))))
-        names = filter(None, map(partition_of, files.list(directory.partitions)))
-        return old, me, {(bytes.fromhex(topic_id), name.partition): name for name, topic_id in names}
+        voter = Voter(me, directory.directory_id)
+        take_over(store, replace(old, access=EMPTY.access), voter, uuid.uuid4().bytes)
+        return old, me, logs_in(files, directory)
 
 
 def _lacking(

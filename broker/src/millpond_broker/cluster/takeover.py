@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from millpond.wire.errors import InvalidRequest, NotADataDirectory, StorageFailed
+from millpond.wire.record import TopicPartition
 from millpond_broker.core.cluster.takeover import Gap, gaps, taken_over
 from millpond_broker.core.metadata.apply import MetadataImage
 from millpond_broker.core.metadata.commands import Voter
@@ -96,8 +97,7 @@ class Takeover:
         if broker is None or broker.directory_id != self.me.directory_id:
             reason = f"its metadata do not know it as that of broker {self.me.broker_id}"
             raise NotADataDirectory(path=str(self.directory.path), reason=reason)
-        names = filter(None, map(partition_of, self.files.list(self.directory.partitions)))
-        logs = {(bytes.fromhex(topic_id), name.partition): name for name, topic_id in names}
+        logs = logs_in(self.files, self.directory)
         unknown = [
             Gap(f"{name.topic}-{name.partition}", "will be deleted: the metadata here do not have its topic")
             for (topic_id, _), name in logs.items()
@@ -150,16 +150,27 @@ class Takeover:
             )
 
     def _rewrite(self, random_id: bytes) -> None:
-        """Replace the journal by a snapshot. After a crash, the same command does it again."""
+        """After a crash, the same command does it again."""
         with closing((store := Store.open(self.files, self.directory.path)).journal):
-            old = replayed(store)
-            term = max(store.journal.term, old.controller_epoch) + 1
-            image = taken_over(old, self.me, random_id, store.journal.last_index + 1)
-            store.journal.set_term(term, None)
-            store.install(Snapshot(image.version, term, encode_snapshot(image)))
+            image = take_over(store, replayed(store), self.me, random_id)
         assert image.cluster_id is not None, "it has a new one"
         record = ClusterRecord(image.cluster_id, DirectoryRole.VOTER, started_alone=True)
         write_cluster_record(self.files, self.directory.path, record)
+
+
+def logs_in(files: Files, directory: DataDirectory) -> dict[tuple[bytes, int], TopicPartition]:
+    """Return the logs on the disk, by the id of their topic and their number. Raises OSError."""
+    names = filter(None, map(partition_of, files.list(directory.partitions)))
+    return {(bytes.fromhex(topic_id), name.partition): name for name, topic_id in names}
+
+
+def take_over(store: Store, old: MetadataImage, me: Voter, random_id: bytes) -> MetadataImage:
+    """Replace the journal durably by a snapshot of `old` with `me` as the only broker, and return that."""
+    term = max(store.journal.term, old.controller_epoch) + 1
+    image = taken_over(old, me, random_id, store.journal.last_index + 1)
+    store.journal.set_term(term, None)
+    store.install(Snapshot(image.version, term, encode_snapshot(image)))
+    return image
 
 
 def end_takeover(files: Files, directory: DataDirectory) -> None:
