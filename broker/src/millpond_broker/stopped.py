@@ -31,7 +31,7 @@ from millpond.wire.errors import (
 )
 from millpond.wire.record import TopicPartition
 from millpond_broker.app import assemble, raise_descriptor_limit
-from millpond_broker.cluster.takeover import logs_in, take_over
+from millpond_broker.cluster.takeover import Logs, logs_in, take_over
 from millpond_broker.config import load
 from millpond_broker.core.cluster.internal_topics import is_internal
 from millpond_broker.core.cluster.takeover import gaps
@@ -174,7 +174,7 @@ def _contents(root: Path, below: Path) -> Iterator[tuple[Path, int | None]]:
             yield below / entry.name, entry.stat().st_size
 
 
-def _take_over(path: Path, copy: Path) -> tuple[MetadataImage, int, dict[tuple[bytes, int], TopicPartition]]:
+def _take_over(path: Path, copy: Path) -> tuple[MetadataImage, int, Logs]:
     """Rewrite the metadata of the copy. Return those that it had, the id of its broker, and its logs."""
     files = OsFiles()
     with (
@@ -192,9 +192,7 @@ def _take_over(path: Path, copy: Path) -> tuple[MetadataImage, int, dict[tuple[b
         return old, me, logs_in(files, directory)
 
 
-def _lacking(
-    image: MetadataImage, me: int, logs: dict[tuple[bytes, int], TopicPartition]
-) -> tuple[list[TopicPartition], list[tuple[str, str]]]:
+def _lacking(image: MetadataImage, me: int, logs: Logs) -> tuple[list[TopicPartition], list[tuple[str, str]]]:
     """Return `absent` and `doubts` of a `ServedCopy`."""
     absent, doubts = [], []
     for gap in gaps(image, me, logs):

@@ -11,13 +11,14 @@ import pytest
 from millpond.wire.batch import decode_batch, encode_batch
 from millpond.wire.errors import CorruptBatch, StorageFailed
 from millpond.wire.record import TopicPartition
+from millpond_broker.storage import replacing
 from millpond_broker.storage.directory import remove_log
 from millpond_broker.storage.document import read_document, write_document
 from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.inventory import Inventory, LostRange
 from millpond_broker.storage.log import Log, LogOptions
-from millpond_broker.storage.missing import OFFSETS_UNSEEN, Missing, go_on, known_of, open_log
-from millpond_broker.storage.segment import segment_bases
+from millpond_broker.storage.missing import OFFSETS_UNSEEN, Missing, go_on, known_of, loss_of, open_log
+from millpond_broker.storage.segment import segment_bases, segment_path
 from tests.sim.disk import SimFiles
 
 DATA = Path("/data")
@@ -217,6 +218,47 @@ def test_the_only_replica_goes_on_without_segments_that_are_missing(disk: Disk, 
         log, missing = disk.open()
         assert (missing, log.corruption) == (None, None)
         assert values(log) == [*left, b"new"]
+
+
+@pytest.mark.parametrize("which", [0, 1, -1])
+def test_verifying_a_closed_log_names_the_offsets_of_a_missing_segment(disk: Disk, which: int) -> None:
+    assert loss_of(disk.files, HERE) is None
+    bases = disk.remove_segments(lambda bases: [bases[which]])
+    before, end = disk.copy(), [*bases[1:], 20][which]
+    assert loss_of(disk.files, HERE) == f"it has a gap from offset {bases[which]}, and goes on at {end}"
+    assert disk.copy() == before
+
+
+def test_verifying_a_closed_log_finds_a_changed_bit_anywhere_and_changes_nothing(disk: Disk) -> None:
+    for base, size in segment_bases(disk.files, HERE).items():
+        for bit in range(0, size * 8, 97):
+            disk.files.flip_bit(segment_path(HERE, base), bit)
+            before = disk.copy()
+            assert "it is damaged from offset" in (loss_of(disk.files, HERE) or ""), (base, bit)
+            assert disk.copy() == before
+            disk.files.flip_bit(segment_path(HERE, base), bit)
+
+
+def test_verifying_a_closed_log_takes_a_segment_that_cannot_be_read_for_damage(disk: Disk) -> None:
+    base = list(segment_bases(disk.files, HERE))[1]
+    disk.files.fail_reads(segment_path(HERE, base))
+    assert f"it is damaged from offset {base} on ({segment_path(HERE, base)}: " in (
+        loss_of(disk.files, HERE) or ""
+    )
+
+
+def test_verifying_a_closed_log_does_not_take_what_a_crash_has_interrupted_for_a_loss(disk: Disk) -> None:
+    """Compaction was replacing the first two segments by one, and an append was under way."""
+    sizes = segment_bases(disk.files, HERE)
+    first, second, third, *_ = sizes
+    new = HERE / "cleaning" / segment_path(HERE, first).name
+    disk.files.make_directory(new.parent)
+    joined = [disk.read(segment_path(HERE, base)) for base in (first, second)]
+    disk.files.open(new, create=True).write_at(0, joined)
+    replacing.begin(disk.files, new, HERE, third)
+    disk.files.unlink(segment_path(HERE, second))
+    disk.files.open(segment_path(HERE, max(sizes))).write_at(sizes[max(sizes)], (b"half a batch",))
+    assert loss_of(disk.files, HERE) is None
 
 
 def test_an_old_copy_that_was_put_back_lacks_what_came_after_it(disk: Disk) -> None:

@@ -7,6 +7,7 @@ import logging
 from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final
 
 from millpond.wire.errors import InvalidRequest, NotADataDirectory, StorageFailed
@@ -32,7 +33,7 @@ from millpond_broker.storage.cluster_record import (
 )
 from millpond_broker.storage.directory import DataDirectory, partition_of
 from millpond_broker.storage.files import Files
-from millpond_broker.storage.missing import has_known_loss
+from millpond_broker.storage.missing import loss_of
 from millpond_broker.system import Blocking
 
 _log: Final = logging.getLogger(__name__)
@@ -40,6 +41,9 @@ _log: Final = logging.getLogger(__name__)
 ANSWER_SECONDS_MAX: Final = 3.0
 """How long another voter may take to show that it is not lost."""
 GAPS_SHOWN: Final = 100
+
+Logs = dict[tuple[bytes, int], TopicPartition]
+"""The names of logs, by the id of their topic and their number."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,15 +83,19 @@ class Takeover:
                 raise DryRunEnded
             return
         try:
-            image, found = await on_disk(self.disk, self.directory, self._inspect)
+            image, found, logs = await on_disk(self.disk, self.directory, self._inspect)
             await self._check_others_are_lost(image)
+            alone.say(f"verifying all records in {path}")
+            found = sorted([*found, *await self._verify(logs)])
+            await self._check_others_are_lost(image)  # one may have started meanwhile
             self._ask_consent(alone, found)
             await on_disk(self.disk, self.directory, lambda: self._rewrite(random_id))
         except (JournalDamaged, JournalFailed) as error:
             raise StorageFailed(path=str(path), reason=str(error)) from None
         event(_log, logging.WARNING, "taken_over", broker=self.me.broker_id, partitions_in_doubt=len(found))
 
-    def _inspect(self) -> tuple[MetadataImage, list[Gap]]:
+    def _inspect(self) -> tuple[MetadataImage, list[Gap], Logs]:
+        """Return the metadata, what is missing according to them, and the logs that they know."""
         if not is_formatted(self.files, self.directory.path):
             reason = "it has no metadata: only a broker that was a voter can go on alone"
             raise NotADataDirectory(path=str(self.directory.path), reason=reason)
@@ -103,13 +111,17 @@ class Takeover:
             for (topic_id, _), name in logs.items()
             if topic_id not in image.topics
         ]
-        damaged = [
-            Gap(f"{name.topic}-{name.partition}", "lacks records: its log is damaged, or files are missing")
-            for (topic_id, _), name in logs.items()
-            if topic_id in image.topics
-            and has_known_loss(self.files, self.directory.log_directory(name, topic_id.hex()))
-        ]
-        return image, sorted([*gaps(image, self.me.broker_id, logs), *unknown, *damaged])
+        kept = {place: name for place, name in logs.items() if place[0] in image.topics}
+        return image, [*gaps(image, self.me.broker_id, logs), *unknown], kept
+
+    async def _verify(self, logs: Logs) -> list[Gap]:
+        """Read one log after another, so that an interrupt need not wait for all of them."""
+        found = []
+        for (topic_id, _), name in logs.items():
+            read = partial(loss_of, self.files, self.directory.log_directory(name, topic_id.hex()))
+            if (loss := await on_disk(self.disk, self.directory, read)) is not None:
+                found.append(Gap(f"{name.topic}-{name.partition}", f"lacks records: {loss}"))
+        return found
 
     async def _check_others_are_lost(self, image: MetadataImage) -> None:
         """A voter that answers without metadata has lost its disk, and does not count."""
@@ -141,7 +153,7 @@ class Takeover:
         if len(found) > GAPS_SHOWN:
             alone.say(f"  and {len(found) - GAPS_SHOWN:,} more partitions")
         if not found:
-            alone.say("  It was in sync for every partition. Its records are verified once it runs.")
+            alone.say("  It was in sync for every partition, and its logs are whole.")
         if alone.is_dry_run:
             raise DryRunEnded
         if found and not alone.loses_records:
@@ -158,8 +170,8 @@ class Takeover:
         write_cluster_record(self.files, self.directory.path, record)
 
 
-def logs_in(files: Files, directory: DataDirectory) -> dict[tuple[bytes, int], TopicPartition]:
-    """Return the logs on the disk, by the id of their topic and their number. Raises OSError."""
+def logs_in(files: Files, directory: DataDirectory) -> Logs:
+    """Return the logs on the disk. Raises OSError."""
     names = filter(None, map(partition_of, files.list(directory.partitions)))
     return {(bytes.fromhex(topic_id), name.partition): name for name, topic_id in names}
 

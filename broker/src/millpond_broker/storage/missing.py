@@ -20,7 +20,7 @@ from millpond_broker.storage.checkpoint import Checkpoint
 from millpond_broker.storage.files import DISK_FULL, Files
 from millpond_broker.storage.inventory import Inventory, KnownEnd, LostRange
 from millpond_broker.storage.log import Log, LogOptions
-from millpond_broker.storage.recovery import Corruption
+from millpond_broker.storage.recovery import Corruption, corruptions
 from millpond_broker.storage.segment import segment_bases
 
 OFFSETS_UNSEEN: Final = 1 << 42
@@ -42,10 +42,23 @@ def known_of(log: Log) -> KnownEnd:
     return KnownEnd(log.log_start, max(log.log_start, log.durable_end), log.cuts)
 
 
-def has_known_loss(files: Files, directory: Path) -> bool:
-    """Whether a closed log lacks records, as far as its checkpoint and the names of its files show that. It
-    changes nothing. Raises OSError.
+def loss_of(files: Files, directory: Path) -> str | None:
+    """Read all of a closed log, and say in words what it lacks, if anything. It changes nothing. Raises
+    OSError.
     """
+    losses = []
+    for found in corruptions(files, directory):
+        if found.resumes_at is None:  # a log serves nothing behind damaged bytes
+            losses.append(f"it is damaged from offset {found.offset} on ({found.reason})")
+            break
+        losses.append(f"it has a gap from offset {found.offset}, and goes on at {found.resumes_at}")
+    if not losses and _has_known_loss(files, directory):
+        return "its log is damaged, or files are missing"
+    return "; ".join(losses) or None
+
+
+def _has_known_loss(files: Files, directory: Path) -> bool:
+    """Whether the checkpoint of a log tells of a loss, or of a segment that is not there."""
     stored, bases = Checkpoint.read(files, directory) or Checkpoint(), segment_bases(files, directory)
     if not bases or stored.corrupt_at is not None or stored.has_lost or stored.holes:
         return True

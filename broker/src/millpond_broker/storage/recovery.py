@@ -15,12 +15,14 @@ A log that was closed cleanly is not verified. Any other is verified from its ch
 from __future__ import annotations
 
 import errno
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from itertools import zip_longest
 from pathlib import Path
 from typing import NamedTuple
 
-from millpond.wire.errors import CorruptBatch
+from millpond.wire.errors import CorruptBatch, UnsupportedFormat
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 from millpond_broker.core.storage.producer_state import Producers
 from millpond_broker.storage import replacing
@@ -94,12 +96,38 @@ def recover(files: Files, directory: Path, index_interval_bytes: int) -> Recover
             checkpoint = replace(checkpoint, clean=None, corrupt_at=found.offset)
 
 
+def corruptions(files: Files, directory: Path) -> Iterator[Corruption]:
+    """Verify all of a closed log as a start verifies its end, and yield what is wrong, at most once for each
+    segment. It changes nothing. Raises OSError, except for a segment: one that cannot be read is damaged.
+    """
+    stored = Checkpoint.read(files, directory)
+    segments = _segments(files, directory, CHUNK_BYTES, () if stored is None else stored.holes)
+    segments = _as_replaced(files, directory, segments)
+    checkpoint = stored or _assumed(segments)
+    if (found := _missing_start(segments, checkpoint)) is not None:
+        yield found
+    if len(segments) > 1 and not segments[-1].size_bytes:  # as in `_without_empty_end`
+        segments.pop()
+    for segment, following in zip_longest(segments, segments[1:]):
+        if following is not None and segment.next_offset <= checkpoint.log_start:  # as in `_drop_below`
+            continue
+        try:
+            walk = _walk(segment, checkpoint.log_start, may_have_gaps=checkpoint.may_have_gaps)
+            if following is None:
+                found = _corruption_in_last(segment, walk, checkpoint.durable_end)
+            else:
+                found = _corruption_in_sealed(segment, walk, following.base_offset, checkpoint.holes)
+        except (OSError, UnsupportedFormat) as error:
+            found = Corruption(segment.next_offset, str(error))
+        finally:
+            segment.release()
+        if found is not None:
+            yield found._replace(reason=f"{segment.path}: {found.reason}")
+
+
 def _start(files: Files, directory: Path, index_interval_bytes: int, stored: Checkpoint | None) -> Recovered:
     segments = _segments(files, directory, index_interval_bytes, () if stored is None else stored.holes)
-    # Without a checkpoint, it is not known whether compaction has left gaps.
-    checkpoint = stored or Checkpoint(
-        log_start=segments[0].base_offset if segments else 0, may_have_gaps=bool(segments)
-    )
+    checkpoint = stored or _assumed(segments)
     corruption = _missing_start(segments, checkpoint)
     if not segments:
         start = checkpoint.log_start
@@ -194,6 +222,21 @@ def _segments(
     ]
 
 
+def _assumed(segments: list[Segment]) -> Checkpoint:
+    """Return what holds for a log without a checkpoint: it is not known whether compaction has left gaps."""
+    return Checkpoint(log_start=segments[0].base_offset if segments else 0, may_have_gaps=bool(segments))
+
+
+def _as_replaced(files: Files, directory: Path, segments: list[Segment]) -> list[Segment]:
+    """Return the segments as `replacing.complete` would leave them, without changing a file."""
+    by_base = {segment.base_offset: segment for segment in segments}
+    for moved, first, end in replacing.begun(files, directory):
+        by_base = {base: segment for base, segment in by_base.items() if not first < base < end}
+        new = by_base[first] = Segment.planned(files, directory, first, CHUNK_BYTES)
+        new.path, new.size_bytes, new.next_offset = moved, files.list(directory)[moved.name], end
+    return [by_base[base] for base in sorted(by_base)]
+
+
 def _missing_start(segments: list[Segment], checkpoint: Checkpoint) -> Corruption | None:
     """Return the damage if the log should start before its first segment."""
     first = segments[0].base_offset if segments else checkpoint.durable_end
@@ -248,12 +291,7 @@ def _verify(
     for at, segment in enumerate(segments[first:-1], start=first):
         walk = _walk(segment, trusted, may_have_gaps=checkpoint.may_have_gaps)
         verified_bytes += segment.size_bytes
-        following = segments[at + 1].base_offset
-        bad, resumes_at = walk.bad, None
-        if bad is None and segment.next_offset != following and (segment.next_offset, following) not in holes:
-            bad, resumes_at = f"the segment ends before {following}, where the next begins", following
-        if bad is not None:  # the segment was sealed, so the batch was durable
-            found = Corruption(segment.next_offset, bad, resumes_at)
+        if (found := _corruption_in_sealed(segment, walk, segments[at + 1].base_offset, holes)) is not None:
             return segments[: at + 1], Recovery(None, verified_bytes, corruption=found)
         with suppress(OSError):  # an index is a cache and can be rebuilt later
             segment.flush_indexes()
@@ -269,6 +307,18 @@ def _verify(
         last.discard_rest()
     _make_durable(last, max(walk.durable_seen, checkpoint.durable_end))
     return segments, Recovery(None, verified_bytes, cut_bytes, last.next_offset if cut_bytes else None)
+
+
+def _corruption_in_sealed(
+    segment: Segment, walk: _ScanResult, following: int, holes: tuple[tuple[int, int], ...]
+) -> Corruption | None:
+    """Return the damage in a segment that was sealed, and so durable, or between it and the next one."""
+    offset = segment.next_offset
+    if walk.bad is not None:
+        return Corruption(offset, walk.bad)
+    if offset != following and (offset, following) not in holes:
+        return Corruption(offset, f"the segment ends before {following}, where the next begins", following)
+    return None
 
 
 def _corruption_in_last(last: Segment, walk: _ScanResult, durable_end: int) -> Corruption | None:

@@ -42,15 +42,19 @@ def begin(files: Files, new: Path, log_directory: Path, next_offset: int) -> Pat
     return moved
 
 
+def begun(files: Files, log_directory: Path) -> list[tuple[Path, int, int]]:
+    """Return the new segments that are not in place yet, with their first and next offset. Raises OSError."""
+    matches = filter(None, map(_NAME.fullmatch, sorted(files.list(log_directory))))
+    return [(log_directory / match[0], int(match[1]), int(match[2])) for match in matches]
+
+
 def complete(files: Files, log_directory: Path) -> None:
     """Put the new segments in place that have begun to replace others. Durable when it returns. Raises
     OSError; call it again then before anything else happens to the log.
     """
-    names = {name: match for name in files.list(log_directory) if (match := _NAME.fullmatch(name))}
-    for name, match in sorted(names.items()):
-        base_offset, next_offset = int(match[1]), int(match[2])
+    for moved, base_offset, next_offset in begun(files, log_directory):
         old = [base for base in segment_bases(files, log_directory) if base_offset < base < next_offset]
-        finish(files, log_directory / name, base_offset, old)
+        finish(files, moved, base_offset, old)
 
 
 def finish(files: Files, moved: Path, base_offset: int, old: Sequence[int]) -> None:
