@@ -31,10 +31,10 @@ from millpond.wire.errors import (
 )
 from millpond.wire.record import TopicPartition
 from millpond_broker.app import assemble, raise_descriptor_limit
-from millpond_broker.cluster.takeover import Logs, logs_in, take_over
+from millpond_broker.cluster.takeover import Logs, logs_in, losses_of, take_over
 from millpond_broker.config import load
 from millpond_broker.core.cluster.internal_topics import is_internal
-from millpond_broker.core.cluster.takeover import gaps
+from millpond_broker.core.cluster.takeover import Gap, gaps
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage
 from millpond_broker.core.metadata.commands import Voter
 from millpond_broker.metadata.journal import JournalFailed
@@ -106,12 +106,13 @@ async def served_copy(
         with _unused(path):
             await _copy(path, copy, disk, say)
         try:
-            original, me, logs = await disk.run(partial(_take_over, path, copy))
+            original, me, logs, directory = await disk.run(partial(_take_over, path, copy))
         except (JournalDamaged, JournalFailed) as error:
             raise StorageFailed(path=str(path), reason=str(error)) from None
         if len(original.brokers) > 1:
             say(f"what other brokers accepted after broker {me} had stopped or was cut off is not in {path}")
-        absent, doubts = _lacking(original, me, logs)
+        losses = await losses_of(OsFiles(), directory, disk, original, logs)
+        absent, doubts = _lacking(original, me, logs, losses)
         async with _running(copy, me, original, seconds_max) as (broker, address):
             if not await _finish_transactions(broker, seconds_max):
                 doubts.append(
@@ -174,8 +175,10 @@ def _contents(root: Path, below: Path) -> Iterator[tuple[Path, int | None]]:
             yield below / entry.name, entry.stat().st_size
 
 
-def _take_over(path: Path, copy: Path) -> tuple[MetadataImage, int, Logs]:
-    """Rewrite the metadata of the copy. Return those that it had, the id of its broker, and its logs."""
+def _take_over(path: Path, copy: Path) -> tuple[MetadataImage, int, Logs, DataDirectory]:
+    """Rewrite the metadata of the copy. Return those that it had, the id of its broker, its logs, and the
+    closed directory.
+    """
     files = OsFiles()
     with (
         closing(DataDirectory.open(files, copy, role=ROLE, new_id=uuid.uuid4().hex)) as directory,
@@ -189,13 +192,15 @@ def _take_over(path: Path, copy: Path) -> tuple[MetadataImage, int, Logs]:
             raise NotADataDirectory(path=str(path), reason="its metadata have no broker with this directory")
         voter = Voter(me, directory.directory_id)
         take_over(store, replace(old, access=EMPTY.access), voter, uuid.uuid4().bytes)
-        return old, me, logs_in(files, directory)
+        return old, me, logs_in(files, directory), directory
 
 
-def _lacking(image: MetadataImage, me: int, logs: Logs) -> tuple[list[TopicPartition], list[tuple[str, str]]]:
+def _lacking(
+    image: MetadataImage, me: int, logs: Logs, losses: list[Gap]
+) -> tuple[list[TopicPartition], list[tuple[str, str]]]:
     """Return `absent` and `doubts` of a `ServedCopy`."""
     absent, doubts = [], []
-    for gap in gaps(image, me, logs):
+    for gap in (*gaps(image, me, logs), *losses):
         topic_id, number = gap.place
         topic = "" if is_internal(topic_id) else image.topics[topic_id].name
         if topic and gap.place not in logs:

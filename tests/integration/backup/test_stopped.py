@@ -1,6 +1,7 @@
 """`millpond backup --data-dir`, as docs/backup.md describes it."""
 
 import asyncio
+import os
 import re
 import shlex
 import shutil
@@ -186,3 +187,16 @@ async def test_a_broker_that_was_stopped_in_order_lacks_nothing(tmp_path):
         await old.aio.stop(0)
         done = await millpond(commands(tmp_path / "backups", data_of(old))[0])
     assert (done.returncode, "1 topic with 300 records" in done.stdout) == (0, True), done.stderr
+
+
+async def test_a_missing_segment_in_the_middle_makes_the_snapshot_incomplete(tmp_path):
+    async with LocalCluster() as old:
+        async with old.client() as client, client.producer() as producer:
+            await client.admin.create_topic("orders", partitions=1, config={"segment_bytes": 4096})
+            for _ in range(3):
+                await producer.send("orders", os.urandom(5000))
+        await old.aio.stop(0)
+        sorted((data_of(old) / "partitions").glob("orders-0-*/*.log"))[1].unlink()
+        done = await millpond(commands(tmp_path / "backups", data_of(old))[0])
+    assert done.returncode == 3, done.stderr
+    assert "orders-0 lacks records: it has a gap from offset 1, and goes on at 2" in done.stderr

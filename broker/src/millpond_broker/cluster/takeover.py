@@ -86,7 +86,7 @@ class Takeover:
             image, found, logs = await on_disk(self.disk, self.directory, self._inspect)
             await self._check_others_are_lost(image)
             alone.say(f"verifying all records in {path}")
-            found = sorted([*found, *await self._verify(logs)])
+            found = sorted([*found, *await losses_of(self.files, self.directory, self.disk, image, logs)])
             await self._check_others_are_lost(image)  # one may have started meanwhile
             self._ask_consent(alone, found)
             await on_disk(self.disk, self.directory, lambda: self._rewrite(random_id))
@@ -95,7 +95,7 @@ class Takeover:
         event(_log, logging.WARNING, "taken_over", broker=self.me.broker_id, partitions_in_doubt=len(found))
 
     def _inspect(self) -> tuple[MetadataImage, list[Gap], Logs]:
-        """Return the metadata, what is missing according to them, and the logs that they know."""
+        """Return the metadata, what is missing according to them, and the logs on the disk."""
         if not is_formatted(self.files, self.directory.path):
             reason = "it has no metadata: only a broker that was a voter can go on alone"
             raise NotADataDirectory(path=str(self.directory.path), reason=reason)
@@ -111,17 +111,7 @@ class Takeover:
             for (topic_id, _), name in logs.items()
             if topic_id not in image.topics
         ]
-        kept = {place: name for place, name in logs.items() if place[0] in image.topics}
-        return image, [*gaps(image, self.me.broker_id, logs), *unknown], kept
-
-    async def _verify(self, logs: Logs) -> list[Gap]:
-        """Read one log after another, so that an interrupt need not wait for all of them."""
-        found = []
-        for (topic_id, _), name in logs.items():
-            read = partial(loss_of, self.files, self.directory.log_directory(name, topic_id.hex()))
-            if (loss := await on_disk(self.disk, self.directory, read)) is not None:
-                found.append(Gap(f"{name.topic}-{name.partition}", f"lacks records: {loss}"))
-        return found
+        return image, [*gaps(image, self.me.broker_id, logs), *unknown], logs
 
     async def _check_others_are_lost(self, image: MetadataImage) -> None:
         """A voter that answers without metadata has lost its disk, and does not count."""
@@ -174,6 +164,21 @@ def logs_in(files: Files, directory: DataDirectory) -> Logs:
     """Return the logs on the disk. Raises OSError."""
     names = filter(None, map(partition_of, files.list(directory.partitions)))
     return {(bytes.fromhex(topic_id), name.partition): name for name, topic_id in names}
+
+
+async def losses_of(
+    files: Files, directory: DataDirectory, disk: Blocking, image: MetadataImage, logs: Logs
+) -> list[Gap]:
+    """Verify the logs that the metadata know, one after another, so that an interrupt need not wait for all
+    of them. Raises StorageFailed.
+    """
+    found = []
+    for (topic_id, number), name in logs.items():
+        if topic_id in image.topics:
+            read = partial(loss_of, files, directory.log_directory(name, topic_id.hex()))
+            if (loss := await on_disk(disk, directory, read)) is not None:
+                found.append(Gap(f"{name.topic}-{number}", f"lacks records: {loss}", (topic_id, number)))
+    return found
 
 
 def take_over(store: Store, old: MetadataImage, me: Voter, random_id: bytes) -> MetadataImage:
