@@ -13,6 +13,7 @@ import millpond
 from millpond.client import Client
 from millpond.errors import InvalidRequest
 from millpond.testing import LocalCluster
+from tests.integration.cluster import test_disasters as disasters
 from tests.integration.cluster.conftest import controller_of, healed
 from tests.integration.cluster.load import Load
 from tests.integration.cluster.test_administration import millpond_command
@@ -143,6 +144,16 @@ async def test_three_become_five_then_one_is_lost_and_another_leaves(tmp_path: P
             await run("status")
         assert not load.failures
         await load.audit(cluster.bootstrap)
+
+
+async def test_a_rebalance_says_when_partitions_lose_replicas_and_how_they_come_back():
+    async with LocalCluster(brokers=2, voters=1) as cluster, cluster.client(timeout=30) as client:
+        await client.admin.create_topic("t", partitions=1, replicas=2)
+        command = ["millpond", "cluster", "rebalance", "--dry-run", "-b", cluster.bootstrap]
+        assert "fewer replicas" not in (await disasters.millpond(command)).stderr
+        said = (await disasters.millpond([*command, "--without", "2"])).stderr
+        assert "fewer replicas" in said
+        assert "rebalance --replicas 2" in said
 
 
 async def test_a_rebalance_whose_move_is_cancelled_does_not_say_that_the_broker_is_empty():

@@ -283,9 +283,15 @@ def rebalance(
     if common.as_objects:
         for move in moves:
             common.print_object(move._asdict())
-        return
-    print_table(("TOPIC", "PARTITION", "BEFORE", "AFTER"), moves)
-    say(f"{counted(len(moves), 'partition')} {'would be' if dry_run else 'were'} moved")
+    else:
+        print_table(("TOPIC", "PARTITION", "BEFORE", "AFTER"), moves)
+        say(f"{counted(len(moves), 'partition')} {'would be' if dry_run else 'were'} moved")
+    fewer = [len(move.before) for move in moves if len(move.after) < len(move.before)]
+    if fewer and replicas is None:
+        say(
+            f"too few brokers are left: fewer replicas than before for {counted(len(fewer), 'partition')}."
+            f" Add a broker, and bring them back with: millpond cluster rebalance --replicas {max(fewer)}"
+        )
 
 
 def _cancel_moves(common: CommonOptions) -> None:
