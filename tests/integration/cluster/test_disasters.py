@@ -155,7 +155,7 @@ async def test_the_runbook_brings_a_cluster_back_from_its_last_broker():
         (home(cluster, 1) / "aside").rename(segment)
         damaged.write_bytes(sound)
         assert "orders-1 lacks records" in refused.stderr
-        assert "orders-2 lacks records: it is damaged from offset" in refused.stderr
+        assert "orders-2 lacks records: its last write" in refused.stderr
         assert (refused.returncode, "add --lose-records" in refused.stderr) == (1, True)
 
         with started_with(cluster, 1, [alone[-1], "--lose-records"]):

@@ -247,18 +247,22 @@ def test_verifying_a_closed_log_takes_a_segment_that_cannot_be_read_for_damage(d
     )
 
 
-def test_verifying_a_closed_log_does_not_take_what_a_crash_has_interrupted_for_a_loss(disk: Disk) -> None:
-    """Compaction was replacing the first two segments by one, and an append was under way."""
-    sizes = segment_bases(disk.files, HERE)
-    first, second, third, *_ = sizes
+def test_verifying_a_closed_log_does_not_take_an_interrupted_compaction_for_a_loss(disk: Disk) -> None:
+    """Compaction was replacing the first two segments by one."""
+    first, second, third, *_ = segment_bases(disk.files, HERE)
     new = HERE / "cleaning" / segment_path(HERE, first).name
     disk.files.make_directory(new.parent)
     joined = [disk.read(segment_path(HERE, base)) for base in (first, second)]
     disk.files.open(new, create=True).write_at(0, joined)
     replacing.begin(disk.files, new, HERE, third)
     disk.files.unlink(segment_path(HERE, second))
-    disk.files.open(segment_path(HERE, max(sizes))).write_at(sizes[max(sizes)], (b"half a batch",))
     assert loss_of(disk.files, HERE) is None
+
+
+def test_verifying_a_closed_log_tells_of_the_bytes_that_a_start_would_cut(disk: Disk) -> None:
+    base, size = max(segment_bases(disk.files, HERE).items())
+    disk.files.open(segment_path(HERE, base)).write_at(size, (b"half a batch",))
+    assert loss_of(disk.files, HERE) == "its last write, at offset 20, is damaged or was interrupted"
 
 
 def test_an_old_copy_that_was_put_back_lacks_what_came_after_it(disk: Disk) -> None:

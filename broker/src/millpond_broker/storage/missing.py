@@ -48,10 +48,13 @@ def loss_of(files: Files, directory: Path) -> str | None:
     """
     losses = []
     for found in corruptions(files, directory):
-        if found.resumes_at is None:  # a log serves nothing behind damaged bytes
+        if found.is_torn:
+            losses.append(f"its last write, at offset {found.offset}, is damaged or was interrupted")
+        elif found.resumes_at is None:  # a log serves nothing behind damaged bytes
             losses.append(f"it is damaged from offset {found.offset} on ({found.reason})")
             break
-        losses.append(f"it has a gap from offset {found.offset}, and goes on at {found.resumes_at}")
+        else:
+            losses.append(f"it has a gap from offset {found.offset}, and goes on at {found.resumes_at}")
     if not losses and _has_known_loss(files, directory):
         return "its log is damaged, or files are missing"
     return "; ".join(losses) or None

@@ -40,6 +40,8 @@ class Corruption(NamedTuple):
     reason: str
     resumes_at: int | None = None
     """If only files are missing, the offset at which the log continues. None if bytes are damaged."""
+    is_torn: bool = False
+    """Whether a start would remove the bytes as an interrupted append (`Recovery.may_have_lost`)."""
 
 
 @dataclass(frozen=True)
@@ -115,6 +117,8 @@ def corruptions(files: Files, directory: Path) -> Iterator[Corruption]:
             walk = _walk(segment, checkpoint.log_start, may_have_gaps=checkpoint.may_have_gaps)
             if following is None:
                 found = _corruption_in_last(segment, walk, checkpoint.durable_end)
+                if found is None and walk.bad is not None:
+                    found = Corruption(segment.next_offset, walk.bad, is_torn=True)
             else:
                 found = _corruption_in_sealed(segment, walk, following.base_offset, checkpoint.holes)
         except (OSError, UnsupportedFormat) as error:
