@@ -22,10 +22,10 @@ from millpond.wire.errors import (
 from millpond_broker.coordinators.host import Caller, MachineHost, Reply
 from millpond_broker.coordinators.lag import LagMonitor
 from millpond_broker.coordinators.members import MemberStream
-from millpond_broker.coordinators.open_transactions import Ask
 from millpond_broker.coordinators.reassignments import Reassignments
 from millpond_broker.coordinators.staged_offsets import StagedOffsets
 from millpond_broker.coordinators.topic import Coordinators
+from millpond_broker.coordinators.undecided import Ask
 from millpond_broker.core.cluster.internal_topics import GROUPS, is_internal
 from millpond_broker.core.coordination import Call, Event
 from millpond_broker.core.groups.machine import GroupMachine

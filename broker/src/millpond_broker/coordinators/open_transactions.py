@@ -13,12 +13,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
 from millpond.wire.errors import BrokerNotReady, MillpondError
+from millpond_broker.coordinators.undecided import ASK_SECONDS_MAX, ASK_SECONDS_MIN, Ask
 from millpond_broker.core.queues.offsets import OFFSET_MAX
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.core.transactions.requests import Inquiry, Outcome
@@ -32,13 +33,6 @@ _log: Final = logging.getLogger(__name__)
 
 LOOK_SECONDS: Final = 0.5
 """Between two looks for open transactions."""
-ASK_SECONDS_MIN: Final = 1.0
-"""A transaction that is open for less is not asked about. Most of them have ended by then."""
-ASK_SECONDS_MAX: Final = 5.0
-"""Between two questions about the same one."""
-
-Ask = Callable[[Sequence[Inquiry]], Awaitable[Sequence[Outcome | None]]]
-"""Asks the coordinators. None: there was no answer."""
 
 
 @dataclass(slots=True, eq=False)

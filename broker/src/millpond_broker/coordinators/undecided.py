@@ -6,14 +6,21 @@ stay open for a long time, and the loss of a producer or coordinator.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Final
 
-from millpond_broker.coordinators.open_transactions import ASK_SECONDS_MAX, ASK_SECONDS_MIN, Ask
 from millpond_broker.core.transactions.requests import Inquiry, Outcome
 from millpond_broker.system import Clock
 
 LOOK_SECONDS = 0.5
 """Between two calls of `find_aborted`."""
+ASK_SECONDS_MIN: Final = 1.0
+"""A transaction that is open for less is not asked about. Most of them have ended by then."""
+ASK_SECONDS_MAX: Final = 5.0
+"""The longest pause between two inquiries about one transaction."""
+
+Ask = Callable[[Sequence[Inquiry]], Awaitable[Sequence[Outcome | None]]]
+"""Asks the coordinators. None means that there was no answer."""
 
 
 class Undecided:

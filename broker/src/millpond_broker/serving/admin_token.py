@@ -10,6 +10,7 @@ import asyncio
 import logging
 import os
 import secrets
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -18,7 +19,6 @@ from millpond.wire.errors import MillpondError
 from millpond_broker.core.metadata.commands import ACCESS_LEVEL, SetToken
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.observe.logs import event
-from millpond_broker.serving.options import BrokerOptions
 from millpond_broker.serving.stopping import until_stopped
 from millpond_broker.system import Clock
 
@@ -33,8 +33,11 @@ READY_SECONDS_MAX: Final = 10.0
 class AdminToken:
     """The token of one start of a broker, which is not ready while it waits for it."""
 
-    def __init__(self, options: BrokerOptions, clock: Clock) -> None:
-        self._options = options
+    def __init__(self, broker_id: int, data_dir: Path, administrators: Sequence[str], clock: Clock) -> None:
+        """`administrators` is empty if security is not required."""
+        self._token_id = f"admin-{broker_id}"
+        self._path = data_dir / FILE
+        self._administrators = administrators
         self._clock = clock
         self.why_not_ready: str | None = None
 
@@ -46,10 +49,11 @@ class AdminToken:
 
         Call this once the broker has joined: older metadata may not show that the token was revoked.
         """
-        name = next(filter(is_principal_name, self._options.administrators), None)
-        if name is None or not self._options.security_required:
+        name = next(filter(is_principal_name, self._administrators), None)
+        if name is None:
             return []
-        writing = tasks.create_task(_renew(name, self._options, metadata, self._clock), name="admin token")
+        renewal = _renew(name, self._token_id, self._path, metadata, self._clock)
+        writing = tasks.create_task(renewal, name="admin token")
         if metadata.image.feature_level < ACCESS_LEVEL and metadata.image.topics:  # not a new cluster
             reason = "brokers of an older version are running"
         else:
@@ -62,11 +66,9 @@ class AdminToken:
         return [writing]
 
 
-async def _renew(name: str, options: BrokerOptions, metadata: Metadata, clock: Clock) -> None:
+async def _renew(name: str, token_id: str, path: Path, metadata: Metadata, clock: Clock) -> None:
     """Unless the file has a valid token, make one, and write it so that only this user can read it."""
     await metadata.wait(lambda image: image.feature_level >= ACCESS_LEVEL)
-    token_id = f"admin-{options.broker_id}"
-    path = options.data_dir / FILE
     try:
         if (token := await asyncio.to_thread(_read, path)) is not None:
             known = metadata.image.access.tokens.get(token_id)

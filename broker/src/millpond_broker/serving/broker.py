@@ -132,7 +132,8 @@ class Broker:
         self._files = files if isinstance(files, WatchedFiles) else WatchedFiles(files)
         self.troubles = Troubles()
         self.identity: Final = Identity(self, clock, is_required=options.security_required)
-        self._admin_token = AdminToken(options, clock)
+        administrators = options.administrators if options.security_required else ()
+        self._admin_token = AdminToken(options.broker_id, options.data_dir, administrators, clock)
         self._clients = Clients()
         self.quotas: Final = Quotas(
             clock, Held(lambda: self._partitions or (), lambda: self.groups().names())
