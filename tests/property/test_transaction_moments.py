@@ -94,7 +94,7 @@ class Scene:
                 partition.key
                 for host in self.world.hosts.values()
                 if host.is_ready
-                for partition in host.broker.queues().transactions._partitions
+                for partition in host.broker.transactions()._partitions
                 if partition.log is not None and partition.log.producers.transactions.open
             }
         )

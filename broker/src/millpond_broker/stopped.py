@@ -269,7 +269,7 @@ async def _finish_transactions(broker: Broker, seconds_max: float) -> bool:
         async with asyncio.timeout(seconds_max):
             while True:
                 with suppress(MillpondError):  # its coordinators are still loading
-                    if not any(each.untold for each in await broker.queues().transactions.list()):
+                    if not any(each.untold for each in await broker.transactions().list()):
                         return True
                 await asyncio.sleep(LOOK_SECONDS)
     return False

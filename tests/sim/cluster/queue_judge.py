@@ -277,9 +277,9 @@ class QueueJudge:
     def _delivery(self, key: Key) -> Delivery | None:
         leader = self._leader(key)
         broker = None if leader is None else self._world.hosts[leader].broker
-        if broker is None or broker._queues is None:
+        if broker is None or broker._features is None:
             return None
-        return broker._queues._deliveries.running(GROUP, *key)
+        return broker._features.queues._deliveries.running(GROUP, *key)
 
     def judge_all(self, committed_end: Callable[[Key], int]) -> None:
         """Once all is settled. Raises Anomaly."""

@@ -66,7 +66,7 @@ class PeerRequests:
         self._voter_role = voter_role
         self._metadata: Metadata | None = None
         self._controller: Controller | None = None
-        self._serve_queues: (
+        self._serve_features: (
             Callable[[Coordinate | PostBatch | SchemaQuery | Transact], Awaitable[Reply]] | None
         ) = None
         self._lag_reader: LagReader | None = None
@@ -80,11 +80,11 @@ class PeerRequests:
         self._metadata, self._controller, self._partitions = metadata, controller, partitions
         self._lag_reader = None if partitions is None else LagReader(partitions)
 
-    def serve_queues(
+    def serve_features(
         self, answer: Callable[[Coordinate | PostBatch | SchemaQuery | Transact], Awaitable[Reply]]
     ) -> None:
         """Answer other brokers about work queues, schemas and transactions."""
-        self._serve_queues = answer
+        self._serve_features = answer
 
     def leave(self) -> None:
         """Stop answering: this broker is about to end."""
@@ -150,7 +150,9 @@ class PeerRequests:
         if isinstance(question, ReadyToVote | HandOver):
             return self._change_seat(question)
         if isinstance(question, Coordinate | PostBatch | SchemaQuery | Transact):
-            return Failed("it has no queues") if self._serve_queues is None else self._serve_queues(question)
+            return (
+                Failed("it has no queues") if self._serve_features is None else self._serve_features(question)
+            )
         if isinstance(question, LagQuery):
             return self._lags(question)
         if isinstance(question, Borrow):

@@ -54,7 +54,7 @@ class OffsetService:
             if query.uncommitted:
                 bounds, offset = self._broker.offsets(*asked, timestamp)
             else:
-                self._broker.queues().transactions.check_sure(*asked)
+                self._broker.transactions().check_sure(*asked)
             counter = self._broker.counter(*asked)
             waiting_ms, records, next_record = (
                 counter.waiting(query.next_offset) if query.HasField("next_offset") else (None, None, None)

@@ -48,7 +48,7 @@ class ProduceService:
     async def _produce(self, context: Context) -> None:
         async with self._broker.produce_stream() as session:
             session.admit = topics_admitted()
-            session.checks = self._broker.queues().record_checks
+            session.checks = self._broker.record_checks()
 
             is_answered = True
 

@@ -54,7 +54,7 @@ class ScheduleService:
         if (without_right := _refused(request)) is not None:
             return without_right
         messages = [_new_message(message, is_staged=is_staged) for message in request.messages]
-        checks = self._broker.queues().record_checks
+        checks = self._broker.record_checks()
         for position, message in enumerate(request.messages):
             is_checked = message.HasField("value") and checks.are_needed(message.topic_id)
             if is_checked and not self._is_restored(message.topic_id):

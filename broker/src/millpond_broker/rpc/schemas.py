@@ -43,7 +43,7 @@ class SchemaService:
 
     @property
     def _schemas(self) -> SchemaRegistry:
-        return self._broker.queues().schemas
+        return self._broker.schemas()
 
     async def _register(self, request: pb.RegisterSchemaRequest) -> pb.SchemaVersion:
         if (its := meter()) is not None:

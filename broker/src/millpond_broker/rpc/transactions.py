@@ -43,7 +43,7 @@ class TransactionService:
 
     @property
     def _transactions(self) -> Transactions:
-        return self._broker.queues().transactions
+        return self._broker.transactions()
 
     async def _take(self, request: pb.TakeTransactionalIdRequest) -> pb.TakeTransactionalIdResponse:
         if not 0 < len(request.instance) <= INSTANCE_CHARACTERS_MAX:

@@ -24,7 +24,10 @@ from millpond_broker.cluster.membership import Membership
 from millpond_broker.cluster.peer_requests import AnswerBootstrap, PeerRequests, VoterRole
 from millpond_broker.coordinators.groups import Groups
 from millpond_broker.coordinators.members import MemberStream
+from millpond_broker.coordinators.record_checks import RecordChecks
 from millpond_broker.coordinators.schedules import Schedules
+from millpond_broker.coordinators.schemas import SchemaRegistry
+from millpond_broker.coordinators.transactions import Transactions
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL, Command, RegisterBroker
 from millpond_broker.metadata.feed import Feed
@@ -48,6 +51,7 @@ from millpond_broker.serving.admin_topics import Topics
 from millpond_broker.serving.admin_voters import Voters
 from millpond_broker.serving.clients import Clients
 from millpond_broker.serving.expiring_tokens import tell_of_expiring_tokens
+from millpond_broker.serving.features import Features
 from millpond_broker.serving.fetch import FetchSession
 from millpond_broker.serving.identity import Identity
 from millpond_broker.serving.options import BrokerOptions as BrokerOptions  # noqa: PLC0414 - a name of this module, too
@@ -162,8 +166,7 @@ class Broker:
         self._metadata: Metadata | None = None
         self._feed: Feed | None = None
         self._topics: Topics | None = None
-        self._groups: Groups | None = None
-        self._queues: WorkQueues | None = None
+        self._features: Features | None = None
         self._controller: Controller | None = None
         self._heartbeats: Heartbeats | None = None
         self._voters: Voters | None = None
@@ -242,8 +245,7 @@ class Broker:
                 tasks.create_task(partitions.syncer.run(), name="syncs"),
                 tasks.create_task(partitions.run(), name="partitions"),
                 tasks.create_task(parts.controller.run(), name="controller"),
-                tasks.create_task(parts.groups.run(), name="groups"),
-                tasks.create_task(parts.queues.run(), name="queues"),
+                tasks.create_task(parts.features.run(), name="features"),
                 tasks.create_task(member.heartbeats.run(), name="heartbeats"),
                 tasks.create_task(chore(self._clock, lambda: self._upkeep(partitions)), name="upkeep"),
                 tasks.create_task(self._look_for_trouble(partitions), name="troubles"),
@@ -334,34 +336,22 @@ class Broker:
         self._producer_ids = ProducerIds(metadata, options.broker_id)
         self._voters = Voters(metadata, options.broker_id, streams, self._voter_role)
         member = Membership(metadata, partitions, heartbeats, broker_id, incarnation, is_alone, streams)
-        hosted = self._make_coordinators(metadata, partitions)
-        peer_requests.serve_queues(hosted[1].answer)
-        return _Parts(partitions, controller, member, peer_requests, end_following, *hosted)
-
-    def _make_coordinators(self, metadata: Metadata, partitions: Partitions) -> tuple[Groups, WorkQueues]:
-        broker_id, clock = self.options.broker_id, self._clock
         self._credentials = Credentials(metadata, clock)
-        self._groups = Groups(
-            partitions,
-            metadata,
-            clock,
-            broker_id,
-            retention_ms=self.options.group_retention_ms,
-            metrics=self.metrics,
-            streams=self._peers,
-        )
-        self._queues = WorkQueues(
+        self._features = features = self._make_features(metadata, partitions)
+        peer_requests.serve_features(features.answer)
+        return _Parts(partitions, controller, member, peer_requests, end_following, features)
+
+    def _make_features(self, metadata: Metadata, partitions: Partitions) -> Features:
+        return Features(
             metadata,
             partitions,
             self._peers,
-            clock,
-            broker_id=broker_id,
+            self._clock,
+            options=self.options,
+            metrics=self.metrics,
             new_id=self._new_id,
             new_producer_id=self.new_producer_id,
-            groups=self._groups,
-            webhook_networks=self.options.webhook_networks,
         )
-        return self._groups, self._queues
 
     async def _open_solo(self, directory: DataDirectory) -> MetadataLog:
         return await SoloMetadataLog.open(
@@ -376,8 +366,8 @@ class Broker:
     async def _upkeep(self, partitions: Partitions) -> None:
         while True:
             await asyncio.sleep(self.options.upkeep_seconds)
-            assert self._queues is not None, "it runs beside them"
-            await partitions.upkeep(self._queues.backlogs.is_needed)
+            assert self._features is not None, "it runs beside them"
+            await partitions.upkeep(self._features.queues.backlogs.is_needed)
             if self.access.is_required and self.phase is Phase.RUNNING:
                 self.quotas.look(self.metadata())
 
@@ -421,7 +411,7 @@ class Broker:
         """Open the session of a new produce stream. Raises BrokerNotReady."""
         self._check_streams()
         partitions = self._serving()
-        check_room = self._running(self._queues).backlogs.check_room
+        check_room = self.queues().backlogs.check_room
         session = ProduceSession(partitions, self._backlog, self._clock, self.metrics, check_room)
         self.metrics.produce_streams += 1
         self._streams[session] = None
@@ -523,16 +513,28 @@ class Broker:
         return self._running(self._topics)
 
     def groups(self) -> Groups:
-        """Consumer groups. Raises BrokerNotReady."""
-        return self._running(self._groups)
+        """Return the consumer groups. Raises BrokerNotReady."""
+        return self._running(self._features).groups
 
     def schedules(self) -> Schedules:
-        """Scheduled messages. Raises BrokerNotReady."""
-        return self._running(self._queues).schedules
+        """Return the scheduled messages. Raises BrokerNotReady."""
+        return self._running(self._features).schedules
+
+    def schemas(self) -> SchemaRegistry:
+        """Return the schema registry. Raises BrokerNotReady."""
+        return self._running(self._features).schemas
+
+    def record_checks(self) -> RecordChecks:
+        """Return what checks records against their schemas. Raises BrokerNotReady."""
+        return self._running(self._features).record_checks
+
+    def transactions(self) -> Transactions:
+        """Return the transactions. Raises BrokerNotReady."""
+        return self._running(self._features).transactions
 
     def queues(self) -> WorkQueues:
-        """Work queues. Raises BrokerNotReady."""
-        return self._running(self._queues)
+        """Return the work queues. Raises BrokerNotReady."""
+        return self._running(self._features).queues
 
     def voters(self) -> Voters:
         """Return the administration of voters. Raises BrokerNotReady."""
@@ -586,8 +588,7 @@ class Broker:
         yield from gauges.of_cluster(image, self.options.broker_id)
         yield from gauges.of_partitions(self._partitions or (), image)
         yield from gauges.of_traffic(self.metrics, image, self._files)
-        yield from () if self._groups is None else self._groups.lag.gauges()
-        yield from () if self._queues is None else self._queues.gauges()
+        yield from () if self._features is None else self._features.gauges()
 
 
 @dataclass(frozen=True, slots=True)
@@ -599,5 +600,4 @@ class _Parts:
     membership: Membership
     peer_requests: PeerRequests
     end_following: Callable[[], None]
-    groups: Groups
-    queues: WorkQueues
+    features: Features

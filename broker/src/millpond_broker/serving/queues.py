@@ -1,6 +1,4 @@
-"""Work queues, scheduled messages, schemas and transactions, as a broker serves them: their coordinators, and
-what is delivered.
-"""
+"""The work queues of a broker: their coordinators, their dispatchers, and the calls that clients make."""
 
 from __future__ import annotations
 
@@ -15,10 +13,7 @@ from millpond_broker.coordinators.groups import Groups
 from millpond_broker.coordinators.markers import Marker
 from millpond_broker.coordinators.outbox import Outbox
 from millpond_broker.coordinators.queues import Queues
-from millpond_broker.coordinators.record_checks import RecordChecks
-from millpond_broker.coordinators.schedules import Schedules
-from millpond_broker.coordinators.schemas import SchemaRegistry
-from millpond_broker.coordinators.transactions import Transactions
+from millpond_broker.coordinators.undecided import Ask
 from millpond_broker.core.metadata.commands import RECEIPTS_LEVEL, TRANSACTIONS_LEVEL, SetQueue
 from millpond_broker.core.queues import receiving
 from millpond_broker.core.queues.administration import (
@@ -38,9 +33,8 @@ from millpond_broker.core.queues.webhook import Network
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.observe.metrics import Gauge
-from millpond_broker.peers.control_messages import Coordinate, PostBatch, Reply, SchemaQuery, Transact
+from millpond_broker.peers.control_messages import Coordinate, Reply
 from millpond_broker.peers.others import OtherBrokers
-from millpond_broker.peers.port import PeerStreams
 from millpond_broker.replication.lag import hidden_in
 from millpond_broker.replication.replica_manager import Partitions
 from millpond_broker.serving.batches import DUE_BYTES, DUE_MAX, SentBatches
@@ -90,46 +84,29 @@ class WorkQueues:
         self,
         metadata: Metadata,
         partitions: Partitions,
-        streams: PeerStreams | None,
+        others: OtherBrokers,
         clock: Clock,
         *,
         broker_id: int,
         new_id: Callable[[], bytes],
         new_producer_id: Callable[[], Awaitable[int]],
         groups: Groups,
+        outbox: Outbox,
+        ask_transactions: Ask,
         webhook_networks: Sequence[Network] = (),
     ) -> None:
-        """`streams` is None if there are no other brokers. `groups` keeps the names of queue groups.
+        """`groups` keeps the names of queue groups.
         `webhook_networks`: where webhooks may be, besides public addresses.
         """
-        others = OtherBrokers(streams, metadata.address_of)
         self._metadata = metadata
         self._partitions = partitions
         self._clock = clock
-        self._others = others
         self._coordinators = Queues(
             partitions, metadata, clock, broker_id=broker_id, others=others, groups=groups
         )
         self.registry = QueueRegistry(metadata, self._coordinators, clock)
         """The queue groups of all topics, and their settings."""
-        self._outbox = outbox = Outbox(metadata, partitions, others, broker_id=broker_id)
-        letters = DeadLetters(metadata, self._outbox, clock, new_id=new_id, new_producer_id=new_producer_id)
-        self.schedules = Schedules(
-            partitions, metadata, clock, broker_id=broker_id, outbox=outbox, new_producer_id=new_producer_id
-        )
-        self.schemas = SchemaRegistry(partitions, metadata, clock, broker_id=broker_id, others=others)
-        self.record_checks = RecordChecks(metadata, self.schemas, clock)
-        self.transactions = Transactions(
-            partitions,
-            metadata,
-            clock,
-            broker_id=broker_id,
-            new_id=new_id,
-            streams=streams,
-            address_of=metadata.address_of,
-            groups=groups,
-            end_messages=self._end_messages,
-        )
+        letters = DeadLetters(metadata, outbox, clock, new_id=new_id, new_producer_id=new_producer_id)
         self._webhooks = Webhooks(metadata, clock, new_id=new_id, networks=webhook_networks)
         self._deliveries = Deliveries(
             partitions,
@@ -143,7 +120,7 @@ class WorkQueues:
             has_letters=lambda topic_id: not is_dead_letters(metadata.image, topic_id),
             died=self._webhooks.died,
         )
-        self._joined = JoinedMessages(self._deliveries, clock, self.transactions.ask_coordinators)
+        self._joined = JoinedMessages(self._deliveries, clock, ask_transactions)
         self.restoring: Final = Restoring(partitions, self.registry.ask, self._deliveries)
         """What backups need."""
         self.backlogs = Backlogs(metadata, partitions, self._deliveries, clock)
@@ -156,27 +133,16 @@ class WorkQueues:
 
     async def run(self) -> None:
         """Coordinate and deliver until cancelled."""
-        try:
-            async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(self._coordinators.run(), name="coordinators of queues")
-                tasks.create_task(self._deliveries.run(), name="deliveries")
-                tasks.create_task(self.schedules.run(), name="coordinators of schedules")
-                tasks.create_task(self.schemas.run(), name="coordinator of schemas")
-                tasks.create_task(self.transactions.run(), name="transactions")
-                tasks.create_task(self._joined.run(), name="messages of transactions")
-                tasks.create_task(self.backlogs.run(), name="backlogs of queues")
-                tasks.create_task(chore(self._clock, self._webhooks.run), name="webhooks")
-        finally:
-            await self.record_checks.close()
-            await self._others.close()
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._coordinators.run(), name="coordinators of queues")
+            tasks.create_task(self._deliveries.run(), name="deliveries")
+            tasks.create_task(self._joined.run(), name="messages of transactions")
+            tasks.create_task(self.backlogs.run(), name="backlogs of queues")
+            tasks.create_task(chore(self._clock, self._webhooks.run), name="webhooks")
 
     def gauges(self) -> Iterator[Gauge]:
         """Metrics that are computed when they are scraped."""
         yield from self._gauges.gauges(self._metadata.image, self._clock.now_ms())
-        yield from self.schedules.gauges()
-        yield from self.transactions.open.gauges()
-        yield from self.schemas.gauges()
-        yield from self.record_checks.gauges()
 
     # --- administrators -------------------------------------------------------------------------------
 
@@ -334,7 +300,8 @@ class WorkQueues:
             raise BrokerNotReady(reason="transactions are available once all brokers have been upgraded")
         return await self._joined.join(self._deliveries.of(*queue), transaction, held)
 
-    async def _end_messages(self, marker: Marker) -> None:
+    async def end_transaction(self, marker: Marker) -> None:
+        """Settle the messages that are part of a transaction, or give them back. That is durable."""
         await self._joined.end(marker)
 
     # --- workers --------------------------------------------------------------------------------------
@@ -351,12 +318,6 @@ class WorkQueues:
             return False
         return group in image.topics[letters].queues
 
-    def answer(self, question: Coordinate | PostBatch | SchemaQuery | Transact) -> Awaitable[Reply]:
+    def answer(self, question: Coordinate) -> Awaitable[Reply]:
         """Answer another broker."""
-        if isinstance(question, Transact):
-            return self.transactions.answer(question)
-        if isinstance(question, Coordinate):
-            return self._coordinators.answer(question)
-        if isinstance(question, SchemaQuery):
-            return self.schemas.answer(question)
-        return self._outbox.answer(question)
+        return self._coordinators.answer(question)

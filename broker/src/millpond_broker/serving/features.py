@@ -1,0 +1,113 @@
+"""Builds the features that keep their state in internal topics, side by side, and runs them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+
+from millpond_broker.coordinators.groups import Groups
+from millpond_broker.coordinators.outbox import Outbox
+from millpond_broker.coordinators.record_checks import RecordChecks
+from millpond_broker.coordinators.schedules import Schedules
+from millpond_broker.coordinators.schemas import SchemaRegistry
+from millpond_broker.coordinators.transactions import Transactions
+from millpond_broker.metadata.proposer import Metadata
+from millpond_broker.observe.metrics import BrokerMetrics, Gauge
+from millpond_broker.peers.control_messages import Coordinate, PostBatch, Reply, SchemaQuery, Transact
+from millpond_broker.peers.others import OtherBrokers
+from millpond_broker.peers.port import PeerStreams
+from millpond_broker.replication.replica_manager import Partitions
+from millpond_broker.serving.options import BrokerOptions
+from millpond_broker.serving.queues import WorkQueues
+from millpond_broker.system import Clock
+
+
+class Features:
+    """The consumer groups, scheduled messages, schemas, transactions and work queues of one broker."""
+
+    def __init__(
+        self,
+        metadata: Metadata,
+        partitions: Partitions,
+        streams: PeerStreams | None,
+        clock: Clock,
+        *,
+        options: BrokerOptions,
+        metrics: BrokerMetrics,
+        new_id: Callable[[], bytes],
+        new_producer_id: Callable[[], Awaitable[int]],
+    ) -> None:
+        """`streams` is None if there are no other brokers."""
+        broker_id = options.broker_id
+        self._others = others = OtherBrokers(streams, metadata.address_of)
+        self._outbox = outbox = Outbox(metadata, partitions, others, broker_id=broker_id)
+        self.groups = Groups(
+            partitions,
+            metadata,
+            clock,
+            broker_id,
+            retention_ms=options.group_retention_ms,
+            metrics=metrics,
+            streams=streams,
+        )
+        self.schedules = Schedules(
+            partitions, metadata, clock, broker_id=broker_id, outbox=outbox, new_producer_id=new_producer_id
+        )
+        self.schemas = SchemaRegistry(partitions, metadata, clock, broker_id=broker_id, others=others)
+        self.record_checks = RecordChecks(metadata, self.schemas, clock)
+        self.transactions: Transactions = Transactions(
+            partitions,
+            metadata,
+            clock,
+            broker_id=broker_id,
+            new_id=new_id,
+            streams=streams,
+            address_of=metadata.address_of,
+            groups=self.groups,
+            end_messages=lambda marker: self.queues.end_transaction(marker),  # noqa: PLW0108 - made below
+        )
+        self.queues: WorkQueues = WorkQueues(
+            metadata,
+            partitions,
+            others,
+            clock,
+            broker_id=broker_id,
+            new_id=new_id,
+            new_producer_id=new_producer_id,
+            groups=self.groups,
+            outbox=outbox,
+            ask_transactions=self.transactions.ask_coordinators,
+            webhook_networks=options.webhook_networks,
+        )
+
+    async def run(self) -> None:
+        """Run all features until cancelled."""
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(self.groups.run(), name="groups")
+                tasks.create_task(self.schedules.run(), name="schedules")
+                tasks.create_task(self.schemas.run(), name="schemas")
+                tasks.create_task(self.transactions.run(), name="transactions")
+                tasks.create_task(self.queues.run(), name="queues")
+        finally:
+            await self.record_checks.close()
+            await self._others.close()
+
+    def answer(self, question: Coordinate | PostBatch | SchemaQuery | Transact) -> Awaitable[Reply]:
+        """Pass another broker's request to the feature that answers it."""
+        if isinstance(question, Transact):
+            return self.transactions.answer(question)
+        if isinstance(question, Coordinate):
+            return self.queues.answer(question)
+        if isinstance(question, SchemaQuery):
+            return self.schemas.answer(question)
+        return self._outbox.answer(question)
+
+    def gauges(self) -> Iterator[Gauge]:
+        """Yield the metrics that are computed when they are scraped."""
+        yield from self.groups.lag.gauges()
+        yield from self.queues.gauges()
+        yield from self.schedules.gauges()
+        yield from self.transactions.open.gauges()
+        yield from self.schemas.gauges()
+        yield from self.record_checks.gauges()
