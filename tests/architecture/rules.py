@@ -37,7 +37,7 @@ class Unit(NamedTuple):
 
 
 _SDK: Final = Unit("the SDK's surface", 3)
-_BROKER_TOP: Final = Unit("the broker's top", 9)
+_BROKER_TOP: Final = Unit("the broker's top", 14)
 
 CLIENT: Final = "millpond"
 BROKER: Final = "millpond_broker"
@@ -94,13 +94,13 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond_broker.schemas": Unit("schemas", 3),
         "millpond_broker.schema_checker": Unit("the process that judges schemas", 4),
         "millpond_broker.peers": Unit("peers", 3),
-        "millpond_broker.security": Unit("security", 3),
         "millpond_broker.metadata": Unit("metadata", 4),
         "millpond_broker.replication": Unit("replication", 5),
         "millpond_broker.cluster": Unit("cluster", 6),
         "millpond_broker.coordinators": Unit("coordinators", 6),
-        "millpond_broker.serving": Unit("serving", 7),
-        "millpond_broker.rpc": Unit("rpc", 8),
+        "millpond_broker.access": Unit("access", 7),
+        "millpond_broker.serving": Unit("serving", 11),
+        "millpond_broker.rpc": Unit("rpc", 13),
         "millpond_broker.log_cleaner": Unit("the process that cleans logs", 4),
         "millpond_broker.config": _BROKER_TOP,
         "millpond_broker.config_address": _BROKER_TOP,
@@ -217,7 +217,7 @@ FENCES: Final = (
     Fence("grpc_health", ("millpond_broker.rpc",)),
     Fence("grpc_reflection", ("millpond_broker.rpc",)),
     Fence("prometheus_client", ("millpond_broker.observe",)),
-    Fence("cryptography", ("millpond._local.certificates", "millpond_broker.security.certificates")),
+    Fence("cryptography", ("millpond._local.certificates", "millpond_broker.access.certificates")),
     Fence("h11", ("millpond_broker.observe.http",)),
     Fence("obstore", ("millpond.backup.bucket",)),
     Fence("cronsim", ("millpond_broker.core.schedules.cron",)),

@@ -18,12 +18,12 @@ import grpc
 import millpond
 from millpond.testing import LocalCluster
 from millpond.wire.credentials import SECRET_BYTES, hash_of, make_token, verifier_of
+from millpond_broker.access.identity import Identity
 from millpond_broker.core.access.credentials import Token
 from millpond_broker.core.metadata.access import AccessImage
 from millpond_broker.core.metadata.apply import EMPTY
 from millpond_broker.core.metadata.commands import ACCESS_LEVEL
 from millpond_broker.rpc.entrance import guarded
-from millpond_broker.serving.identity import Identity
 from millpond_broker.system import SystemClock
 from tests.bench.replicated import brokers_cpu_seconds
 from tests.bench.serving import Row, row, values

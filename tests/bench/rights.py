@@ -15,15 +15,15 @@ from pathlib import Path
 from millpond.v1 import produce_pb2
 from millpond.wire.batch import encode_batch, parse_batch
 from millpond.wire.record import TopicPartition
+from millpond_broker.access.authorizer import AccessControl
+from millpond_broker.access.context import RequestContext
+from millpond_broker.access.quotas import Held, Quotas
 from millpond_broker.core.access.principal import Principal
 from millpond_broker.core.access.rules import Kind, Operation, Rights, Rule
 from millpond_broker.core.metadata.access import AccessImage
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage, frozen
 from millpond_broker.core.metadata.topic_config import TopicConfig
 from millpond_broker.rpc.gate import Gate
-from millpond_broker.serving.access import AccessControl
-from millpond_broker.serving.context import RequestContext
-from millpond_broker.serving.quotas import Held, Quotas
 from millpond_broker.storage.files import OsFiles
 from millpond_broker.storage.log import Log, LogOptions
 from millpond_broker.system import SystemClock

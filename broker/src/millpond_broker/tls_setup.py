@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from typing import Final
 
+from millpond_broker.access.certificates import CertificateFiles, TlsFiles, watch_certificates
 from millpond_broker.config import TlsConfig
 from millpond_broker.core.cluster.troubles import TroubleKind
 from millpond_broker.replication.troubles import Troubles
 from millpond_broker.rpc.encryption import Encryption, try_handshake
-from millpond_broker.security.certificates import CertificateFiles, TlsFiles, watch_certificates
 
 
 class TlsSetup:

@@ -12,11 +12,11 @@ import grpc
 import pytest
 
 from millpond._local.certificates import Authority, Issued
+from millpond_broker.access.certificates import CertificateFiles, TlsFiles
 from millpond_broker.listening import bind
 from millpond_broker.rpc import mixed_port
 from millpond_broker.rpc.encryption import Encryption, try_handshake
 from millpond_broker.rpc.peers.handshake import Reason, unreached
-from millpond_broker.security.certificates import CertificateFiles, TlsFiles
 from tests.awake import awake
 
 METHOD = "/test.Echo/Say"

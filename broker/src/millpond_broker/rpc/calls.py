@@ -15,10 +15,10 @@ import grpc
 from google.protobuf.message import DecodeError, Message
 
 from millpond.wire.errors import InternalError, InvalidRequest, MillpondError, OperationTimeout
+from millpond_broker.access.identity import open_call
 from millpond_broker.observe.logs import event
 from millpond_broker.rpc.convert import error_detail
 from millpond_broker.rpc.gate import gate, watched
-from millpond_broker.serving.identity import open_call
 
 _log: Final = logging.getLogger(__name__)
 

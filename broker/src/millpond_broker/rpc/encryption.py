@@ -14,7 +14,7 @@ import grpc
 from millpond_broker.rpc.mixed_port import MixedPort
 
 if TYPE_CHECKING:  # a broker without certificates does not load the library for them
-    from millpond_broker.security.certificates import Certificate, CertificateFiles
+    from millpond_broker.access.certificates import Certificate, CertificateFiles
 
 PROBE_SECONDS_MAX: Final = 1.0
 """How long another broker may take to show whether it uses TLS."""

@@ -15,6 +15,16 @@ from google.protobuf.message import Message
 
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import Forbidden, UnknownTopic
+from millpond_broker.access.authorizer import (
+    AccessControl,
+    Caller,
+    Stream,
+    asked_by_name,
+    asked_of,
+    check_length,
+)
+from millpond_broker.access.context import RequestContext
+from millpond_broker.access.quotas import Meter
 from millpond_broker.core.access.principal import Principal
 from millpond_broker.core.access.rules import CLUSTER, Kind, Operation, Resource
 from millpond_broker.core.cluster.companions import owner_of
@@ -24,16 +34,6 @@ from millpond_broker.core.schemas.subjects import topic_of
 from millpond_broker.observe.logs import event
 from millpond_broker.rpc import names
 from millpond_broker.rpc.rights import ROWS, Need, needs_of, values
-from millpond_broker.serving.access import (
-    AccessControl,
-    Caller,
-    Stream,
-    asked_by_name,
-    asked_of,
-    check_length,
-)
-from millpond_broker.serving.context import RequestContext
-from millpond_broker.serving.quotas import Meter
 
 _log: Final = logging.getLogger(__name__)
 

@@ -12,6 +12,7 @@ import grpc
 
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.errors import InvalidRequest
+from millpond_broker.access.context import current
 from millpond_broker.core.queues.administration import State
 from millpond_broker.core.queues.leases import Settled, Settlement, Terms, Verdict
 from millpond_broker.core.queues.offsets import Range
@@ -27,7 +28,6 @@ from millpond_broker.rpc.gate import (
     topics_admitted,
 )
 from millpond_broker.serving.broker import Broker
-from millpond_broker.serving.context import current
 from millpond_broker.serving.gathering import AWAITED_MS, NEEDED_MS
 from millpond_broker.serving.queues import Queue, Wanted
 from millpond_broker.serving.work import Leased, Start, WorkerOptions, WorkMessage, WorkSession, with_right

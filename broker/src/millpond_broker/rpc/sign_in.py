@@ -9,8 +9,8 @@ import grpc
 
 from millpond.v1 import sign_in_pb2 as pb
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, OperationTimeout
+from millpond_broker.access.identity import Identity
 from millpond_broker.rpc.calls import Context, bidi, parse
-from millpond_broker.serving.identity import Identity
 
 SERVICE: Final = pb.DESCRIPTOR.services_by_name["SignInService"].full_name
 SIGN_IN_S: Final = 10.0

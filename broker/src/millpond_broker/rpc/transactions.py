@@ -9,6 +9,7 @@ import grpc
 
 from millpond.v1 import transactions_pb2 as pb
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, UnknownTopic
+from millpond_broker.access.context import current
 from millpond_broker.coordinators.open_transactions import OpenTransaction
 from millpond_broker.coordinators.schedules import check_can_stage
 from millpond_broker.coordinators.transactions import Transactions
@@ -20,7 +21,6 @@ from millpond_broker.core.transactions.state import Part
 from millpond_broker.rpc.calls import Context, Exchange, bidi, unary
 from millpond_broker.rpc.gate import sees_cluster, sees_topic, topics_admitted
 from millpond_broker.serving.broker import Broker
-from millpond_broker.serving.context import current
 
 INSTANCE_CHARACTERS_MAX = 64
 

@@ -17,6 +17,12 @@ from dataclasses import dataclass, replace
 from typing import Final, Protocol, TypeVar
 
 from millpond.wire.errors import BrokerNotReady, MillpondError
+from millpond_broker.access.admin_token import AdminToken
+from millpond_broker.access.authorizer import AccessControl
+from millpond_broker.access.credentials import Credentials
+from millpond_broker.access.expiring_tokens import tell_of_expiring_tokens
+from millpond_broker.access.identity import Identity
+from millpond_broker.access.quotas import Held, Quotas
 from millpond_broker.cluster.controller import Controller, ControllerHost
 from millpond_broker.cluster.heartbeats import Heartbeats, Lease
 from millpond_broker.cluster.image_digest import Digests
@@ -44,28 +50,21 @@ from millpond_broker.replication.partition import Bounds
 from millpond_broker.replication.replica_manager import Partitions, PartitionsOptions
 from millpond_broker.replication.troubles import LOOK_SECONDS, Troubles
 from millpond_broker.serving import gauges
-from millpond_broker.serving.access import AccessControl
-from millpond_broker.serving.admin_access import Credentials
-from millpond_broker.serving.admin_token import AdminToken
 from millpond_broker.serving.admin_topics import Topics
 from millpond_broker.serving.admin_voters import Voters
 from millpond_broker.serving.clients import Clients
-from millpond_broker.serving.expiring_tokens import tell_of_expiring_tokens
 from millpond_broker.serving.features import Features
 from millpond_broker.serving.fetch import FetchSession
-from millpond_broker.serving.identity import Identity
 from millpond_broker.serving.options import BrokerOptions as BrokerOptions  # noqa: PLC0414 - a name of this module, too
 from millpond_broker.serving.produce import Backlog, ProduceSession
 from millpond_broker.serving.producer_ids import ProducerIds
 from millpond_broker.serving.queues import WorkQueues
-from millpond_broker.serving.quotas import Held, Quotas
-from millpond_broker.serving.stopping import until_stopped
 from millpond_broker.serving.work import WorkSession
 from millpond_broker.storage.directory import DataDirectory
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.space import WatchedFiles
-from millpond_broker.system import Blocking, Clock, ClusterClock, chore
+from millpond_broker.system import Blocking, Clock, ClusterClock, chore, until_stopped
 
 T = TypeVar("T")
 _log: Final = logging.getLogger(__name__)

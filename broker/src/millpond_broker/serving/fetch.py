@@ -16,12 +16,12 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from millpond.wire.errors import InvalidRequest, MillpondError, OffsetOutOfRange
+from millpond_broker.access.quotas import Hold
 from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.replication.follower_reads import read_as_follower
 from millpond_broker.replication.lag import hidden_in
 from millpond_broker.replication.partition import Bounds, Partition
 from millpond_broker.replication.replica_manager import Partitions
-from millpond_broker.serving.quotas import Hold
 
 SUBSCRIPTIONS_MAX: Final = 20_000
 """The limit for one stream; it is higher than the number of partitions on a broker."""

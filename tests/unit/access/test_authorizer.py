@@ -9,6 +9,8 @@ import pytest
 
 from millpond.wire.companions import companion_id
 from millpond.wire.errors import Forbidden, MillpondError
+from millpond_broker.access.authorizer import REFUSAL_SECONDS, REFUSALS_MAX, AccessControl
+from millpond_broker.access.quotas import Held, Quotas
 from millpond_broker.core.access.changes import ordered
 from millpond_broker.core.access.principal import ANONYMOUS, Principal
 from millpond_broker.core.access.rules import CLUSTER, Kind, Operation, Resource, Rights, Rule
@@ -16,8 +18,6 @@ from millpond_broker.core.cluster.internal_topics import SCHEDULED
 from millpond_broker.core.metadata.access import AccessImage
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage, frozen
 from millpond_broker.core.metadata.topic_config import TopicConfig
-from millpond_broker.serving.access import REFUSAL_SECONDS, REFUSALS_MAX, AccessControl
-from millpond_broker.serving.quotas import Held, Quotas
 from tests.unit.core.metadata.clusters import id_of
 from tests.unit.serving.clock import StoppedClock
 

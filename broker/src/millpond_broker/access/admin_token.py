@@ -19,8 +19,7 @@ from millpond.wire.errors import MillpondError
 from millpond_broker.core.metadata.commands import ACCESS_LEVEL, SetToken
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.observe.logs import event
-from millpond_broker.serving.stopping import until_stopped
-from millpond_broker.system import Clock
+from millpond_broker.system import Clock, until_stopped
 
 _log: Final = logging.getLogger(__name__)
 

@@ -16,6 +16,7 @@ from typing import Final, Protocol
 from millpond.wire import names
 from millpond.wire.companions import companion_id
 from millpond.wire.errors import BrokerNotReady, Forbidden, InvalidRequest, MillpondError, UnknownTopic
+from millpond_broker.access.quotas import Meter, Quotas
 from millpond_broker.core.access.changes import PARTY_CHARACTERS_MAX
 from millpond_broker.core.access.principal import Principal
 from millpond_broker.core.access.rules import (
@@ -35,7 +36,6 @@ from millpond_broker.core.cluster.internal_topics import is_internal, topic_id_o
 from millpond_broker.core.metadata.image import EMPTY, MetadataImage, TopicImage, frozen
 from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import Gauge
-from millpond_broker.serving.quotas import Meter, Quotas
 from millpond_broker.system import Clock
 
 _log: Final = logging.getLogger(__name__)

@@ -22,9 +22,9 @@ from cryptography.hazmat.primitives.serialization import (
 
 from millpond._local.certificates import Authority
 from millpond.wire.errors import InvalidConfig
+from millpond_broker.access import certificates
+from millpond_broker.access.certificates import WARN_SECONDS, CertificateFiles, TlsFiles
 from millpond_broker.rpc.encryption import try_handshake
-from millpond_broker.security import certificates
-from millpond_broker.security.certificates import WARN_SECONDS, CertificateFiles, TlsFiles
 
 
 @pytest.fixture

@@ -9,13 +9,13 @@ from collections.abc import Mapping
 import pytest
 
 from millpond.wire.errors import QuotaExceeded
+from millpond_broker.access.quotas import Held, Hold, Meter, Quotas
 from millpond_broker.core.access.changes import ordered
 from millpond_broker.core.access.pace import BURST_SECONDS, DEBT_SECONDS_MAX
 from millpond_broker.core.access.rules import NO_RIGHTS, Rights
 from millpond_broker.core.metadata.access import AccessImage
 from millpond_broker.core.metadata.image import MetadataImage, PartitionImage, TopicImage, frozen
 from millpond_broker.core.metadata.topic_config import TopicConfig
-from millpond_broker.serving.quotas import Held, Hold, Meter, Quotas
 from tests.unit.core.metadata.clusters import id_of
 from tests.unit.serving.clock import StoppedClock
 

@@ -1,1 +1,0 @@
-"""What protects the ports of a broker: its certificates."""
