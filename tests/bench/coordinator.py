@@ -15,11 +15,11 @@ from types import MappingProxyType
 
 from millpond.wire.errors import CoordinatorLoading
 from millpond.wire.partitioner import partition_for
-from millpond_broker.coordinators.groups import GroupCoordinator
 from millpond_broker.core.cluster.internal_topics import GROUPS
 from millpond_broker.core.coordination import Call
 from millpond_broker.core.groups.requests import Commit, Join
 from millpond_broker.core.groups.state import Position
+from millpond_broker.groups.coordinator import GroupCoordinator
 from tests.bench.metadata import Row, row
 from tests.integration.broker.raw import RawClient
 from tests.integration.broker.serving import OPTIONS, Served, serving

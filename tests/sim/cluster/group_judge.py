@@ -20,8 +20,8 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from millpond.v1 import groups_pb2
-from millpond_broker.coordinators.groups import GroupCoordinator
 from millpond_broker.core.cluster.internal_topics import GROUPS
+from millpond_broker.groups.coordinator import GroupCoordinator
 from tests.sim.cluster.calls import Seen
 from tests.sim.cluster.clients import Key
 from tests.sim.cluster.process import BrokerHost

@@ -14,7 +14,6 @@ from typing import Final
 
 from millpond.wire.errors import BrokerNotReady, CoordinatorLoading, MillpondError
 from millpond.wire.partitioner import partition_for
-from millpond_broker.coordinators.groups import Groups
 from millpond_broker.coordinators.host import MachineHost
 from millpond_broker.coordinators.topic import Coordinators
 from millpond_broker.core.cluster.internal_topics import GROUPS, QUEUES
@@ -23,6 +22,7 @@ from millpond_broker.core.metadata.commands import QUEUE_SETTINGS_LEVEL, QUEUES_
 from millpond_broker.core.metadata.results import Refused
 from millpond_broker.core.queues import messages
 from millpond_broker.core.queues.machine import DeleteProgress, Loaded, QueueMachine
+from millpond_broker.groups.coordinator import Groups
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.control_messages import Coordinate, Coordinated, Reply

@@ -15,7 +15,6 @@ from typing import Any, Final
 
 from millpond.wire.errors import BrokerNotReady, MillpondError
 from millpond.wire.partitioner import partition_for
-from millpond_broker.coordinators.groups import Groups
 from millpond_broker.coordinators.host import MachineHost
 from millpond_broker.coordinators.markers import EndMessages, Marker, Markers, decoded
 from millpond_broker.coordinators.open_transactions import OpenTransactions
@@ -30,6 +29,7 @@ from millpond_broker.core.transactions import requests as r
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.core.transactions.machine import TransactionMachine
 from millpond_broker.core.transactions.state import Decision
+from millpond_broker.groups.coordinator import Groups
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.peers.control_messages import Coordinated, Reply, Transact
 from millpond_broker.peers.others import OtherBrokers

@@ -11,11 +11,11 @@ import grpc
 from millpond.v1 import groups_pb2 as pb
 from millpond.wire.errors import InvalidRequest, MillpondError
 from millpond_broker.access.context import current
-from millpond_broker.coordinators.members import Change, Committed, MemberStream, Response
 from millpond_broker.core.groups import requests as r
 from millpond_broker.core.groups.assignors import DEFAULT, Partition
 from millpond_broker.core.groups.state import Position
 from millpond_broker.core.transactions.log import Transaction
+from millpond_broker.groups.member_stream import Change, Committed, MemberStream, Response
 from millpond_broker.rpc.calls import Context, bidi, read_all, serve, unary
 from millpond_broker.rpc.convert import error_detail
 from millpond_broker.rpc.gate import PATTERN_END, meter, own_pattern, sees_group, sees_topic

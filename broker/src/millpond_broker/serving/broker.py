@@ -28,14 +28,14 @@ from millpond_broker.cluster.heartbeats import Heartbeats, Lease
 from millpond_broker.cluster.image_digest import Digests
 from millpond_broker.cluster.membership import Membership
 from millpond_broker.cluster.peer_requests import AnswerBootstrap, PeerRequests, VoterRole
-from millpond_broker.coordinators.groups import Groups
-from millpond_broker.coordinators.members import MemberStream
 from millpond_broker.coordinators.record_checks import RecordChecks
 from millpond_broker.coordinators.schedules import Schedules
 from millpond_broker.coordinators.schemas import SchemaRegistry
 from millpond_broker.coordinators.transactions import Transactions
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL, Command, RegisterBroker
+from millpond_broker.groups.coordinator import Groups
+from millpond_broker.groups.member_stream import MemberStream
 from millpond_broker.metadata.feed import Feed
 from millpond_broker.metadata.log import MetadataLog
 from millpond_broker.metadata.observer_feed import Subscriptions

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 
-from millpond_broker.coordinators.groups import Groups
 from millpond_broker.coordinators.outbox import Outbox
 from millpond_broker.coordinators.record_checks import RecordChecks
 from millpond_broker.coordinators.schedules import Schedules
 from millpond_broker.coordinators.schemas import SchemaRegistry
 from millpond_broker.coordinators.transactions import Transactions
+from millpond_broker.groups.coordinator import Groups
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.observe.metrics import BrokerMetrics, Gauge
 from millpond_broker.peers.control_messages import Coordinate, PostBatch, Reply, SchemaQuery, Transact

@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from millpond.wire.errors import MillpondError
 from millpond_broker.coordinators.markers import Marker
-from millpond_broker.coordinators.undecided import LOOK_SECONDS, Ask, Undecided
+from millpond_broker.coordinators.transaction_inquiry import LOOK_SECONDS, Ask, Undecided
 from millpond_broker.core.queues import joining
 from millpond_broker.core.queues.leases import Settled
 from millpond_broker.core.queues.offsets import Range

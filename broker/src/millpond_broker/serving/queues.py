@@ -9,11 +9,10 @@ from typing import Final, NamedTuple
 
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import BrokerNotReady, InvalidRequest
-from millpond_broker.coordinators.groups import Groups
 from millpond_broker.coordinators.markers import Marker
 from millpond_broker.coordinators.outbox import Outbox
 from millpond_broker.coordinators.queues import Queues
-from millpond_broker.coordinators.undecided import Ask
+from millpond_broker.coordinators.transaction_inquiry import Ask
 from millpond_broker.core.metadata.commands import RECEIPTS_LEVEL, TRANSACTIONS_LEVEL, SetQueue
 from millpond_broker.core.queues import receiving
 from millpond_broker.core.queues.administration import (
@@ -31,6 +30,7 @@ from millpond_broker.core.queues.offsets import Range
 from millpond_broker.core.queues.settings import is_dead_letters, settings_of
 from millpond_broker.core.queues.webhook import Network
 from millpond_broker.core.transactions.log import Transaction
+from millpond_broker.groups.coordinator import Groups
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.observe.metrics import Gauge
 from millpond_broker.peers.control_messages import Coordinate, Reply

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 
 from millpond.wire.errors import MillpondError
-from millpond_broker.coordinators.undecided import LOOK_SECONDS, Ask, Undecided
+from millpond_broker.coordinators.transaction_inquiry import LOOK_SECONDS, Ask, Undecided
 from millpond_broker.core.groups.requests import EndStaged
 from millpond_broker.core.groups.state import Group
 from millpond_broker.core.transactions.requests import Inquiry

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from millpond_broker.coordinators.reassignments import Reassignments
 from millpond_broker.core.groups.state import CONSUMERS, Group
+from millpond_broker.groups.reassignments import Reassignments
 from millpond_broker.observe.metrics import Histogram
 
 

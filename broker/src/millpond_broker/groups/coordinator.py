@@ -20,12 +20,8 @@ from millpond.wire.errors import (
     UnknownGroup,
 )
 from millpond_broker.coordinators.host import Caller, MachineHost, Reply
-from millpond_broker.coordinators.lag import LagMonitor
-from millpond_broker.coordinators.members import MemberStream
-from millpond_broker.coordinators.reassignments import Reassignments
-from millpond_broker.coordinators.staged_offsets import StagedOffsets
 from millpond_broker.coordinators.topic import Coordinators
-from millpond_broker.coordinators.undecided import Ask
+from millpond_broker.coordinators.transaction_inquiry import Ask
 from millpond_broker.core.cluster.internal_topics import GROUPS, is_internal
 from millpond_broker.core.coordination import Call, Event
 from millpond_broker.core.groups.machine import GroupMachine
@@ -47,6 +43,10 @@ from millpond_broker.core.groups.state import Group
 from millpond_broker.core.metadata.apply import EMPTY
 from millpond_broker.core.metadata.commands import GROUP_BEGINNINGS_LEVEL
 from millpond_broker.core.transactions.requests import Inquiry
+from millpond_broker.groups.lag import LagMonitor
+from millpond_broker.groups.member_stream import MemberStream
+from millpond_broker.groups.reassignments import Reassignments
+from millpond_broker.groups.staged_offsets import StagedOffsets
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import BrokerMetrics

@@ -14,7 +14,7 @@ from millpond_broker.core.groups.events import Assigned, Released, Revoked
 from millpond_broker.core.groups.requests import Assignment, Commit, Join, Leave
 
 if TYPE_CHECKING:
-    from millpond_broker.coordinators.groups import GroupCoordinator
+    from millpond_broker.groups.coordinator import GroupCoordinator
 
 UNANSWERED_MAX: Final = 100
 """Requests of one stream that wait for their answers. With more it is not read on."""

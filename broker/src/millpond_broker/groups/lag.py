@@ -29,7 +29,7 @@ from millpond_broker.replication.replica_manager import Partitions
 from millpond_broker.system import Clock
 
 if TYPE_CHECKING:
-    from millpond_broker.coordinators.groups import GroupCoordinator
+    from millpond_broker.groups.coordinator import GroupCoordinator
 
 _log: Final = logging.getLogger(__name__)
 

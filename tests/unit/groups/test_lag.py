@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-from millpond_broker.coordinators.lag import _positions
 from millpond_broker.core.groups.state import CONSUMERS, Group, Member, Position
+from millpond_broker.groups.lag import _positions
 
 TOPICS = SimpleNamespace(by_id={"a": ("orders", 2), "b": ("returns", 1)})
 

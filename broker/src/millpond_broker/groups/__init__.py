@@ -1,0 +1,1 @@
+"""Consumer groups: their coordinator, the streams of members, and lag. `core/groups/` has the decisions."""
