@@ -28,7 +28,6 @@ from millpond._transport.producer.transactional import Transactional
 from millpond.table import Table
 from millpond.transaction import Transaction
 from millpond.wire.errors import InvalidRequest, ProducerFenced
-from millpond_broker.coordinators.lane import Lane
 from millpond_broker.coordinators.transactions import Transactions
 from millpond_broker.core.groups import rebalance
 from millpond_broker.core.metadata import topics
@@ -36,6 +35,7 @@ from millpond_broker.core.storage.compaction import Compaction
 from millpond_broker.core.transactions import machine, state
 from millpond_broker.core.transactions.log import LogTransactions
 from millpond_broker.replication.partition import Partition
+from millpond_broker.schedules.target_writer import Lane
 from millpond_broker.serving import admin_topics, fetch
 from millpond_broker.storage import log_cleaning
 from tests.sim.mixed.run import MixedReport, run

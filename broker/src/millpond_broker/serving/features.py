@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable, Iterator
 
 from millpond_broker.coordinators.outbox import Outbox
 from millpond_broker.coordinators.record_checks import RecordChecks
-from millpond_broker.coordinators.schedules import Schedules
 from millpond_broker.coordinators.schemas import SchemaRegistry
 from millpond_broker.coordinators.transactions import Transactions
 from millpond_broker.groups.coordinator import Groups
@@ -17,6 +16,7 @@ from millpond_broker.peers.control_messages import Coordinate, PostBatch, Reply,
 from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.peers.port import PeerStreams
 from millpond_broker.replication.replica_manager import Partitions
+from millpond_broker.schedules.coordinator import Schedules
 from millpond_broker.serving.options import BrokerOptions
 from millpond_broker.serving.queues import WorkQueues
 from millpond_broker.system import Clock

@@ -21,11 +21,7 @@ from millpond.wire.errors import (
     StorageFull,
 )
 from millpond.wire.partitioner import partition_for
-from millpond_broker.coordinators import lane, posting, scheduled_log
-from millpond_broker.coordinators import schedules as coordinators
 from millpond_broker.coordinators import topic as topics
-from millpond_broker.coordinators.pace import Pace
-from millpond_broker.coordinators.schedules import RefusedMessage, ScheduleCoordinator
 from millpond_broker.coordinators.topic import Coordinators
 from millpond_broker.core.cluster.internal_topics import InternalTopic
 from millpond_broker.core.metadata.commands import (
@@ -41,6 +37,12 @@ from millpond_broker.core.schedules.agenda import due_ms_of
 from millpond_broker.core.schedules.messages import decode_message
 from millpond_broker.core.schedules.requests import NewMessage
 from millpond_broker.core.storage.batch_checks import AdmissionLimits
+from millpond_broker.schedules import coordinator as coordinators
+from millpond_broker.schedules import dispatcher as posting
+from millpond_broker.schedules import log as scheduled_log
+from millpond_broker.schedules import target_writer as lane
+from millpond_broker.schedules.coordinator import RefusedMessage, ScheduleCoordinator
+from millpond_broker.schedules.pace import Pace
 from millpond_broker.system import SystemClock
 from tests.unit.replication.brokers import TOPIC, brokers
 

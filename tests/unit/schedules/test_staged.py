@@ -11,8 +11,6 @@ import pytest
 
 from millpond.wire.batch import Producer
 from millpond.wire.errors import BrokerNotReady, ProducerFenced
-from millpond_broker.coordinators import scheduled_log
-from millpond_broker.coordinators import schedules as coordinators
 from millpond_broker.core.metadata.commands import (
     STAGED_SCHEDULES_LEVEL,
     BrokerStart,
@@ -22,8 +20,10 @@ from millpond_broker.core.metadata.commands import (
 from millpond_broker.core.metadata.image import EMPTY
 from millpond_broker.core.schedules.requests import NewMessage
 from millpond_broker.core.transactions.log import Transaction
-from tests.unit.coordinators.test_schedules import TARGET, YEAR_MS, Schedules, schedules
+from millpond_broker.schedules import coordinator as coordinators
+from millpond_broker.schedules import log as scheduled_log
 from tests.unit.replication.brokers import TOPIC
+from tests.unit.schedules.test_coordinator import TARGET, YEAR_MS, Schedules, schedules
 
 FIRST, NEXT, OTHER = Transaction(16, 0), Transaction(16, 1), Transaction(32, 0)
 

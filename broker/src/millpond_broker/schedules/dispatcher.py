@@ -9,14 +9,14 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Final
 
-from millpond_broker.coordinators.lane import TOGETHER_MESSAGES, Lane
 from millpond_broker.coordinators.outbox import Outbox
-from millpond_broker.coordinators.pace import Pace
-from millpond_broker.coordinators.scheduled_log import ScheduledLog
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.schedules.agenda import Entry, due_ms_of, target_of
 from millpond_broker.core.schedules.machine import Batch, Target
 from millpond_broker.core.schedules.messages import Message
+from millpond_broker.schedules.log import ScheduledLog
+from millpond_broker.schedules.pace import Pace
+from millpond_broker.schedules.target_writer import TOGETHER_MESSAGES, Lane
 from millpond_broker.system import Clock
 
 TICK_MS: Final = 100

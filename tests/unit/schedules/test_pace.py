@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from millpond_broker.coordinators.pace import BACKLOG_SECONDS, RATE_MIN, Pace
 from millpond_broker.core.schedules.agenda import Pending, instant
+from millpond_broker.schedules.pace import BACKLOG_SECONDS, RATE_MIN, Pace
 
 
 def backlog(messages: int) -> Pending:
@@ -19,7 +19,7 @@ def backlog(messages: int) -> Pending:
 
 
 def test_however_many_messages_are_due_they_take_about_the_same_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("millpond_broker.coordinators.pace.RATE_MIN", 10)
+    monkeypatch.setattr("millpond_broker.schedules.pace.RATE_MIN", 10)
     pace, parts = Pace(), [backlog(3000), backlog(2000)]
     for pending in parts:
         pace.join(pending)

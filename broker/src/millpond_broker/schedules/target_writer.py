@@ -26,8 +26,6 @@ from millpond.wire.partitioner import partition_for
 from millpond.wire.record import Headers
 from millpond_broker.coordinators.host import Reply
 from millpond_broker.coordinators.outbox import Outbox
-from millpond_broker.coordinators.pace import Pace
-from millpond_broker.coordinators.scheduled_log import ScheduledLog
 from millpond_broker.core.coordination import Call
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 from millpond_broker.core.schedules.agenda import Entry, due_ms_of
@@ -36,6 +34,8 @@ from millpond_broker.core.schedules.events import Opened
 from millpond_broker.core.schedules.machine import Batch, Place, Post, Remove, Target
 from millpond_broker.core.schedules.messages import NEW, Message, decode_message
 from millpond_broker.observe.logs import event
+from millpond_broker.schedules.log import ScheduledLog
+from millpond_broker.schedules.pace import Pace
 from millpond_broker.system import Clock
 
 _log: Final = logging.getLogger(__name__)

@@ -15,9 +15,6 @@ from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError, 
 from millpond.wire.schedules import MadeId, made_id, partition_of
 from millpond_broker.coordinators.host import RETRY_SECONDS
 from millpond_broker.coordinators.outbox import Outbox
-from millpond_broker.coordinators.pace import Pace
-from millpond_broker.coordinators.posting import Posting
-from millpond_broker.coordinators.scheduled_log import ScheduledLog, Stored
 from millpond_broker.coordinators.topic import Coordinators
 from millpond_broker.core.cluster.internal_topics import SCHEDULED, check_not_internal
 from millpond_broker.core.coordination import Call
@@ -34,6 +31,9 @@ from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import Gauge
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import Partitions
+from millpond_broker.schedules.dispatcher import Posting
+from millpond_broker.schedules.log import ScheduledLog, Stored
+from millpond_broker.schedules.pace import Pace
 from millpond_broker.system import Clock, chore
 
 _log: Final = logging.getLogger(__name__)
