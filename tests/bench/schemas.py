@@ -17,8 +17,8 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
 from millpond.wire.batch import encode_batch
 from millpond.wire.schemas import framed
-from millpond_broker.schemas import kinds
-from millpond_broker.schemas.messages import (
+from millpond_broker.schemas.checker import kinds
+from millpond_broker.schemas.checker.messages import (
     Judge,
     Learn,
     Read,

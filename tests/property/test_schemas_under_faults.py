@@ -8,9 +8,9 @@ from contextlib import suppress
 import pytest
 
 from millpond.wire.errors import BrokerNotReady
-from millpond_broker.coordinators.record_checks import RecordChecks
-from millpond_broker.coordinators.schemas import UNCHECKED
 from millpond_broker.core.schemas.machine import SchemaMachine
+from millpond_broker.schemas.record_checks import RecordChecks
+from millpond_broker.schemas.registry import UNCHECKED
 from tests.sim.cluster.schemas import run
 from tests.sim.cluster.world import Anomaly
 

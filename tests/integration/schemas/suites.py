@@ -17,8 +17,8 @@ from types import ModuleType
 from typing import Any, NamedTuple
 
 from millpond.wire.errors import InvalidSchema
-from millpond_broker.schemas import kinds
-from millpond_broker.schemas.messages import Compare, Read, Stored, Whole
+from millpond_broker.schemas.checker import kinds
+from millpond_broker.schemas.checker.messages import Compare, Read, Stored, Whole
 
 
 class Case(NamedTuple):

@@ -22,10 +22,10 @@ from millpond.schema_admin import SchemaVersion
 from millpond.wire.batch import decode_batch
 from millpond.wire.errors import MillpondError
 from millpond.wire.schemas import framed
-from millpond_broker.coordinators import record_checks
-from millpond_broker.coordinators import schemas as coordinators
-from millpond_broker.schemas.messages import Judge, Learn, Stored, Verdict, Whole
-from millpond_broker.schemas.values import Judging
+from millpond_broker.schemas.checker import record_checks
+from millpond_broker.schemas.checker import registry as coordinators
+from millpond_broker.schemas.checker.messages import Judge, Learn, Stored, Verdict, Whole
+from millpond_broker.schemas.checker.values import Judging
 from tests.sim.cluster.nemesis import NETWORK, PROCESSES, Mix
 from tests.sim.cluster.run import HEAL_SECONDS, Plan, Run
 from tests.sim.cluster.sdk import SdkProcess, installed

@@ -15,8 +15,8 @@ from millpond.v1 import errors_pb2, queues_pb2, schemas_pb2
 from millpond.wire.batch import encode_batch
 from millpond.wire.errors import InvalidSchema
 from millpond.wire.schemas import framed
-from millpond_broker.schemas import kinds
-from millpond_broker.schemas.messages import (
+from millpond_broker.schemas.checker import kinds
+from millpond_broker.schemas.checker.messages import (
     Compare,
     Judge,
     Learn,

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from millpond.wire.errors import BrokerNotReady, InvalidSchema
-from millpond_broker.schemas.messages import Stored, Whole
-from millpond_broker.schemas.process import ProcessChecking
+from millpond_broker.schemas.checker.messages import Stored, Whole
+from millpond_broker.schemas.checker.process import ProcessChecking
 
 ANSWERS = """
 import json, os, signal, sys, time

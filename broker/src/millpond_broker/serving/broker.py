@@ -28,8 +28,6 @@ from millpond_broker.cluster.heartbeats import Heartbeats, Lease
 from millpond_broker.cluster.image_digest import Digests
 from millpond_broker.cluster.membership import Membership
 from millpond_broker.cluster.peer_requests import AnswerBootstrap, PeerRequests, VoterRole
-from millpond_broker.coordinators.record_checks import RecordChecks
-from millpond_broker.coordinators.schemas import SchemaRegistry
 from millpond_broker.coordinators.transactions import Transactions
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL, Command, RegisterBroker
@@ -49,6 +47,8 @@ from millpond_broker.replication.partition import Bounds
 from millpond_broker.replication.replica_manager import Partitions, PartitionsOptions
 from millpond_broker.replication.troubles import LOOK_SECONDS, Troubles
 from millpond_broker.schedules.coordinator import Schedules
+from millpond_broker.schemas.record_checks import RecordChecks
+from millpond_broker.schemas.registry import SchemaRegistry
 from millpond_broker.serving import gauges
 from millpond_broker.serving.admin_topics import Topics
 from millpond_broker.serving.admin_voters import Voters

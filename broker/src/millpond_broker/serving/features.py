@@ -6,8 +6,6 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 
 from millpond_broker.coordinators.outbox import Outbox
-from millpond_broker.coordinators.record_checks import RecordChecks
-from millpond_broker.coordinators.schemas import SchemaRegistry
 from millpond_broker.coordinators.transactions import Transactions
 from millpond_broker.groups.coordinator import Groups
 from millpond_broker.metadata.proposer import Metadata
@@ -17,6 +15,8 @@ from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.peers.port import PeerStreams
 from millpond_broker.replication.replica_manager import Partitions
 from millpond_broker.schedules.coordinator import Schedules
+from millpond_broker.schemas.record_checks import RecordChecks
+from millpond_broker.schemas.registry import SchemaRegistry
 from millpond_broker.serving.options import BrokerOptions
 from millpond_broker.serving.queues import WorkQueues
 from millpond_broker.system import Clock

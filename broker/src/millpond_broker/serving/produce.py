@@ -14,13 +14,13 @@ from typing import Final, NamedTuple
 
 from millpond.wire.batch import parse_batch
 from millpond.wire.errors import MillpondError
-from millpond_broker.coordinators.record_checks import RecordChecks
 from millpond_broker.core.cluster.internal_topics import check_not_internal
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.observe.recent_batches import WrittenBatch
 from millpond_broker.replication.partition import Key, Partition
 from millpond_broker.replication.replica_manager import Partitions
+from millpond_broker.schemas.record_checks import RecordChecks
 from millpond_broker.system import Clock
 
 RESULTS_UNREAD_MAX: Final = 10_000

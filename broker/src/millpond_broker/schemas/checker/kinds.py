@@ -6,8 +6,8 @@ import importlib
 from typing import Any, Final
 
 from millpond.wire.errors import InvalidSchema
-from millpond_broker.schemas.messages import Answer, Compare, Judge, Learn, Question, Read
-from millpond_broker.schemas.values import Judging
+from millpond_broker.schemas.checker.messages import Answer, Compare, Judge, Learn, Question, Read
+from millpond_broker.schemas.checker.values import Judging
 
 MODULES: Final = {"JSON": "json_schema", "AVRO": "avro", "PROTOBUF": "protobuf"}
 _judging: Final = Judging()

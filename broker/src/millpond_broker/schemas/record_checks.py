@@ -9,14 +9,14 @@ from typing import Final, NamedTuple
 
 from millpond.wire.errors import BrokerNotReady, InvalidRecord, InvalidSchema, MillpondError
 from millpond.wire.positions import positions_text
-from millpond_broker.coordinators.schemas import SchemaRegistry
 from millpond_broker.core.cluster.companions import owner_of
 from millpond_broker.core.schemas.subjects import subject_of
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.observe.metrics import Gauge
 from millpond_broker.peers.control_messages import SchemaQuery
-from millpond_broker.schemas.messages import Judge, Learn, Verdict, Whole
-from millpond_broker.schemas.process import Checking, ProcessChecking
+from millpond_broker.schemas.checker.messages import Judge, Learn, Verdict, Whole
+from millpond_broker.schemas.checker.process import Checking, ProcessChecking
+from millpond_broker.schemas.registry import SchemaRegistry
 from millpond_broker.system import Clock
 
 FRESH_SECONDS: Final = 5.0

@@ -1,4 +1,4 @@
-"""The process that judges schemas: `python -m millpond_broker.schema_checker`.
+"""The process that judges schemas: `python -m millpond_broker.schemas.checker`.
 
 A broker starts it when it first needs it.
 
@@ -14,8 +14,8 @@ import sys
 from typing import Final
 
 from millpond.wire.errors import InvalidSchema
-from millpond_broker.schemas import kinds
-from millpond_broker.schemas.messages import answer_line, question_in
+from millpond_broker.schemas.checker import kinds
+from millpond_broker.schemas.checker.messages import answer_line, question_in
 
 MEMORY_BYTES_MAX: Final = 2 << 30
 CPU_SECONDS_MAX: Final = 10.0

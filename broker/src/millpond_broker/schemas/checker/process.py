@@ -1,5 +1,5 @@
 """Asks about schemas in a process of its own, which is ended if it takes too long. The other side is
-`millpond_broker.schema_checker`.
+`millpond_broker.schemas.checker`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Final, Protocol
 
 from millpond.wire.errors import BrokerNotReady, InvalidSchema
-from millpond_broker.schemas.messages import (
+from millpond_broker.schemas.checker.messages import (
     Answer,
     Compare,
     Judge,
@@ -27,7 +27,7 @@ from millpond_broker.schemas.messages import (
     question_line,
 )
 
-COMMAND: Final = (sys.executable, "-P", "-m", "millpond_broker.schema_checker")
+COMMAND: Final = (sys.executable, "-P", "-m", "millpond_broker.schemas.checker")
 SECONDS_MAX: Final = 25.0
 """For one question. On a busy machine, the process has long worked less when these are over; it limits that
 itself.

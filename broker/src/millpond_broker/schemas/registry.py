@@ -29,8 +29,8 @@ from millpond_broker.peers.control_messages import Coordinated, Reply, SchemaQue
 from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import Partitions
-from millpond_broker.schemas.messages import Whole, whole_in
-from millpond_broker.schemas.process import Checking, ProcessChecking
+from millpond_broker.schemas.checker.messages import Whole, whole_in
+from millpond_broker.schemas.checker.process import Checking, ProcessChecking
 from millpond_broker.system import Clock
 
 T = TypeVar("T")

@@ -14,9 +14,9 @@ from avro.name import Names
 from avro.schema import make_avsc_object
 
 from millpond.wire.errors import InvalidSchema
-from millpond_broker.schemas.messages import Stored, Whole
-from millpond_broker.schemas.texts import compact, json_of
-from millpond_broker.schemas.values import Checker
+from millpond_broker.schemas.checker.messages import Stored, Whole
+from millpond_broker.schemas.checker.texts import compact, json_of
+from millpond_broker.schemas.checker.values import Checker
 
 
 def read(schema: Whole, *, normalize: bool) -> Stored:

@@ -22,10 +22,10 @@ from grpc_tools import protoc
 
 from millpond.wire.errors import InvalidSchema
 from millpond.wire.schemas import position_in
-from millpond_broker.schemas.messages import Stored, Whole
-from millpond_broker.schemas.proto_changes import reasons
-from millpond_broker.schemas.proto_text import printed
-from millpond_broker.schemas.values import Checker
+from millpond_broker.schemas.checker.messages import Stored, Whole
+from millpond_broker.schemas.checker.proto_changes import reasons
+from millpond_broker.schemas.checker.proto_text import printed
+from millpond_broker.schemas.checker.values import Checker
 
 OWN_NAME: Final = "schema.proto"
 """The file of a schema, unless it uses one of that name."""

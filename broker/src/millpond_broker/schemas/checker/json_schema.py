@@ -11,9 +11,9 @@ from urllib.parse import urljoin
 import jsonschema_rs
 
 from millpond.wire.errors import InvalidSchema
-from millpond_broker.schemas.messages import Stored, Whole
-from millpond_broker.schemas.texts import compact, json_of
-from millpond_broker.schemas.values import Checker
+from millpond_broker.schemas.checker.messages import Stored, Whole
+from millpond_broker.schemas.checker.texts import compact, json_of
+from millpond_broker.schemas.checker.values import Checker
 
 BASE: Final = "json-schema:///"
 """Where a schema is that does not say it, and what it names."""

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from millpond.wire.batch import decode_batch, parse_batch
 from millpond.wire.errors import InvalidSchema, MillpondError
 from millpond.wire.schemas import Framed, unframed
-from millpond_broker.schemas.messages import Judge, Learn, Verdict
+from millpond_broker.schemas.checker.messages import Judge, Learn, Verdict
 
 Checker = Callable[[bytes, int], str]
 """Says why a value, whose own bytes begin there, does not match; empty: it does."""
