@@ -100,6 +100,7 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond_broker.groups": Unit("groups", 8),
         "millpond_broker.schedules": Unit("schedules", 9),
         "millpond_broker.schemas": Unit("schemas", 9),
+        "millpond_broker.transactions": Unit("transactions", 9),
         "millpond_broker.serving": Unit("serving", 11),
         "millpond_broker.rpc": Unit("rpc", 13),
         "millpond_broker.log_cleaner": Unit("the process that cleans logs", 4),

@@ -14,8 +14,8 @@ import pytest
 from millpond.client import Client
 from millpond.errors import MillpondError, Outcome
 from millpond.wire.partitioner import partition_for
-from millpond_broker.coordinators.markers import Marker, Markers
 from millpond_broker.core.cluster.internal_topics import TRANSACTIONS
+from millpond_broker.transactions.markers import Marker, Markers
 from tests.sim.cluster.process import BrokerHost
 from tests.sim.cluster.run import Plan, Run, run
 from tests.sim.cluster.sdk import SdkProcess

@@ -28,7 +28,6 @@ from millpond._transport.producer.transactional import Transactional
 from millpond.table import Table
 from millpond.transaction import Transaction
 from millpond.wire.errors import InvalidRequest, ProducerFenced
-from millpond_broker.coordinators.transactions import Transactions
 from millpond_broker.core.groups import rebalance
 from millpond_broker.core.metadata import topics
 from millpond_broker.core.storage.compaction import Compaction
@@ -38,6 +37,7 @@ from millpond_broker.replication.partition import Partition
 from millpond_broker.schedules.target_writer import Lane
 from millpond_broker.serving import admin_topics, fetch
 from millpond_broker.storage import log_cleaning
+from millpond_broker.transactions.coordinator import Transactions
 from tests.sim.mixed.run import MixedReport, run
 from tests.sim.mixed.stories import (
     Story,

@@ -13,10 +13,10 @@ from typing import Any, Final
 from unittest.mock import patch
 
 from millpond._transport import at_exit
-from millpond_broker.coordinators import transactions
 from millpond_broker.core.storage import compaction
 from millpond_broker.replication import cleaner
 from millpond_broker.storage import log_cleaning
+from millpond_broker.transactions import coordinator as transactions
 from tests.sim.cluster.covered import covering
 from tests.sim.cluster.group import small_coordinators
 from tests.sim.cluster.nemesis import Mix, Nemesis

@@ -28,7 +28,6 @@ from millpond_broker.cluster.heartbeats import Heartbeats, Lease
 from millpond_broker.cluster.image_digest import Digests
 from millpond_broker.cluster.membership import Membership
 from millpond_broker.cluster.peer_requests import AnswerBootstrap, PeerRequests, VoterRole
-from millpond_broker.coordinators.transactions import Transactions
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL, Command, RegisterBroker
 from millpond_broker.groups.coordinator import Groups
@@ -65,6 +64,7 @@ from millpond_broker.storage.files import Files
 from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.space import WatchedFiles
 from millpond_broker.system import Blocking, Clock, ClusterClock, chore, until_stopped
+from millpond_broker.transactions.coordinator import Transactions
 
 T = TypeVar("T")
 _log: Final = logging.getLogger(__name__)

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 
 from millpond_broker.coordinators.outbox import Outbox
-from millpond_broker.coordinators.transactions import Transactions
 from millpond_broker.groups.coordinator import Groups
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.observe.metrics import BrokerMetrics, Gauge
@@ -20,6 +19,7 @@ from millpond_broker.schemas.registry import SchemaRegistry
 from millpond_broker.serving.options import BrokerOptions
 from millpond_broker.serving.queues import WorkQueues
 from millpond_broker.system import Clock
+from millpond_broker.transactions.coordinator import Transactions
 
 
 class Features:

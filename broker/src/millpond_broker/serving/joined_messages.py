@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from millpond.wire.errors import MillpondError
-from millpond_broker.coordinators.markers import Marker
 from millpond_broker.coordinators.transaction_inquiry import LOOK_SECONDS, Ask, Undecided
 from millpond_broker.core.queues import joining
 from millpond_broker.core.queues.leases import Settled
@@ -17,6 +16,7 @@ from millpond_broker.core.transactions.requests import Inquiry
 from millpond_broker.serving.deliveries import Deliveries, PartitionDelivery
 from millpond_broker.serving.visits import Visit
 from millpond_broker.system import Clock
+from millpond_broker.transactions.markers import Marker
 
 END_SECONDS_MAX = 5.0
 """For storing that messages are given back. If it takes longer, their transaction is asked about again."""

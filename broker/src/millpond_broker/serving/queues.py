@@ -9,7 +9,6 @@ from typing import Final, NamedTuple
 
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import BrokerNotReady, InvalidRequest
-from millpond_broker.coordinators.markers import Marker
 from millpond_broker.coordinators.outbox import Outbox
 from millpond_broker.coordinators.queues import Queues
 from millpond_broker.coordinators.transaction_inquiry import Ask
@@ -50,6 +49,7 @@ from millpond_broker.serving.visits import Visit
 from millpond_broker.serving.webhooks import Webhooks
 from millpond_broker.serving.work import CHUNK_BYTES, Leased, WorkSession
 from millpond_broker.system import Clock, chore
+from millpond_broker.transactions.markers import Marker
 
 RANGES_MAX: Final = 10_000
 """Of one change, which is one record of the coordinator's log."""

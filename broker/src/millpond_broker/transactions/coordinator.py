@@ -16,8 +16,6 @@ from typing import Any, Final
 from millpond.wire.errors import BrokerNotReady, MillpondError
 from millpond.wire.partitioner import partition_for
 from millpond_broker.coordinators.host import MachineHost
-from millpond_broker.coordinators.markers import EndMessages, Marker, Markers, decoded
-from millpond_broker.coordinators.open_transactions import OpenTransactions
 from millpond_broker.coordinators.topic import Coordinators
 from millpond_broker.core.cluster.internal_topics import GROUPS, TRANSACTIONS
 from millpond_broker.core.groups.requests import EndStaged
@@ -37,6 +35,8 @@ from millpond_broker.peers.port import PeerStreams
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import Partitions
 from millpond_broker.system import Clock
+from millpond_broker.transactions.markers import EndMessages, Marker, Markers, decoded
+from millpond_broker.transactions.open_transactions import OpenTransactions
 
 TELL_SECONDS_MAX: Final = 3.0
 """How long a commit waits for all partitions to know of it, after it was decided. One without a leader does

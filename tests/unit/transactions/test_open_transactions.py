@@ -9,12 +9,12 @@ import pytest
 
 from millpond.wire.batch import Producer, encode_batch
 from millpond.wire.errors import BrokerNotReady, MillpondError
-from millpond_broker.coordinators.open_transactions import OpenTransactions
 from millpond_broker.core.metadata.commands import TRANSACTIONS_LEVEL, FenceBroker
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.core.transactions.requests import Inquiry, Outcome
 from millpond_broker.system import SystemClock
+from millpond_broker.transactions.open_transactions import OpenTransactions
 from tests.unit.replication.brokers import Brokers, Node, brokers
 
 WRITTEN = Transaction(16, 0)

@@ -8,11 +8,11 @@ from collections.abc import Iterable
 import pytest
 
 from millpond.wire.errors import BrokerNotReady, CoordinatorLoading
-from millpond_broker.coordinators.markers import Marker, Markers
-from millpond_broker.coordinators.transactions import TransactionCoordinator
 from millpond_broker.core.transactions.requests import End, Inquire, Inquiry, Outcome, Take
 from millpond_broker.core.transactions.state import Part
 from millpond_broker.system import SystemClock
+from millpond_broker.transactions.coordinator import TransactionCoordinator
+from millpond_broker.transactions.markers import Marker, Markers
 from tests.unit.replication.brokers import brokers
 
 
