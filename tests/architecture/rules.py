@@ -101,6 +101,7 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond_broker.schedules": Unit("schedules", 9),
         "millpond_broker.schemas": Unit("schemas", 9),
         "millpond_broker.transactions": Unit("transactions", 9),
+        "millpond_broker.queues": Unit("queues", 10),
         "millpond_broker.serving": Unit("serving", 11),
         "millpond_broker.rpc": Unit("rpc", 13),
         "millpond_broker.log_cleaner": Unit("the process that cleans logs", 4),

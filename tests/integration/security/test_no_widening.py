@@ -91,7 +91,7 @@ async def test_a_tenant_has_no_companion_of_a_topic_with_its_name(
 async def test_dead_letters_do_not_go_to_a_topic_of_a_tenant(
     cluster: Secured, caplog: pytest.LogCaptureFixture
 ) -> None:
-    caplog.set_level("DEBUG", "millpond_broker.serving.dead_letters")
+    caplog.set_level("DEBUG", "millpond_broker.queues.dead_letters")
     await cluster.prepare(
         "acme", "g", [("tenant:acme", "administer", "topic", "*")], {"tenant:acme": ["shop"]}
     )

@@ -16,8 +16,8 @@ from millpond_broker.core.queues.leases import Tried
 from millpond_broker.core.queues.offsets import Range
 from millpond_broker.core.queues.outcomes import Outcomes
 from millpond_broker.core.queues.progress import Posting
-from millpond_broker.serving import dead_letters
-from millpond_broker.serving.deliveries import PartitionDelivery
+from millpond_broker.queues import dead_letters
+from millpond_broker.queues.dispatcher import PartitionDelivery
 from tests.sim.cluster.mutants import Mutant
 from tests.sim.cluster.queue import (
     answers_are_lost,

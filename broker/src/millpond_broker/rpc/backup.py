@@ -16,10 +16,10 @@ from millpond_broker.core.cluster.internal_topics import is_internal
 from millpond_broker.core.metadata.image import TopicImage
 from millpond_broker.core.queues.settings import to_pairs
 from millpond_broker.core.schedules.messages import Message
+from millpond_broker.queues.registry import REFUSED
 from millpond_broker.replication.partition import Bounds
 from millpond_broker.rpc.calls import MESSAGE_BYTES_MAX, unary
 from millpond_broker.serving.broker import Broker
-from millpond_broker.serving.queue_registry import REFUSED
 
 
 class BackupService:

@@ -17,6 +17,16 @@ from millpond_broker.core.queues.administration import State
 from millpond_broker.core.queues.leases import Settled, Settlement, Terms, Verdict
 from millpond_broker.core.queues.offsets import Range
 from millpond_broker.core.transactions.log import Transaction
+from millpond_broker.queues.flush_timer import AWAITED_MS, NEEDED_MS
+from millpond_broker.queues.service import Queue, Wanted
+from millpond_broker.queues.worker_stream import (
+    Leased,
+    Start,
+    WorkerOptions,
+    WorkMessage,
+    WorkSession,
+    with_right,
+)
 from millpond_broker.rpc.calls import Context, bidi, read_all, serve, unary
 from millpond_broker.rpc.convert import error_detail
 from millpond_broker.rpc.gate import (
@@ -28,9 +38,6 @@ from millpond_broker.rpc.gate import (
     topics_admitted,
 )
 from millpond_broker.serving.broker import Broker
-from millpond_broker.serving.gathering import AWAITED_MS, NEEDED_MS
-from millpond_broker.serving.queues import Queue, Wanted
-from millpond_broker.serving.work import Leased, Start, WorkerOptions, WorkMessage, WorkSession, with_right
 
 _VERDICTS: Final = {
     pb.VERDICT_ACK: Verdict.ACK,

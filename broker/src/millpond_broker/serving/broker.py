@@ -40,6 +40,8 @@ from millpond_broker.metadata.single_voter import SoloMetadataLog
 from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import BrokerMetrics, Gauge
 from millpond_broker.peers.port import Peer, PeerStreams, Purpose
+from millpond_broker.queues.service import WorkQueues
+from millpond_broker.queues.worker_stream import WorkSession
 from millpond_broker.replication.cleaner import Cleaning
 from millpond_broker.replication.lag import Counter
 from millpond_broker.replication.partition import Bounds
@@ -57,8 +59,6 @@ from millpond_broker.serving.fetch import FetchSession
 from millpond_broker.serving.options import BrokerOptions as BrokerOptions  # noqa: PLC0414 - a name of this module, too
 from millpond_broker.serving.produce import Backlog, ProduceSession
 from millpond_broker.serving.producer_ids import ProducerIds
-from millpond_broker.serving.queues import WorkQueues
-from millpond_broker.serving.work import WorkSession
 from millpond_broker.storage.directory import DataDirectory
 from millpond_broker.storage.files import Files
 from millpond_broker.storage.group_commit import GroupCommit

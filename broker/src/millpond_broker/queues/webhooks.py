@@ -18,8 +18,8 @@ from millpond_broker.core.queues.settings import QueueSettings, queue_topic
 from millpond_broker.core.queues.webhook import Dead, Network, body, signature
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.observe.logs import event
+from millpond_broker.queues.web_requests import post, target_of
 from millpond_broker.replication.partition import Partition
-from millpond_broker.serving.web_requests import post, target_of
 from millpond_broker.system import Clock
 
 _log: Final = logging.getLogger(__name__)

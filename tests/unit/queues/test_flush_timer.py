@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from millpond_broker.serving.gathering import AWAITED_MS, BUSY_MS, NEEDED_MS, Gathering
+from millpond_broker.queues.flush_timer import AWAITED_MS, BUSY_MS, NEEDED_MS, Gathering
 from tests.sim.loop import SimLoop, simulated
 
 

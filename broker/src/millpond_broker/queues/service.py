@@ -10,7 +10,6 @@ from typing import Final, NamedTuple
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import BrokerNotReady, InvalidRequest
 from millpond_broker.coordinators.outbox import Outbox
-from millpond_broker.coordinators.queues import Queues
 from millpond_broker.coordinators.transaction_inquiry import Ask
 from millpond_broker.core.metadata.commands import RECEIPTS_LEVEL, TRANSACTIONS_LEVEL, SetQueue
 from millpond_broker.core.queues import receiving
@@ -34,20 +33,21 @@ from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.observe.metrics import Gauge
 from millpond_broker.peers.control_messages import Coordinate, Reply
 from millpond_broker.peers.others import OtherBrokers
+from millpond_broker.queues.backlog import Backlogs
+from millpond_broker.queues.backup import Restoring
+from millpond_broker.queues.batches import DUE_BYTES, DUE_MAX, SentBatches
+from millpond_broker.queues.coordinator import Queues
+from millpond_broker.queues.dead_letters import DeadLetters
+from millpond_broker.queues.dispatcher import Deliveries, PartitionDelivery
+from millpond_broker.queues.metrics import QueueGauges
+from millpond_broker.queues.rates import Rates
+from millpond_broker.queues.receipt_calls import Visit
+from millpond_broker.queues.registry import QueueRegistry
+from millpond_broker.queues.transactions import JoinedMessages
+from millpond_broker.queues.webhooks import Webhooks
+from millpond_broker.queues.worker_stream import CHUNK_BYTES, Leased, WorkSession
 from millpond_broker.replication.lag import hidden_in
 from millpond_broker.replication.replica_manager import Partitions
-from millpond_broker.serving.batches import DUE_BYTES, DUE_MAX, SentBatches
-from millpond_broker.serving.dead_letters import DeadLetters
-from millpond_broker.serving.deliveries import Deliveries, PartitionDelivery
-from millpond_broker.serving.joined_messages import JoinedMessages
-from millpond_broker.serving.queue_backlogs import Backlogs
-from millpond_broker.serving.queue_gauges import QueueGauges
-from millpond_broker.serving.queue_registry import QueueRegistry
-from millpond_broker.serving.rates import Rates
-from millpond_broker.serving.restoring import Restoring
-from millpond_broker.serving.visits import Visit
-from millpond_broker.serving.webhooks import Webhooks
-from millpond_broker.serving.work import CHUNK_BYTES, Leased, WorkSession
 from millpond_broker.system import Clock, chore
 from millpond_broker.transactions.markers import Marker
 

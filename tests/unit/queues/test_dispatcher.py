@@ -16,13 +16,13 @@ from millpond_broker.core.queues.machine import LoadProgress, QueueMachine, Stor
 from millpond_broker.core.queues.offsets import Range
 from millpond_broker.core.queues.progress import Again, Change
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
+from millpond_broker.queues import dispatcher as module
+from millpond_broker.queues import worker_stream as work
+from millpond_broker.queues.dispatcher import Deliveries
+from millpond_broker.queues.flush_timer import AWAITED_MS, NEEDED_MS
+from millpond_broker.queues.worker_stream import WorkerOptions, WorkSession
 from millpond_broker.replication.partition import Bounds
 from millpond_broker.rpc import queues as rpc
-from millpond_broker.serving import deliveries as module
-from millpond_broker.serving import work
-from millpond_broker.serving.deliveries import Deliveries
-from millpond_broker.serving.gathering import AWAITED_MS, NEEDED_MS
-from millpond_broker.serving.work import WorkerOptions, WorkSession
 from millpond_broker.system import SystemClock
 
 WAIT_S = 60

@@ -9,7 +9,7 @@ from millpond_broker.core.queues.leases import Settlement, Terms, Verdict
 from millpond_broker.core.queues.offsets import Range
 from millpond_broker.core.queues.order import preferred
 from millpond_broker.core.queues.progress import Progress
-from millpond_broker.serving.turns import OFFER_SECONDS, YIELD_SECONDS, Turns
+from millpond_broker.queues.ordering import OFFER_SECONDS, YIELD_SECONDS, Turns
 
 
 class Wants:

@@ -21,9 +21,9 @@ from millpond_broker.core.queues.book import Death
 from millpond_broker.core.queues.offsets import Range
 from millpond_broker.core.queues.settings import QueueSettings
 from millpond_broker.core.queues.webhook import is_allowed
-from millpond_broker.serving import webhooks as module
-from millpond_broker.serving.web_requests import post, target_of
-from millpond_broker.serving.webhooks import Webhooks
+from millpond_broker.queues import webhooks as module
+from millpond_broker.queues.web_requests import post, target_of
+from millpond_broker.queues.webhooks import Webhooks
 from millpond_broker.system import SystemClock
 
 WAIT_S = 60

@@ -18,8 +18,8 @@ from millpond_broker.core.queues.delivery import Delivery
 from millpond_broker.core.queues.leases import Answer, Lease, Settled, Settlement, Terms, Verdict
 from millpond_broker.core.queues.offsets import Range
 from millpond_broker.observe.logs import event
-from millpond_broker.serving.batches import DUE_BYTES, DUE_MAX, SentBatches
-from millpond_broker.serving.deliveries import Deliveries, PartitionDelivery
+from millpond_broker.queues.batches import DUE_BYTES, DUE_MAX, SentBatches
+from millpond_broker.queues.dispatcher import Deliveries, PartitionDelivery
 from millpond_broker.system import Clock
 
 _log: Final = logging.getLogger(__name__)

@@ -13,8 +13,8 @@ from millpond_broker.core.queues.leases import Settled
 from millpond_broker.core.queues.offsets import Range
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.core.transactions.requests import Inquiry
-from millpond_broker.serving.deliveries import Deliveries, PartitionDelivery
-from millpond_broker.serving.visits import Visit
+from millpond_broker.queues.dispatcher import Deliveries, PartitionDelivery
+from millpond_broker.queues.receipt_calls import Visit
 from millpond_broker.system import Clock
 from millpond_broker.transactions.markers import Marker
 

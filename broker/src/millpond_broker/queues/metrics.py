@@ -15,11 +15,11 @@ from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.queues.administration import describe
 from millpond_broker.core.queues.settings import day_of, queue_topic
 from millpond_broker.observe.metrics import Gauge
+from millpond_broker.queues.backlog import Backlogs
+from millpond_broker.queues.dispatcher import Deliveries
 from millpond_broker.replication.lag import hidden_in, lag_at
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import Partitions
-from millpond_broker.serving.deliveries import Deliveries
-from millpond_broker.serving.queue_backlogs import Backlogs
 
 AGE_SECONDS: Final = 60.0
 """How old the counts of queues without workers may be."""

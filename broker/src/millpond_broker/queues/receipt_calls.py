@@ -10,8 +10,8 @@ from typing import Final, Self
 from millpond.wire.errors import MillpondError
 from millpond_broker.core.queues.delivery import Delivery
 from millpond_broker.core.queues.leases import Answer
-from millpond_broker.serving.deliveries import PartitionDelivery
-from millpond_broker.serving.gathering import AWAITED_MS
+from millpond_broker.queues.dispatcher import PartitionDelivery
+from millpond_broker.queues.flush_timer import AWAITED_MS
 
 _numbers: Final = count(1)
 

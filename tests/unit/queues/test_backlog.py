@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 from millpond_broker.core.queues.progress import Progress
 from millpond_broker.core.queues.settings import QueueSettings
-from millpond_broker.serving import queue_backlogs
-from millpond_broker.serving.moved import Moved
-from millpond_broker.serving.queue_backlogs import Backlogs
+from millpond_broker.queues import backlog as queue_backlogs
+from millpond_broker.queues.backlog import Backlogs
+from millpond_broker.queues.counters import Moved
 
 
 def test_what_retention_takes_from_a_queue_without_workers_is_counted(monkeypatch) -> None:

@@ -22,11 +22,11 @@ from millpond_broker.core.queues.progress import Progress
 from millpond_broker.core.queues.settings import QueueSettings, day_of, is_dead_letters, queue_topic
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.observe.logs import event
+from millpond_broker.queues.counters import Moved
+from millpond_broker.queues.dispatcher import Deliveries
 from millpond_broker.replication.lag import hidden_in
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import Partitions
-from millpond_broker.serving.deliveries import Deliveries
-from millpond_broker.serving.moved import Moved
 from millpond_broker.system import Clock
 
 _log: Final = logging.getLogger(__name__)

@@ -15,10 +15,10 @@ from millpond_broker.core.queues.machine import Key, Loaded, LoadProgress, ReadP
 from millpond_broker.core.queues.messages import Request, decode_reply, encode_reply
 from millpond_broker.core.queues.restoring import steps_of
 from millpond_broker.core.replication.leader import Acks
+from millpond_broker.queues.dispatcher import Deliveries
 from millpond_broker.replication.partition import Bounds, Partition
 from millpond_broker.replication.partition_port import WaitingCaller
 from millpond_broker.replication.replica_manager import Partitions
-from millpond_broker.serving.deliveries import Deliveries
 from millpond_broker.storage.replica import parse_restored
 
 BATCHES_MAX: Final = 1000

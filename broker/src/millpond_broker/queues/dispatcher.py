@@ -23,14 +23,14 @@ from millpond_broker.core.queues.progress import Change
 from millpond_broker.core.queues.rate import Bucket
 from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings
 from millpond_broker.observe.logs import event
+from millpond_broker.queues.batches import Keys
+from millpond_broker.queues.counters import Moved
+from millpond_broker.queues.dead_letters import DeadLetters, Postman
+from millpond_broker.queues.flush_timer import AWAITED_MS, BUSY_MESSAGES, BUSY_MS, NEEDED_MS, Gathering
+from millpond_broker.queues.ordering import OFFER_SECONDS, Taker, Turns
+from millpond_broker.queues.rates import Rates
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import Partitions
-from millpond_broker.serving.batches import Keys
-from millpond_broker.serving.dead_letters import DeadLetters, Postman
-from millpond_broker.serving.gathering import AWAITED_MS, BUSY_MESSAGES, BUSY_MS, NEEDED_MS, Gathering
-from millpond_broker.serving.moved import Moved
-from millpond_broker.serving.rates import Rates
-from millpond_broker.serving.turns import OFFER_SECONDS, Taker, Turns
 from millpond_broker.system import Clock
 
 _log: Final = logging.getLogger(__name__)

@@ -15,7 +15,6 @@ from millpond.wire.errors import (
     UnknownGroup,
     UnknownTopic,
 )
-from millpond_broker.coordinators.queues import Queues
 from millpond_broker.core.cluster.internal_topics import check_not_internal, topic_id_of
 from millpond_broker.core.groups.requests import ClaimName
 from millpond_broker.core.groups.state import WORKERS
@@ -39,7 +38,8 @@ from millpond_broker.core.queues.settings import (
     queue_topic,
 )
 from millpond_broker.metadata.proposer import Proposing
-from millpond_broker.serving.web_requests import target_of
+from millpond_broker.queues.coordinator import Queues
+from millpond_broker.queues.web_requests import target_of
 from millpond_broker.system import Clock
 
 REFUSED: Final = {
