@@ -37,6 +37,7 @@ class Unit(NamedTuple):
 
 
 _SDK: Final = Unit("the SDK's surface", 3)
+_BROKER: Final = Unit("the broker", 12)
 _BROKER_TOP: Final = Unit("the broker's top", 14)
 
 CLIENT: Final = "millpond"
@@ -103,11 +104,12 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond_broker.transactions": Unit("transactions", 9),
         "millpond_broker.queues": Unit("queues", 10),
         "millpond_broker.serving": Unit("serving", 11),
+        "millpond_broker.options": _BROKER,
+        "millpond_broker.features": _BROKER,
+        "millpond_broker.broker": _BROKER,
         "millpond_broker.rpc": Unit("rpc", 13),
         "millpond_broker.log_cleaner": Unit("the process that cleans logs", 4),
         "millpond_broker.config": _BROKER_TOP,
-        "millpond_broker.config_address": _BROKER_TOP,
-        "millpond_broker.config_paths": _BROKER_TOP,
         "millpond_broker.app": _BROKER_TOP,
         "millpond_broker.cluster_setup": _BROKER_TOP,
         "millpond_broker.tls_setup": _BROKER_TOP,

@@ -25,10 +25,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 from millpond.wire.allocator import keep_freed_memory
 from millpond.wire.errors import InvalidConfig, MillpondError
+from millpond_broker.broker import LOGS_AT_ONCE, Broker, Phase
 from millpond_broker.cluster.own_address import watch_own_address
 from millpond_broker.cluster.takeover import Alone, DryRunEnded
 from millpond_broker.config import Config, load
-from millpond_broker.config_address import Address
+from millpond_broker.config.address import Address
 from millpond_broker.core.cluster.rollout import Rollout
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.storage.batch_checks import AdmissionLimits
@@ -37,13 +38,12 @@ from millpond_broker.observe.http import HttpServer, Routes
 from millpond_broker.observe.logs import configure, event
 from millpond_broker.observe.loop_lag import measure_loop_lag
 from millpond_broker.observe.metrics import BrokerMetrics, render
+from millpond_broker.options import BrokerOptions
 from millpond_broker.replication.cleaning_process import ProcessCleaning
 from millpond_broker.replication.scrubber import ScrubOptions
 from millpond_broker.rpc.encryption import Encryption
 from millpond_broker.rpc.server import RpcOptions, RpcServer
-from millpond_broker.serving.broker import LOGS_AT_ONCE, Broker, Phase
 from millpond_broker.serving.fetch import FetchLimits
-from millpond_broker.serving.options import BrokerOptions
 from millpond_broker.serving.produce import ProduceLimits
 from millpond_broker.storage.files import Files, OsFiles
 from millpond_broker.storage.space import WatchedFiles

@@ -14,7 +14,7 @@ from typing import Final
 from millpond_broker.cluster.bootstrap import Bootstrap, BootstrapOptions
 from millpond_broker.cluster.takeover import Alone, Takeover, end_takeover
 from millpond_broker.config import Config
-from millpond_broker.config_address import Address
+from millpond_broker.config.address import Address
 from millpond_broker.core.cluster.takeover import supersedes
 from millpond_broker.core.metadata.commands import Voter
 from millpond_broker.metadata.log import MetadataLog

@@ -11,10 +11,10 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TypeVar
 
+from millpond_broker.broker import Broker, BrokerOptions
 from millpond_broker.core.storage.batch_checks import AdmissionLimits
 from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.rpc.server import RpcOptions, RpcServer
-from millpond_broker.serving.broker import Broker, BrokerOptions
 from millpond_broker.serving.fetch import FetchLimits
 from millpond_broker.serving.produce import ProduceLimits
 from millpond_broker.storage.files import Files, OsFiles

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from millpond_broker.broker import Broker
 from millpond_broker.cluster_setup import ClusterSetup
 from millpond_broker.config import load
 from millpond_broker.observe.metrics import BrokerMetrics
-from millpond_broker.serving.broker import Broker
 from millpond_broker.storage.files import OsFiles
 from millpond_broker.system import DiskThread, SystemClock
 from tests.integration.broker.serving import OPTIONS

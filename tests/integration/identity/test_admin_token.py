@@ -9,8 +9,8 @@ from dataclasses import replace
 import pytest
 
 from millpond_broker.access import admin_token
+from millpond_broker.broker import Broker
 from millpond_broker.observe.metrics import BrokerMetrics
-from millpond_broker.serving.broker import Broker
 from millpond_broker.storage.files import OsFiles
 from millpond_broker.system import SystemClock
 from tests.integration.broker.serving import OPTIONS, Disk

@@ -17,9 +17,9 @@ from typing import Any, Final, NoReturn
 import grpc
 import grpc.aio
 
+from millpond_broker.broker import Broker
 from millpond_broker.peers.port import PeerUnreachable, StreamClosed
 from millpond_broker.rpc.server import services
-from millpond_broker.serving.broker import Broker
 from tests.sim.cluster.network import End, Network
 from tests.sim.loop import Owner
 

@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, Final
 
 from millpond.v1 import produce_pb2
 from millpond_broker.app import assemble
+from millpond_broker.broker import LOGS_AT_ONCE, ROLE, Broker
 from millpond_broker.config import Config, load
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.metadata.log import MetadataLog
 from millpond_broker.metadata.member_log import MemberLog, MemberOptions, VoterLog
 from millpond_broker.observe.metrics import BrokerMetrics
-from millpond_broker.serving.broker import LOGS_AT_ONCE, ROLE, Broker
 from millpond_broker.storage.directory import DataDirectory
 from millpond_broker.storage.space import WatchedFiles
 from tests.sim.cluster.calls import CALL, Seen, client_address_of, methods_of, serve_calls, unseen

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from millpond.wire.errors import MillpondError
+from millpond_broker.broker import Broker
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.peers.port import StreamClosed
-from millpond_broker.serving.broker import Broker
 from millpond_broker.serving.fetch import Fetched
 from millpond_broker.serving.produce import Batch, Result
 from tests.sim.cluster.network import End

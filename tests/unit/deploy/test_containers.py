@@ -15,7 +15,7 @@ import pytest
 import yaml
 
 from millpond_broker.config import Config, load
-from millpond_broker.config_address import Address
+from millpond_broker.config.address import Address
 
 ROOT = Path(__file__).parents[3]
 IMAGE = ROOT / "deploy" / "docker"

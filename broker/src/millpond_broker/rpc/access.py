@@ -9,8 +9,8 @@ import grpc
 from millpond.v1 import access_pb2 as pb
 from millpond.wire.credentials import Verifier
 from millpond_broker.access.context import current
+from millpond_broker.broker import Broker
 from millpond_broker.rpc.calls import unary
-from millpond_broker.serving.broker import Broker
 
 
 class AccessService:

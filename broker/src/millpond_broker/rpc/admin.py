@@ -9,6 +9,7 @@ import grpc
 
 from millpond.v1 import admin_pb2
 from millpond.wire.errors import InvalidRequest
+from millpond_broker.broker import Broker
 from millpond_broker.core.access.rules import Operation
 from millpond_broker.core.metadata.apply import MetadataImage, TopicImage
 from millpond_broker.core.queues.settings import DEFAULTS, shown_pairs
@@ -16,7 +17,6 @@ from millpond_broker.rpc.calls import unary
 from millpond_broker.rpc.convert import topic_message
 from millpond_broker.rpc.gate import meter, sees_cluster, sees_group, visible
 from millpond_broker.serving.admin_replicas import LedPartition
-from millpond_broker.serving.broker import Broker
 
 CHANGE_BYTES_MAX: Final = 512 << 10
 """The limit for requests that change metadata. Each becomes one entry of the metadata log, which may be twice

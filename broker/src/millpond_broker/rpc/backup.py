@@ -12,6 +12,7 @@ from millpond.v1 import schedules_pb2
 from millpond.v1.access_pb2 import CreateTokenRequest, ScramVerifier, SetUserRequest
 from millpond.v1.admin_pb2 import AlterQueueRequest, CreateTopicRequest, QueueDefaults
 from millpond.v1.rights_pb2 import AccessRule, ChangeMembersRequest, ChangeQuotaRequest
+from millpond_broker.broker import Broker
 from millpond_broker.core.cluster.internal_topics import is_internal
 from millpond_broker.core.metadata.image import TopicImage
 from millpond_broker.core.queues.settings import to_pairs
@@ -19,7 +20,6 @@ from millpond_broker.core.schedules.messages import Message
 from millpond_broker.queues.registry import REFUSED
 from millpond_broker.replication.partition import Bounds
 from millpond_broker.rpc.calls import MESSAGE_BYTES_MAX, unary
-from millpond_broker.serving.broker import Broker
 
 
 class BackupService:

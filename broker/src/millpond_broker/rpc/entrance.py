@@ -16,9 +16,9 @@ from millpond.wire.credentials import without_secrets
 from millpond.wire.errors import MillpondError
 from millpond_broker.access.context import RequestContext, entered
 from millpond_broker.access.identity import Credential, Identity, Shown, ended
+from millpond_broker.broker import Broker
 from millpond_broker.rpc.calls import Context, refuse
 from millpond_broker.rpc.gate import Gate, parties_of, through
-from millpond_broker.serving.broker import Broker
 
 AUTHORIZATION_KEY: Final = "authorization"
 CLIENT_ID_KEY: Final = "millpond-client-id"

@@ -8,10 +8,10 @@ import grpc
 
 from millpond.v1 import fetch_pb2
 from millpond.wire.errors import InvalidRequest
+from millpond_broker.broker import Broker
 from millpond_broker.rpc.calls import Context, bidi, read_all, serve
 from millpond_broker.rpc.convert import error_detail
 from millpond_broker.rpc.gate import has_read, reading_paced, topics_admitted
-from millpond_broker.serving.broker import Broker
 from millpond_broker.serving.fetch import SUBSCRIPTIONS_MAX, Fetched, FetchSession
 
 

@@ -11,6 +11,7 @@ import grpc
 from millpond.v1 import groups_pb2 as pb
 from millpond.wire.errors import InvalidRequest, MillpondError
 from millpond_broker.access.context import current
+from millpond_broker.broker import Broker
 from millpond_broker.core.groups import requests as r
 from millpond_broker.core.groups.assignors import DEFAULT, Partition
 from millpond_broker.core.groups.state import Position
@@ -19,7 +20,6 @@ from millpond_broker.groups.member_stream import Change, Committed, MemberStream
 from millpond_broker.rpc.calls import Context, bidi, read_all, serve, unary
 from millpond_broker.rpc.convert import error_detail
 from millpond_broker.rpc.gate import PATTERN_END, meter, own_pattern, sees_group, sees_topic
-from millpond_broker.serving.broker import Broker
 
 SESSION_MS: Final = 10_000
 """Of a member that asks for none."""

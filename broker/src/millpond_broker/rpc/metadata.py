@@ -13,6 +13,7 @@ from millpond.v1 import metadata_pb2
 from millpond.wire.errors import BrokerNotReady, MillpondError
 from millpond_broker.access.authorizer import Encoded
 from millpond_broker.access.context import current
+from millpond_broker.broker import Broker
 from millpond_broker.cluster.readiness import CURRENT_SECONDS_MAX
 from millpond_broker.core.cluster.internal_topics import topic_id_of
 from millpond_broker.core.metadata.apply import MetadataImage, TopicImage
@@ -29,7 +30,6 @@ from millpond_broker.rpc.gate import (
     shown,
     visible,
 )
-from millpond_broker.serving.broker import Broker
 
 IDLE_SECONDS: Final = 1.0
 """How often an empty update is sent on a watch without changes, unless the client asks for fewer. Its absence

@@ -9,10 +9,10 @@ import grpc
 
 from millpond.v1 import offsets_pb2
 from millpond.wire.errors import InvalidRequest, MillpondError
+from millpond_broker.broker import Broker
 from millpond_broker.rpc.calls import unary
 from millpond_broker.rpc.convert import error_detail
 from millpond_broker.rpc.gate import topics_admitted
-from millpond_broker.serving.broker import Broker
 
 QUERIES_MAX: Final = 20_000
 """The limit for one request; it is higher than the number of partitions on a broker."""

@@ -11,11 +11,11 @@ from millpond.v1 import produce_pb2
 from millpond.wire.batch import MESSAGE_BATCHES_MAX
 from millpond.wire.errors import BrokerNotReady, InvalidRequest
 from millpond_broker.access.quotas import Meter
+from millpond_broker.broker import Broker
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.rpc.calls import MESSAGE_BYTES_MAX, Context, bidi, read_all, serve, unary
 from millpond_broker.rpc.convert import error_detail
 from millpond_broker.rpc.gate import WRITE_RATE, meter, topics_admitted
-from millpond_broker.serving.broker import Broker
 from millpond_broker.serving.produce import Batch, ProduceSession, Result
 
 _ACKS: Final = {

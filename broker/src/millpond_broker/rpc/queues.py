@@ -13,6 +13,7 @@ import grpc
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.errors import InvalidRequest
 from millpond_broker.access.context import current
+from millpond_broker.broker import Broker
 from millpond_broker.core.queues.administration import State
 from millpond_broker.core.queues.leases import Settled, Settlement, Terms, Verdict
 from millpond_broker.core.queues.offsets import Range
@@ -37,7 +38,6 @@ from millpond_broker.rpc.gate import (
     reading_paced,
     topics_admitted,
 )
-from millpond_broker.serving.broker import Broker
 
 _VERDICTS: Final = {
     pb.VERDICT_ACK: Verdict.ACK,

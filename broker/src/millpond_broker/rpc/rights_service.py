@@ -11,6 +11,7 @@ from millpond.v1 import rights_pb2 as pb
 from millpond.wire.errors import BrokerNotReady, InvalidRequest
 from millpond_broker.access.authorizer import asked_by_name
 from millpond_broker.access.context import current
+from millpond_broker.broker import Broker
 from millpond_broker.core.access.principal import Principal
 from millpond_broker.core.access.rules import TENANT, Kind, Operation, Resource, Rule
 from millpond_broker.core.metadata.commands import (
@@ -24,7 +25,6 @@ from millpond_broker.core.metadata.commands import (
 from millpond_broker.rpc.admin import CHANGE_BYTES_MAX
 from millpond_broker.rpc.calls import unary
 from millpond_broker.rpc.gate import sees_cluster
-from millpond_broker.serving.broker import Broker
 
 
 class RightsService:

@@ -10,6 +10,7 @@ import grpc
 from millpond.v1 import schedules_pb2 as pb
 from millpond.wire.batch import Producer, encode_batch
 from millpond.wire.errors import InvalidRecord, InvalidRequest, MillpondError
+from millpond_broker.broker import Broker
 from millpond_broker.core.access.rules import CLUSTER, Operation
 from millpond_broker.core.schedules.messages import NORMAL
 from millpond_broker.core.schedules.requests import NewMessage
@@ -18,7 +19,6 @@ from millpond_broker.rpc.calls import MESSAGE_BYTES_MAX, unary
 from millpond_broker.rpc.convert import error_detail
 from millpond_broker.rpc.gate import WRITE_RATE, gate, meter, topics_admitted
 from millpond_broker.schedules.coordinator import Guard, Listed, RefusedMessage
-from millpond_broker.serving.broker import Broker
 
 SEQUENCE_MAX: Final = (1 << 31) - 1
 

@@ -10,12 +10,12 @@ import grpc
 
 from millpond.v1 import schemas_pb2 as pb
 from millpond.wire.errors import InvalidSchema, UnknownSchema
+from millpond_broker.broker import Broker
 from millpond_broker.core.schemas.state import Found, Reference, Schema, Schemas, Settings
 from millpond_broker.core.schemas.subjects import topic_of
 from millpond_broker.rpc.calls import unary
 from millpond_broker.rpc.gate import meter, sees_topic
 from millpond_broker.schemas.registry import SchemaRegistry
-from millpond_broker.serving.broker import Broker
 
 REQUEST_BYTES_MAX: Final = 8 << 20
 """The largest schema, written with the longest characters."""

@@ -24,6 +24,7 @@ from millpond.v1 import (
     schemas_pb2,
     transactions_pb2,
 )
+from millpond_broker.broker import Broker
 from millpond_broker.listening import bind
 from millpond_broker.rpc.access import AccessService
 from millpond_broker.rpc.admin import AdminService
@@ -45,7 +46,6 @@ from millpond_broker.rpc.schemas import SchemaService
 from millpond_broker.rpc.sign_in import SERVICE as SIGN_IN
 from millpond_broker.rpc.sign_in import SignInService
 from millpond_broker.rpc.transactions import TransactionService
-from millpond_broker.serving.broker import Broker
 
 WINDOW_BYTES: Final = 1 << 20
 """The receive window of each stream: enough for the network of a data centre, and bounded."""

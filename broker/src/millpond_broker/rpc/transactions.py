@@ -10,6 +10,7 @@ import grpc
 from millpond.v1 import transactions_pb2 as pb
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, UnknownTopic
 from millpond_broker.access.context import current
+from millpond_broker.broker import Broker
 from millpond_broker.core.access.principal import ANONYMOUS
 from millpond_broker.core.cluster.internal_topics import SCHEDULED, check_not_internal
 from millpond_broker.core.transactions import requests as r
@@ -18,7 +19,6 @@ from millpond_broker.core.transactions.state import Part
 from millpond_broker.rpc.calls import Context, Exchange, bidi, unary
 from millpond_broker.rpc.gate import sees_cluster, sees_topic, topics_admitted
 from millpond_broker.schedules.coordinator import check_can_stage
-from millpond_broker.serving.broker import Broker
 from millpond_broker.transactions.coordinator import Transactions
 from millpond_broker.transactions.open_transactions import OpenTransaction
 

@@ -30,6 +30,7 @@ from millpond_broker.cluster.membership import Membership
 from millpond_broker.cluster.peer_requests import AnswerBootstrap, PeerRequests, VoterRole
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL, Command, RegisterBroker
+from millpond_broker.features import Features
 from millpond_broker.groups.coordinator import Groups
 from millpond_broker.groups.member_stream import MemberStream
 from millpond_broker.metadata.feed import Feed
@@ -39,6 +40,7 @@ from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.metadata.single_voter import SoloMetadataLog
 from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import BrokerMetrics, Gauge
+from millpond_broker.options import BrokerOptions as BrokerOptions  # noqa: PLC0414 - a name of this module, too
 from millpond_broker.peers.port import Peer, PeerStreams, Purpose
 from millpond_broker.queues.service import WorkQueues
 from millpond_broker.queues.worker_stream import WorkSession
@@ -54,9 +56,7 @@ from millpond_broker.serving import gauges
 from millpond_broker.serving.admin_topics import Topics
 from millpond_broker.serving.admin_voters import Voters
 from millpond_broker.serving.clients import Clients
-from millpond_broker.serving.features import Features
 from millpond_broker.serving.fetch import FetchSession
-from millpond_broker.serving.options import BrokerOptions as BrokerOptions  # noqa: PLC0414 - a name of this module, too
 from millpond_broker.serving.produce import Backlog, ProduceSession
 from millpond_broker.serving.producer_ids import ProducerIds
 from millpond_broker.storage.directory import DataDirectory

@@ -9,6 +9,7 @@ from millpond_broker.coordinators.outbox import Outbox
 from millpond_broker.groups.coordinator import Groups
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.observe.metrics import BrokerMetrics, Gauge
+from millpond_broker.options import BrokerOptions
 from millpond_broker.peers.control_messages import Coordinate, PostBatch, Reply, SchemaQuery, Transact
 from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.peers.port import PeerStreams
@@ -17,7 +18,6 @@ from millpond_broker.replication.replica_manager import Partitions
 from millpond_broker.schedules.coordinator import Schedules
 from millpond_broker.schemas.record_checks import RecordChecks
 from millpond_broker.schemas.registry import SchemaRegistry
-from millpond_broker.serving.options import BrokerOptions
 from millpond_broker.system import Clock
 from millpond_broker.transactions.coordinator import Transactions
 

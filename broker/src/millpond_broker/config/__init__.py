@@ -19,8 +19,8 @@ from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
 from millpond.wire.errors import InvalidConfig
-from millpond_broker.config_address import Address
-from millpond_broker.config_paths import relocated
+from millpond_broker.config.address import Address
+from millpond_broker.config.paths import relocated
 
 ENVIRONMENT_PREFIX: Final = "MILLPOND_"
 FILE_BYTES_MAX: Final = 1 << 20
