@@ -14,7 +14,7 @@ from typing import Final, Self
 
 import millpond
 from journal import Journal
-from millpond.group_admin import GroupDescription
+from millpond.admin.groups import GroupDescription
 from millpond.wire.partitioner import partition_for
 from read import GROUP
 

@@ -44,6 +44,22 @@ CLIENT: Final = "millpond"
 BROKER: Final = "millpond_broker"
 GATEWAY: Final = "millpond_gateway"
 
+EARLIER_NAMES: Final = MappingProxyType(
+    {
+        "millpond.access_admin": "millpond.admin.access",
+        "millpond.group_admin": "millpond.admin.groups",
+        "millpond.queue_admin": "millpond.admin.queues",
+        "millpond.queue_contents": "millpond.admin.queue_contents",
+        "millpond.rights_admin": "millpond.admin.rights",
+        "millpond.schema_admin": "millpond.admin.schemas",
+        "millpond.transaction_admin": "millpond.admin.transactions",
+        "millpond.rebalancing": "millpond.admin.rebalance",
+        "millpond.message_trace": "millpond.admin.trace",
+        "millpond.trace_search": "millpond.admin.traces",
+    }
+)
+"""Modules that only export the names of another, because programs may import them."""
+
 UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
     {
         "millpond.wire": Unit("wire", 0),
@@ -57,27 +73,18 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond.transaction": _SDK,
         "millpond.changes": _SDK,
         "millpond.processing": _SDK,
-        "millpond.transaction_admin": _SDK,
         "millpond.consumer": _SDK,
         "millpond.group_consumer": _SDK,
-        "millpond.group_admin": _SDK,
-        "millpond.message_trace": _SDK,
-        "millpond.trace_search": _SDK,
         "millpond.stats": _SDK,
         "millpond.tracing": _SDK,
-        "millpond.queue_admin": _SDK,
         "millpond.receipts": _SDK,
-        "millpond.rebalancing": _SDK,
-        "millpond.rights_admin": _SDK,
-        "millpond.queue_contents": _SDK,
         "millpond.worker": _SDK,
         "millpond.table": _SDK,
         "millpond.schedules": _SDK,
-        "millpond.schema_admin": _SDK,
         "millpond.serde": _SDK,
         "millpond.requests": _SDK,
         "millpond.admin": _SDK,
-        "millpond.access_admin": _SDK,
+        **dict.fromkeys(EARLIER_NAMES, _SDK),
         "millpond.backup": _SDK,
         "millpond.client": _SDK,
         "millpond.gateways": _SDK,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import inspect
 
 import pytest
@@ -10,6 +11,7 @@ import millpond
 from millpond import embedded, errors, testing
 from millpond.consumer import ConsumerOptions
 from millpond.producer import ProducerOptions
+from tests.architecture.rules import EARLIER_NAMES
 
 PUBLIC = [
     "Ack",
@@ -147,3 +149,9 @@ def test_help_shows_the_options_of_producers_and_consumers(client) -> None:
         shown = inspect.signature(method).parameters
         assert set(options.__annotations__) < set(shown)
         assert not {"connection", "options"} & set(shown)
+
+
+@pytest.mark.parametrize(("earlier", "name"), EARLIER_NAMES.items())
+def test_a_module_that_has_moved_keeps_its_earlier_name(earlier: str, name: str) -> None:
+    old, new = vars(importlib.import_module(earlier)), vars(importlib.import_module(name))
+    assert [each for each in new if not each.startswith("_") and old.get(each) is not new[each]] == []

@@ -15,11 +15,11 @@ if TYPE_CHECKING:
     from millpond._core.consumer.record_batch import RecordBatch
     from millpond._core.durations import Duration
     from millpond._core.serdes import Serde, SerdeContext
+    from millpond.admin.queues import Backoff
     from millpond.changes import Changes
     from millpond.client import Client, connect
     from millpond.consumer import Consumer
     from millpond.producer import Ack, Delivery, Producer, SendResult
-    from millpond.queue_admin import Backoff
     from millpond.schedules import Scheduled
     from millpond.table import Table
     from millpond.transaction import Transaction
@@ -54,7 +54,7 @@ __all__ = [
 
 _AT_FIRST_USE = {
     "Ack": "millpond.producer",
-    "Backoff": "millpond.queue_admin",
+    "Backoff": "millpond.admin.queues",
     "Changes": "millpond.changes",
     "Client": "millpond.client",
     "Consumer": "millpond.consumer",

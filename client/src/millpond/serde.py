@@ -18,8 +18,8 @@ from millpond._core.durations import Duration
 from millpond._core.serdes import SerdeContext
 from millpond._transport.admin.schemas import ask_now
 from millpond._transport.connection import Connection
+from millpond.admin.schemas import Schema, SchemaAdmin, SchemaReference, SchemaVersion
 from millpond.client import Client
-from millpond.schema_admin import Schema, SchemaAdmin, SchemaReference, SchemaVersion
 from millpond.wire.companions import PRIORITIES, companion_id
 from millpond.wire.errors import InvalidRecord
 from millpond.wire.schemas import Framed, Kind, framed, position_in, unframed

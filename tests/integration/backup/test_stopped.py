@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
+from millpond.admin.queues import new_webhook_secret
 from millpond.client import connect
 from millpond.errors import InvalidRequest, Unauthenticated
-from millpond.queue_admin import new_webhook_secret
 from millpond.testing import LocalCluster
 from millpond_broker import stopped
 from millpond_broker.storage.cluster_record import DirectoryRole, read_cluster_record, write_cluster_record

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
+from millpond.admin.queue_contents import QueueDescription
 from millpond.client import Client
 from millpond.errors import GroupNotEmpty, InvalidConfig, InvalidRequest, OffsetOutOfRange, UnknownGroup
-from millpond.queue_contents import QueueDescription
 from millpond.testing import LocalCluster
 from millpond.wire.record import TopicPartition
 

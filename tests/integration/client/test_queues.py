@@ -8,9 +8,9 @@ import pytest
 import pytest_asyncio
 
 from millpond import Backoff
+from millpond.admin.queues import QueueSettings
 from millpond.client import Client
 from millpond.errors import InvalidConfig, InvalidRequest, UnknownGroup, UnknownTopic
-from millpond.queue_admin import QueueSettings
 from millpond.testing import LocalCluster
 
 

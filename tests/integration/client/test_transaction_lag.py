@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from millpond._transport.channel import Link
+from millpond.admin.groups import HeldUp
 from millpond.errors import Forbidden
-from millpond.group_admin import HeldUp
 from millpond.testing import LocalCluster
 
 

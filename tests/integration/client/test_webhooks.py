@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 
-from millpond.queue_admin import new_webhook_secret
+from millpond.admin.queues import new_webhook_secret
 from millpond.testing import LocalCluster
 
 WAIT_S = 60

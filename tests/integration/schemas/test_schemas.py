@@ -14,6 +14,7 @@ from uuid import uuid4
 import pytest
 
 import millpond
+from millpond.admin.schemas import Schema, SchemaReference
 from millpond.errors import (
     BrokerNotReady,
     IncompatibleSchema,
@@ -22,7 +23,6 @@ from millpond.errors import (
     PartialDelivery,
     UnknownSchema,
 )
-from millpond.schema_admin import Schema, SchemaReference
 from millpond.serde import Avro, JsonSchema, Protobuf
 from millpond.testing import LocalCluster
 from millpond.v1 import errors_pb2

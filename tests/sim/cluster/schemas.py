@@ -17,8 +17,8 @@ from itertools import pairwise
 from random import Random
 from typing import Final
 
+from millpond.admin.schemas import SchemaVersion
 from millpond.client import Client as SdkClient
-from millpond.schema_admin import SchemaVersion
 from millpond.wire.batch import decode_batch
 from millpond.wire.errors import MillpondError
 from millpond.wire.schemas import framed

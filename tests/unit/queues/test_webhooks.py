@@ -15,7 +15,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from millpond.queue_admin import new_webhook_secret
+from millpond.admin.queues import new_webhook_secret
 from millpond.wire.record import TopicPartition
 from millpond_broker.core.queues.book import Death
 from millpond_broker.core.queues.offsets import Range

@@ -7,9 +7,9 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from millpond.admin import Admin
+from millpond.admin.queue_contents import QueueDescription, QueueWorker
+from millpond.admin.queues import QueueListing
 from millpond.errors import InvalidRequest, UnknownGroup
-from millpond.queue_admin import QueueListing
-from millpond.queue_contents import QueueDescription, QueueWorker
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import (
     Call,

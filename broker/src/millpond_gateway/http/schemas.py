@@ -15,6 +15,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from millpond.admin.schemas import Schema, SchemaReference, SchemaVersion
 from millpond.errors import (
     IncompatibleSchema,
     InvalidSchema,
@@ -22,7 +23,6 @@ from millpond.errors import (
     SchemaProtected,
     UnknownSchema,
 )
-from millpond.schema_admin import Schema, SchemaReference, SchemaVersion
 from millpond_gateway.http.callers import Callers
 from millpond_gateway.http.errors import RETRY_AFTER_S, Refusal, encode, status_of
 from millpond_gateway.http.gateways import Gateways

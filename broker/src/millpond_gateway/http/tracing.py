@@ -7,9 +7,9 @@ from typing import Annotated, Literal
 import msgspec
 from starlette.responses import Response
 
+from millpond.admin.trace import GroupTrace, QueueTrace
+from millpond.admin.traces import Trace, TraceStats
 from millpond.errors import InvalidRequest
-from millpond.message_trace import GroupTrace, QueueTrace
-from millpond.trace_search import Trace, TraceStats
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import (
     Call,

@@ -9,8 +9,8 @@ from typing import Any, Final
 from millpond._core.backup.renaming import SIDES
 from millpond._transport.backup.calls import subjects_with_settings
 from millpond.admin import Admin
+from millpond.admin.schemas import Schema, SchemaReference
 from millpond.client import Client
-from millpond.schema_admin import Schema, SchemaReference
 from millpond.wire.errors import InvalidSchema, SchemaProtected, UnknownSchema
 
 COMPATIBILITY_DEFAULT: Final = "BACKWARD"

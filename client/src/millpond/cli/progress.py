@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Protocol, Self, TextIO
 from millpond.cli.output import say
 
 if TYPE_CHECKING:
-    from millpond.rebalancing import RebalanceProgress
+    from millpond.admin.rebalance import RebalanceProgress
 
 
 class Progress(Protocol):

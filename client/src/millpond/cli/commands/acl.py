@@ -12,8 +12,8 @@ from millpond.cli.output import print_table
 from millpond.cli.session import CommonOptions, common, with_client
 
 if TYPE_CHECKING:
+    from millpond.admin.rights import AccessDecision, AccessRule, Granted
     from millpond.client import Client
-    from millpond.rights_admin import AccessDecision, AccessRule, Granted
 
 GRANTED = ("read", "write", "administer")
 

@@ -13,8 +13,8 @@ from millpond.cli.session import CommonOptions, common, with_client
 from millpond.cli.values import TIMES, as_time, position
 
 if TYPE_CHECKING:
+    from millpond.admin.groups import GroupDescription, GroupListing, HeldUp
     from millpond.client import Client
-    from millpond.group_admin import GroupDescription, GroupListing, HeldUp
     from millpond.wire.record import TopicPartition
 
 

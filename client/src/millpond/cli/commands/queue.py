@@ -19,9 +19,9 @@ from millpond.cli.values import MILLISECONDS, TIMES, Seconds, retries_of, time_o
 from millpond.errors import InvalidConfig
 
 if TYPE_CHECKING:
+    from millpond.admin.queue_contents import QueueDescription, QueueMessage, QueueWorker
+    from millpond.admin.queues import QueueListing, QueueSettings
     from millpond.client import Client
-    from millpond.queue_admin import QueueListing, QueueSettings
-    from millpond.queue_contents import QueueDescription, QueueMessage, QueueWorker
 
 STATES: Final = ("ready", "leased", "waiting", "dead")
 LOOKED_INTO_MAX: Final = 50
@@ -448,7 +448,7 @@ def _row(settings: QueueSettings) -> list[object]:
 
 async def _with_secret(changed: dict[str, Any], change: Callable[[], Awaitable[T]]) -> tuple[T, str | None]:
     """Change settings. If a webhook needs a secret, and none was given, make one and return it, too."""
-    from millpond.queue_admin import new_webhook_secret  # noqa: PLC0415 - most commands do without the client
+    from millpond.admin.queues import new_webhook_secret  # noqa: PLC0415 - most commands do without the client
 
     try:
         return await change(), None

@@ -12,8 +12,8 @@ from millpond.cli.output import print_table
 from millpond.cli.session import CommonOptions, common, with_client
 
 if TYPE_CHECKING:
+    from millpond.admin.rights import QuotaUsage
     from millpond.client import Client
-    from millpond.rights_admin import QuotaUsage
 
 LIMITS = ("write_rate", "read_rate", "connections", "stored_bytes", "topics", "partitions", "groups")
 _UNITS = {"": 1, "KB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12}

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 import click
 
+from millpond.admin.schemas import Schema, SchemaReference, SchemaSettings, SchemaVersion
 from millpond.cli.app import CommandGroup
 from millpond.cli.inputs import read_text
 from millpond.cli.output import print_table, say
 from millpond.cli.session import CommonOptions, common, with_client
-from millpond.schema_admin import Schema, SchemaReference, SchemaSettings, SchemaVersion
 from millpond.wire.errors import UnknownSchema
 from millpond.wire.schemas import KINDS, LEVELS, MODES, Kind
 

@@ -13,7 +13,7 @@ from millpond.cli.session import CommonOptions, common, with_client
 from millpond.cli.values import seconds_of
 
 if TYPE_CHECKING:
-    from millpond.access_admin import TokenListing
+    from millpond.admin.access import TokenListing
     from millpond.client import Client
 
 

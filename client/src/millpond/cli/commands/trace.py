@@ -13,8 +13,8 @@ from millpond.cli.records import json_of, json_of_headers
 from millpond.cli.session import PATIENT_SECONDS, CommonOptions, patient, with_client
 
 if TYPE_CHECKING:
+    from millpond.admin.trace import MessageTrace
     from millpond.client import Client
-    from millpond.message_trace import MessageTrace
 
 
 @click.command("trace", cls=Command)

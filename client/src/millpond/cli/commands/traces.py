@@ -16,8 +16,8 @@ from millpond.cli.values import MILLISECONDS, TIMES, time_of
 
 if TYPE_CHECKING:
     from millpond._core.tracing import Span
+    from millpond.admin.traces import Trace, TraceStats
     from millpond.client import Client
-    from millpond.trace_search import Trace, TraceStats
 
 TRACE_ID: Final = re.compile(r"[0-9a-f]{32}")
 STEPS_SHOWN: Final = 8

@@ -11,8 +11,8 @@ from millpond.cli.output import print_table
 from millpond.cli.session import CommonOptions, common, with_client
 
 if TYPE_CHECKING:
+    from millpond.admin.transactions import TransactionDescription
     from millpond.client import Client
-    from millpond.transaction_admin import TransactionDescription
 
 
 class TransactionGroup(CommandGroup):

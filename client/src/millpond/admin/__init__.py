@@ -23,13 +23,17 @@ from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, chec
 from millpond._transport.admin.status import Trouble
 from millpond._transport.admin.topics import CompactedPartition
 from millpond._transport.connection import Connection
-from millpond.access_admin import AccessAdmin
-from millpond.message_trace import MessageTraces
-from millpond.rebalancing import RebalanceAdmin
-from millpond.rights_admin import RightsAdmin
-from millpond.schema_admin import SchemaAdmin
-from millpond.trace_search import TraceSearch
-from millpond.transaction_admin import TransactionAdmin
+from millpond.admin.access import AccessAdmin
+from millpond.admin.groups import GroupAdmin
+from millpond.admin.queue_contents import QueueContents
+from millpond.admin.queues import QueueAdmin
+from millpond.admin.rebalance import RebalanceAdmin
+from millpond.admin.rights import RightsAdmin
+from millpond.admin.schemas import SchemaAdmin
+from millpond.admin.trace import MessageTraces
+from millpond.admin.traces import TraceSearch
+from millpond.admin.transactions import TransactionAdmin
+from millpond.schedules import ScheduleAdmin
 from millpond.wire.errors import Forbidden, InvalidConfig, MillpondError, TopicExists, UnknownTopic
 from millpond.wire.record import TopicPartition
 
@@ -157,7 +161,17 @@ class ClusterStatus:
 
 
 class Admin(
-    AccessAdmin, RightsAdmin, MessageTraces, TraceSearch, SchemaAdmin, TransactionAdmin, RebalanceAdmin
+    AccessAdmin,
+    RightsAdmin,
+    MessageTraces,
+    GroupAdmin,
+    QueueContents,
+    QueueAdmin,
+    ScheduleAdmin,
+    TraceSearch,
+    SchemaAdmin,
+    TransactionAdmin,
+    RebalanceAdmin,
 ):
     """Describes and changes topics, brokers, offsets, groups and work queues. Every call takes a `timeout` in
     seconds.

@@ -1,0 +1,147 @@
+"""The methods of `client.admin` for tokens of programs, and for users with passwords."""
+
+from __future__ import annotations
+
+import secrets
+from dataclasses import asdict, dataclass
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final
+
+from millpond._core.durations import Duration, in_seconds
+from millpond._transport.admin import access as calls
+from millpond._transport.connection import Connection
+from millpond.wire.credentials import (
+    SALT_BYTES,
+    SECRET_BYTES,
+    TOKEN_ID_BYTES,
+    hash_of,
+    make_token,
+    token_id_of,
+    verifier_of,
+)
+from millpond.wire.errors import InvalidRequest
+
+LIFETIME_S_MAX: Final = 100 * 365 * 86_400
+SOON: Final = timedelta(days=7)
+"""How long before its end a token expires soon."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Identity:
+    """Who the brokers take a client for. `kind` says by what: token, password, certificate or anonymous."""
+
+    name: str
+    kind: str
+    roles: tuple[str, ...]
+    tenant: str
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the object that the command line prints as JSON."""
+        return asdict(self) | {"roles": list(self.roles)}
+
+
+@dataclass(frozen=True, kw_only=True)
+class TokenListing:
+    """A token, without its secret. `expires` is None for one that does not."""
+
+    id: str
+    name: str
+    created: datetime
+    expires: datetime | None
+
+    @property
+    def state(self) -> str:
+        """Valid, expires soon, or expired, by the clock of this machine."""
+        now = datetime.now(UTC)
+        if self.expires is None or self.expires > now + SOON:
+            return "valid"
+        return "expires soon" if self.expires > now else "expired"
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the object that the command line prints as JSON."""
+        expires = None if self.expires is None else self.expires.isoformat()
+        return {"id": self.id, "name": self.name, "created": self.created.isoformat(), "expires": expires}
+
+
+class AccessAdmin:
+    """Describes and changes who may use the cluster. Every call takes a `timeout` in seconds."""
+
+    _connection: Connection
+
+    async def identify(self, *, timeout: Duration | None = None) -> Identity:
+        """Return who the brokers take this client for."""
+        found = await calls.identify(self._connection, self._connection.deadline(timeout))
+        return Identity(name=found.name, kind=found.kind, roles=tuple(found.roles), tenant=found.tenant)
+
+    async def create_token(
+        self, name: str, *, expires_in: Duration | None = None, timeout: Duration | None = None
+    ) -> str:
+        """Make a token for the program or person `name`, and return it. Nobody can see it again: brokers keep
+        only a hash.
+
+        It expires in `expires_in` seconds, or never. A name can have several tokens, so that one can replace
+        another. Raises InvalidRequest for a name that is not 1 to 100 of the characters a-z A-Z 0-9 @ . _ +
+        -.
+        """
+        expires_in = in_seconds(expires_in)
+        if expires_in is not None and not 0 < expires_in <= LIFETIME_S_MAX:
+            raise InvalidRequest(
+                reason=f"expires_in must be more than 0 and at most {LIFETIME_S_MAX} seconds"
+            )
+        token_id = secrets.token_hex(TOKEN_ID_BYTES)
+        token = make_token(token_id, secrets.token_bytes(SECRET_BYTES))
+        lifetime_ms = None if expires_in is None else round(1000 * expires_in)
+        deadline = self._connection.deadline(timeout)
+        await calls.create_token(
+            self._connection, token_id, name, hash_of(token), deadline, lifetime_ms=lifetime_ms
+        )
+        return token
+
+    async def list_tokens(self, *, timeout: Duration | None = None) -> list[TokenListing]:
+        """List all tokens by name, also those that have expired in the last 30 days."""
+        found = await calls.list_tokens(self._connection, self._connection.deadline(timeout))
+        tokens = [
+            TokenListing(
+                id=each.id,
+                name=each.name,
+                created=_time(each.created_ms),
+                expires=_time(each.expires_ms) if each.HasField("expires_ms") else None,
+            )
+            for each in found
+        ]
+        return sorted(tokens, key=lambda token: (token.name, token.created))
+
+    async def revoke_token(self, token: str, *, timeout: Duration | None = None) -> None:
+        """Revoke a token, given as a whole or by its id. Within three seconds every broker refuses it, and
+        has ended what it had opened. Raises InvalidRequest if there is none.
+        """
+        token_id = token_id_of(token) or token
+        await calls.revoke_token(self._connection, token_id, self._connection.deadline(timeout))
+
+    async def create_user(self, name: str, password: str, *, timeout: Duration | None = None) -> None:
+        """Add a user who signs in with a password. Brokers get only what they need to verify it.
+
+        Raises InvalidRequest if there is a user of that name, or the name or password is not allowed.
+        """
+        await self._set_user(name, password, timeout, exists=False)
+
+    async def set_password(self, name: str, password: str, *, timeout: Duration | None = None) -> None:
+        """Change the password of a user. What was opened with the old one ends. Raises InvalidRequest."""
+        await self._set_user(name, password, timeout, exists=True)
+
+    async def _set_user(self, name: str, password: str, timeout: Duration | None, *, exists: bool) -> None:
+        deadline = self._connection.deadline(timeout)
+        verifier = verifier_of(password, secrets.token_bytes(SALT_BYTES))
+        await calls.set_user(self._connection, name, verifier, deadline, exists=exists)
+
+    async def list_users(self, *, timeout: Duration | None = None) -> list[str]:
+        """List the names of all users with passwords."""
+        return await calls.list_users(self._connection, self._connection.deadline(timeout))
+
+    async def delete_user(self, name: str, *, timeout: Duration | None = None) -> None:
+        """Remove a user. What they had opened ends. Raises InvalidRequest if there is none."""
+        await calls.delete_user(self._connection, name, self._connection.deadline(timeout))
+
+
+def _time(timestamp_ms: int) -> datetime:
+    return datetime.fromtimestamp(timestamp_ms / 1000, UTC)

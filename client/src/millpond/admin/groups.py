@@ -1,0 +1,338 @@
+"""The methods of `client.admin` for consumer groups: their members, offsets and lag."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass
+from datetime import datetime
+from itertools import chain
+from typing import Any, Final, Literal
+
+from millpond._core.cluster_view import TopicView
+from millpond._core.durations import Duration
+from millpond._core.retry import Deadline
+from millpond._core.timestamps import milliseconds
+from millpond._transport.admin import groups as calls
+from millpond._transport.admin import transactions
+from millpond._transport.admin.metadata import catch_up
+from millpond._transport.admin.offsets import (
+    OffsetAnswer,
+    OffsetQuestion,
+    check_partition,
+    list_offsets,
+    pause_or_raise,
+)
+from millpond._transport.connection import Connection
+from millpond.wire.errors import GroupNotEmpty, InvalidRequest, UnknownPartition, UnknownTopic
+from millpond.wire.names import check_group_name
+from millpond.wire.record import TopicPartition
+
+SHIFT_MAX: Final = 1 << 62
+"""More than any log has, and less than a request can carry."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class GroupListing:
+    """One group. `state` is empty, rebalancing while partitions move, or stable."""
+
+    group: str
+    state: str
+    members: int
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the object that the command line prints as JSON."""
+        return asdict(self)
+
+
+@dataclass(frozen=True, kw_only=True)
+class GroupMember:
+    """One consumer, and the partitions that it reads. `address` is where it connects from.
+
+    A member is `stuck` if it has committed nothing for a minute, although it is alive and its lag grows.
+    """
+
+    id: str
+    client_id: str
+    address: str
+    partitions: tuple[TopicPartition, ...]
+    stuck: bool = False
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the object that the command line prints as JSON."""
+        partitions = [{"topic": topic, "partition": partition} for topic, partition in self.partitions]
+        return {
+            "id": self.id,
+            "client_id": self.client_id,
+            "address": self.address,
+            "partitions": partitions,
+            "stuck": self.stuck,
+        }
+
+
+@dataclass(frozen=True, kw_only=True)
+class HeldUp:
+    """The open transaction that readers of a partition cannot pass. It begins at `offset`, and has been open
+    for at least `seconds`.
+
+    `transactional_id` is None if it is another principal's and the caller may not read the cluster. It and
+    `seconds` are also None if the broker that knows them does not tell.
+    """
+
+    offset: int
+    transactional_id: str | None = None
+    seconds: float | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class GroupOffset:
+    """How far a group is in one partition. `committed` is the next offset that it reads, or None.
+
+    `lag_records` counts the records that it has not committed, and `lag_seconds` is the age of the first of
+    them, by its timestamp; 0 if there are none. It is None if a broker of an earlier version leads the
+    partition. `held_up` is there while an open transaction keeps the group from reading to the end.
+    """
+
+    topic: str
+    partition: int
+    committed: int | None
+    log_end: int
+    lag_records: int
+    lag_seconds: float | None
+    held_up: HeldUp | None = None
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the object that the command line prints as JSON. It has `held_up` only if there is one."""
+        found = asdict(self)
+        if self.held_up is None:
+            del found["held_up"]
+        return found
+
+
+@dataclass(frozen=True, kw_only=True)
+class GroupDescription:
+    """One group, with its members, and its offsets in all partitions of the topics that it reads or has
+    read.
+    """
+
+    group: str
+    state: str
+    epoch: int
+    members: tuple[GroupMember, ...]
+    offsets: tuple[GroupOffset, ...]
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the object that the command line prints as JSON."""
+        return {
+            "group": self.group,
+            "state": self.state,
+            "epoch": self.epoch,
+            "members": [member.as_dict() for member in self.members],
+            "offsets": [offset.as_dict() for offset in self.offsets],
+        }
+
+
+class GroupAdmin:
+    """Describes and changes consumer groups. Every call takes a `timeout` in seconds."""
+
+    _connection: Connection
+
+    async def list_groups(self, *, timeout: Duration | None = None) -> list[GroupListing]:
+        """List all consumer groups by name."""
+        found = await calls.list_groups(self._connection, self._connection.deadline(timeout))
+        return [
+            GroupListing(group=each.group, state=each.state, members=each.members)
+            for each in found
+            if each.kind == "consumers"
+        ]
+
+    async def describe_group(self, group: str, *, timeout: Duration | None = None) -> GroupDescription:
+        """Describe one group, with its lag. Raises UnknownGroup."""
+        deadline = self._connection.deadline(timeout)
+        found = await self._ask("Describe", group, deadline)
+        topics = {topic.topic_id: topic for topic in self._connection.view.topics.values()}
+        held = {member.member_id: calls.partitions_of(member.assigned) for member in found.members}
+        committed = {(each.topic_id, each.partition): each.next_offset for each in found.offsets}
+        read = {topic_id for topic_id, _ in (*committed, *chain.from_iterable(held.values()))}
+        # Topics that were just deleted, or that this client has not heard of yet, are left out.
+        known = {
+            (topic_id, number): TopicPartition(topics[topic_id].name, number)
+            for topic_id in read & topics.keys()
+            for number in range(len(topics[topic_id].partitions))
+        }
+        return GroupDescription(
+            group=group,
+            state=found.group.state,
+            epoch=found.epoch,
+            members=tuple(
+                GroupMember(
+                    id=member.member_id,
+                    client_id=member.client_id,
+                    address=member.address,
+                    partitions=tuple(sorted(known[each] for each in held[member.member_id] if each in known)),
+                    stuck=member.is_stuck,
+                )
+                for member in found.members
+            ),
+            offsets=await self._lags(
+                {key: topics[each[0]] for each, key in known.items()},
+                {key: committed.get(each) for each, key in known.items()},
+                deadline,
+            ),
+        )
+
+    async def reset_offsets(
+        self,
+        group: str,
+        topic: str,
+        *,
+        to: int | datetime | Literal["beginning", "end"] | None = None,
+        shift: int | None = None,
+        partitions: Sequence[int] | None = None,
+        dry_run: bool = False,
+        timeout: Duration | None = None,
+    ) -> dict[TopicPartition, int]:
+        """Let a group without members go on elsewhere: at an offset, a time, the beginning or the end, or
+        `shift` records later (earlier, if it is negative). Offsets outside the log become its nearest end.
+
+        Returns the new offsets; with `dry_run` nothing is changed. Raises UnknownGroup and UnknownTopic, and
+        GroupNotEmpty, which names members that have to be stopped first.
+        """
+        if (to is None) == (shift is None):
+            raise TypeError("reset_offsets() takes exactly one of to= and shift=")
+        if isinstance(to, str) and to not in ("beginning", "end"):
+            raise ValueError(f"the position must be 'beginning', 'end', an offset or a time, not {to!r}")
+        if topic.startswith("__"):
+            raise InvalidRequest(reason=f"groups do not read {topic}, which is internal")
+        deadline = self._connection.deadline(timeout)
+        await catch_up(self._connection, deadline)
+        view = await self._connection.topic(topic, deadline)
+        for partition in partitions or ():
+            check_partition(view, partition)
+        found = await self._ask("Describe", group, deadline)
+        if found.members:
+            members = ", ".join(f"{each.client_id} at {each.address}" for each in found.members[:5])
+            more = f" and {len(found.members) - 5} more" if len(found.members) > 5 else ""
+            raise GroupNotEmpty(group=group, members=f"{members}{more}")
+        committed = {
+            each.partition: each.next_offset for each in found.offsets if each.topic_id == view.topic_id
+        }
+        timestamp = milliseconds(to, "to") if isinstance(to, datetime) else None
+        numbers = range(len(view.partitions)) if partitions is None else partitions
+        questions = [OffsetQuestion(view, number, timestamp) for number in numbers]
+        if shift is not None:
+            records = max(-SHIFT_MAX, min(shift, SHIFT_MAX))
+            questions = [
+                each._replace(next_offset=committed.get(each.partition), shift=records) for each in questions
+            ]
+        answers = await list_offsets(self._connection, questions, deadline)
+        offsets = {
+            key: _target(answer, to, shift, committed.get(key.partition)) for key, answer in answers.items()
+        }
+        if not dry_run:
+            wanted = {(view.topic_id, key.partition): offset for key, offset in offsets.items()}
+            await self._reset(group, view, wanted, deadline)
+        return dict(sorted(offsets.items()))
+
+    async def _reset(
+        self, group: str, topic: TopicView, offsets: Mapping[calls.Partition, int], deadline: Deadline
+    ) -> None:
+        request = calls.reset_request(group, offsets)
+        failures = 0
+        while True:
+            try:
+                await calls.ask_coordinator(self._connection, "ResetOffsets", group, request, deadline)
+            except (UnknownTopic, UnknownPartition) as error:
+                # A topic that was just created, maybe again: the coordinator may not have heard of it yet.
+                failures += 1
+                await pause_or_raise(self._connection, error, failures, deadline, [topic])
+            else:
+                return
+
+    async def delete_group(self, group: str, *, timeout: Duration | None = None) -> None:
+        """Delete a group without members, and its offsets. Raises UnknownGroup and GroupNotEmpty."""
+        await self._ask("Delete", group, self._connection.deadline(timeout))
+
+    async def _ask(self, kind: str, group: str, deadline: Deadline) -> Any:
+        check_group_name(group)
+        request = calls.group_request(kind, group)
+        return await calls.ask_coordinator(self._connection, f"{kind}Group", group, request, deadline)
+
+    async def _lags(
+        self,
+        topics: Mapping[TopicPartition, TopicView],
+        committed: Mapping[TopicPartition, int | None],
+        deadline: Deadline,
+    ) -> tuple[GroupOffset, ...]:
+        questions = [
+            OffsetQuestion(topic, key.partition, next_offset=committed[key] or 0, uncommitted=True)
+            for key, topic in topics.items()
+        ]
+        ends = await list_offsets(self._connection, questions, deadline)
+        stops = {
+            key: end.last_stable
+            for key, end in ends.items()
+            if end.last_stable is not None and (committed[key] or 0) <= end.last_stable < end.high_watermark
+        }
+        held_up = await self._held_up(topics, stops, deadline) if stops else {}
+        return tuple(
+            GroupOffset(
+                topic=key.topic,
+                partition=key.partition,
+                committed=committed[key],
+                log_end=end.log_end,
+                lag_records=_lag(end, committed[key] or 0),
+                lag_seconds=None if end.waiting_ms is None else end.waiting_ms / 1000,
+                held_up=held_up.get(key),
+            )
+            for key, end in sorted(ends.items())
+        )
+
+    async def _held_up(
+        self,
+        topics: Mapping[TopicPartition, TopicView],
+        stops: Mapping[TopicPartition, int],
+        deadline: Deadline,
+    ) -> dict[TopicPartition, HeldUp]:
+        """The transactions that begin at these offsets. Brokers are asked once and may refuse: the lag is
+        worth having without the names.
+        """
+        answers, _ = await transactions.list_once(self._connection, deadline)
+        ids = {
+            each.transaction.producer_id: each.transactional_id
+            for answer in answers.values()
+            for each in answer.ids
+        }
+        begun = {
+            (each.topic_id, each.partition, each.offset): each
+            for answer in answers.values()
+            for each in answer.open
+        }
+        found: dict[TopicPartition, HeldUp] = {}
+        for key, offset in stops.items():
+            leader = self._connection.view.leader(*key)
+            if (first := begun.get((topics[key].topic_id, key.partition, offset))) is not None:
+                name = ids.get(first.transaction.producer_id)
+                found[key] = HeldUp(offset=offset, transactional_id=name, seconds=first.open_ms / 1000)
+            elif leader is None or leader.id not in answers:  # else it has ended meanwhile
+                found[key] = HeldUp(offset=offset)
+        return found
+
+
+def _lag(end: OffsetAnswer, next_offset: int) -> int:
+    if end.waiting_records is not None:
+        return end.waiting_records
+    return max(0, end.high_watermark - max(end.log_start, next_offset))
+
+
+def _target(answer: OffsetAnswer, to: object, shift: int | None, committed: int | None) -> int:
+    if shift is not None and answer.offset is not None:
+        wanted = answer.offset
+    elif shift is not None:  # a broker of an earlier version, which does not count records
+        wanted = (answer.log_start if committed is None else committed) + shift
+    elif isinstance(to, int):
+        wanted = to
+    elif isinstance(to, datetime):
+        wanted = answer.of_time
+    else:
+        wanted = answer.log_start if to == "beginning" else answer.high_watermark
+    return min(max(wanted, answer.log_start), answer.high_watermark)

@@ -1,0 +1,306 @@
+"""The methods of `client.admin` for work queues: their settings, what is in them, and their workers."""
+
+from __future__ import annotations
+
+import base64
+import math
+import secrets
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from types import EllipsisType
+from typing import Any, Literal, Self
+
+from millpond._core.durations import RETRIES_MAX, Duration, Retries, in_seconds, waits_of
+from millpond._transport.admin import queues as calls
+from millpond._transport.connection import Connection
+from millpond.wire.companions import DEAD_LETTERS, PRIORITIES
+from millpond.wire.errors import InvalidConfig
+from millpond.wire.names import check_group_name
+
+Order = Literal["none", "key", "strict"]
+
+
+class Backoff(tuple[float, ...]):
+    """Delays that grow, wherever a list of `retries` is taken: `Backoff(5.0, factor=2.0)` is 5, 10, 20
+    seconds and so on, up to `maximum` each and `total` together.
+    """
+
+    __slots__ = ()
+
+    def __new__(
+        cls,
+        first: Duration = 5.0,
+        *,
+        factor: float = 2.0,
+        maximum: Duration = 3600.0,
+        total: Duration = 43_200.0,
+    ) -> Self:
+        """Raises InvalidConfig, which names the argument."""
+        first, maximum, total = in_seconds(first), in_seconds(maximum), in_seconds(total)
+        for key, value, least in (
+            ("first", first, 0.001),
+            ("factor", factor, 1.0),
+            ("maximum", maximum, 0.001),
+            ("total", total, 0.0),
+        ):
+            if not _is_number(value) or value < least:
+                raise InvalidConfig(key=key, reason=f"{value!r} is not a number of at least {least:g}")
+        delays: list[float] = []
+        delay, left = min(first, maximum), total
+        while delay <= left:
+            if len(delays) == RETRIES_MAX:
+                raise InvalidConfig(key="total", reason=f"makes more than {RETRIES_MAX} retries")
+            delays.append(delay)
+            left -= delay
+            delay = min(delay * factor, maximum)
+        return super().__new__(cls, delays)
+
+
+@dataclass(frozen=True, kw_only=True)
+class QueueSettings:
+    """The settings of a queue group. Times are in seconds; None: there is no limit.
+
+    Workers follow `retries` unless they bring their own; None stands for the default, half a day in all.
+    After the last retry a message becomes a dead letter, or is dropped without `dead_letter`. A worker that
+    is silent for `lease` has failed. Messages older than `ttl` are settled undelivered. With `depth`
+    unsettled messages, sends to the topic raise QueueFull. `rate` is in messages a second for the whole
+    group. `webhook` is an address that is told of messages that have failed for good; its secret is not
+    shown.
+    """
+
+    retries: tuple[float, ...] | None = None
+    lease: float = 120.0
+    ttl: float | None = None
+    depth: int | None = None
+    rate: float | None = None
+    order: Order = "none"
+    dead_letter: bool = True
+    paused: bool = False
+    webhook: str | None = None
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the object that the command line prints as JSON."""
+        return asdict(self) | {"retries": None if self.retries is None else list(self.retries)}
+
+
+@dataclass(frozen=True, kw_only=True)
+class QueueListing:
+    """A queue: a group of workers on a topic, with its settings."""
+
+    topic: str
+    group: str
+    settings: QueueSettings
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the object that the command line prints as JSON."""
+        return {"topic": self.topic, "group": self.group, **self.settings.as_dict()}
+
+
+def new_webhook_secret() -> str:
+    """A secret for `alter_queue(webhook_secret=…)`. The receiver needs it, too; brokers show it to nobody."""
+    return f"whsec_{base64.b64encode(secrets.token_bytes(32)).decode()}"
+
+
+class QueueAdmin:
+    """Describes and changes work queues. Every call takes a `timeout` in seconds."""
+
+    _connection: Connection
+
+    async def list_queues(
+        self, topic: str | None = None, *, timeout: Duration | None = None
+    ) -> list[QueueListing]:
+        """List the queues of one topic, or of all, by topic and group. A queue is there from when its first
+        worker has come. Raises UnknownTopic.
+        """
+        deadline = self._connection.deadline(timeout)
+        if topic is not None:
+            await self._connection.topic(topic, deadline)
+        found = await calls.list_queues(self._connection, deadline)
+        known = {(queue.topic, queue.group) for queue in found.queues}
+        return [
+            _listing(queue)
+            for queue in found.queues
+            # A group whose dead letters were opened again is entered with them, too.
+            if topic in (None, queue.topic) and (_main(queue.topic), queue.group) not in known
+        ]
+
+    async def alter_queue(
+        self,
+        topic: str,
+        group: str,
+        *,
+        retries: Retries | EllipsisType | None = ...,
+        rate: float | EllipsisType | None = ...,
+        lease: Duration | EllipsisType | None = ...,
+        ttl: Duration | EllipsisType | None = ...,
+        depth: int | EllipsisType | None = ...,
+        dead_letter: bool | EllipsisType | None = ...,
+        order: Order | EllipsisType | None = ...,
+        webhook: str | EllipsisType | None = ...,
+        webhook_secret: str | EllipsisType | None = ...,
+        timeout: Duration | None = None,
+    ) -> QueueListing:
+        """Change settings of a queue: see `QueueSettings`. What is not named stays, and None brings back the
+        default. Workers that run follow within a moment.
+
+        `retries` has the seconds before each further attempt: a list, or a `Backoff`; a number, such as 3,
+        takes that many of the default ones. A queue that is not
+        there is made, so that it can be set up before its first worker comes. A `webhook` needs a
+        `webhook_secret`, by which it knows who tells it: `new_webhook_secret` makes one. Raises UnknownTopic,
+        InvalidConfig, which names the setting, and InvalidRequest if the name belongs to a group of
+        consumers.
+        """
+        check_group_name(group)
+        config, unset = _texts(
+            retries=retries,
+            rate=rate,
+            lease=lease,
+            ttl=ttl,
+            depth=depth,
+            dead_letter=dead_letter,
+            order=order,
+            webhook=webhook,
+            webhook_secret=webhook_secret,
+        )
+        deadline = self._connection.deadline(timeout)
+        changed = await calls.alter_queue(
+            self._connection, topic, group, deadline, config=config, unset=unset, may_create=True
+        )
+        return _listing(changed)
+
+    async def queue_defaults(self, *, timeout: Duration | None = None) -> dict[str, QueueSettings]:
+        """Return the settings with which new queues begin, by pattern of topic names."""
+        found = await calls.list_queues(self._connection, self._connection.deadline(timeout))
+        return {pattern: _settings(texts) for pattern, texts in found.defaults.items()}
+
+    async def set_queue_defaults(
+        self,
+        pattern: str,
+        *,
+        retries: Retries | None = None,
+        rate: float | None = None,
+        lease: Duration | None = None,
+        ttl: Duration | None = None,
+        depth: int | None = None,
+        dead_letter: bool | None = None,
+        order: Order | None = None,
+        webhook: str | None = None,
+        webhook_secret: str | None = None,
+        timeout: Duration | None = None,
+    ) -> None:
+        """Set with which settings queues begin on topics whose names match a pattern. In it, `*` stands for
+        any text; of several patterns that match, the longest counts. Queues that are there stay as they are.
+
+        This replaces what was set for the pattern; without any setting, the pattern is removed. Raises
+        InvalidConfig, which names the setting.
+        """
+        config, _ = _texts(
+            retries=retries,
+            rate=rate,
+            lease=lease,
+            ttl=ttl,
+            depth=depth,
+            dead_letter=dead_letter,
+            order=order,
+            webhook=webhook,
+            webhook_secret=webhook_secret,
+        )
+        await calls.set_defaults(self._connection, pattern, config, self._connection.deadline(timeout))
+
+    async def pause_queue(self, topic: str, group: str, *, timeout: Duration | None = None) -> None:
+        """Hand out no more messages, until `resume_queue`. Workers finish what they have. Raises UnknownTopic
+        and UnknownGroup.
+        """
+        await self._pause(topic, group, {"paused": "true"}, timeout)
+
+    async def resume_queue(self, topic: str, group: str, *, timeout: Duration | None = None) -> None:
+        """Hand out messages again. Raises UnknownTopic and UnknownGroup."""
+        await self._pause(topic, group, {"paused": "false"}, timeout)
+
+    async def _pause(
+        self, topic: str, group: str, config: Mapping[str, str], timeout: Duration | None
+    ) -> None:
+        check_group_name(group)
+        deadline = self._connection.deadline(timeout)
+        await calls.alter_queue(self._connection, topic, group, deadline, config=config)
+
+
+def _main(topic: str) -> str:
+    """The queue's topic of a topic with dead letters, and otherwise nothing."""
+    name = topic.removesuffix(DEAD_LETTERS)
+    if name == topic:
+        return ""
+    main, _, priority = name.rpartition(".")
+    return main if priority in PRIORITIES else name
+
+
+def _listing(queue: calls.QueueTexts) -> QueueListing:
+    return QueueListing(topic=queue.topic, group=queue.group, settings=_settings(queue.settings))
+
+
+def _settings(texts: Mapping[str, str]) -> QueueSettings:
+    """Settings of brokers, maybe of a later version, which may have more."""
+    readers: dict[str, Callable[[str], Any]] = {
+        "retries": lambda text: tuple(int(each) / 1000 for each in text.split(",") if each),
+        "lease": _seconds,
+        "ttl": _seconds,
+        "depth": int,
+        "rate": float,
+        "order": str,
+        "dead_letter": _is_true,
+        "paused": _is_true,
+        "webhook": str,
+    }
+    values: dict[str, Any] = {key: readers[key](text) for key, text in texts.items() if key in readers}
+    return QueueSettings(**values)
+
+
+def _seconds(text: str) -> float:
+    return int(text) / 1000
+
+
+def _is_true(text: str) -> bool:
+    return text == "true"
+
+
+def _texts(**values: Any) -> tuple[dict[str, str], list[str]]:
+    """Settings as texts, and those to be reset."""
+    config, unset = {}, []
+    for key, value in values.items():
+        if value is None:
+            unset.append(key)
+        elif value is not ...:
+            config[key] = _text(key, value)
+    return config, unset
+
+
+def _text(key: str, value: Any) -> str:
+    """A setting as text. Brokers check its bounds. Raises InvalidConfig."""
+    if key == "retries":
+        if type(value) is int:
+            value = waits_of(value)
+        if isinstance(value, str) or not isinstance(value, Sequence):
+            raise InvalidConfig(key=key, reason=f"{value!r} is not a list of seconds")
+        return ",".join(_milliseconds(key, delay) for delay in value)
+    if key in ("lease", "ttl"):
+        return _milliseconds(key, value)
+    if key == "dead_letter":
+        if not isinstance(value, bool):
+            raise InvalidConfig(key=key, reason=f"{value!r} is neither True nor False")
+        return str(value).lower()
+    if key in ("order", "webhook", "webhook_secret"):
+        return str(value)
+    if not _is_number(value) or (key == "depth" and value != int(value)):
+        raise InvalidConfig(key=key, reason=f"{value!r} is not a valid number for this setting")
+    return str(int(value)) if key == "depth" else repr(float(value))
+
+
+def _milliseconds(key: str, duration: Duration) -> str:
+    seconds = in_seconds(duration)
+    if not _is_number(seconds) or seconds < 0:
+        raise InvalidConfig(key=key, reason=f"{seconds!r} is not a number of seconds")
+    return str(round(1000 * seconds))
+
+
+def _is_number(value: object) -> bool:
+    return isinstance(value, int | float) and not isinstance(value, bool) and math.isfinite(value)

@@ -1,0 +1,322 @@
+"""The methods of `client.admin` that move replicas when a cluster grows, shrinks, or loses a broker."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final
+
+from millpond._core.cluster_view import ClusterView, TopicView
+from millpond._core.durations import Duration
+from millpond._core.rebalance import Move, is_left, limit, plan
+from millpond._core.retry import Deadline
+from millpond._transport.admin import topics as calls
+from millpond._transport.admin.metadata import catch_up
+from millpond._transport.admin.offsets import OffsetQuestion, list_offsets
+from millpond._transport.connection import Connection
+from millpond.wire.errors import (
+    InvalidConfig,
+    InvalidRequest,
+    MillpondError,
+    OperationTimeout,
+    UnknownTopic,
+    UnsupportedFormat,
+)
+from millpond.wire.record import TopicPartition
+
+LOOK_S: Final = 1.0
+"""Between two looks at how far replicas are."""
+STUCK_S: Final = 60.0
+INTERNAL: Final = "__"
+
+
+@dataclass(frozen=True, kw_only=True)
+class RebalanceProgress:
+    """How far `rebalance` is. `copied` is the share of records that new replicas have, of the partitions
+    that are being moved now. `is_stuck`: that has not grown for a minute. Producers may write faster than
+    `throttle` lets others copy. `waiting` has the partitions that cannot be moved now, with the reason.
+    """
+
+    done: int
+    moving: int
+    total: int
+    copied: float
+    is_stuck: bool = False
+    waiting: Mapping[TopicPartition, str] = field(default_factory=dict)
+
+
+class RebalanceAdmin:
+    """Moves replicas."""
+
+    _connection: Connection
+
+    async def rebalance(
+        self,
+        *,
+        without: Sequence[int] = (),
+        replicas: int | None = None,
+        throttle: int | None = None,
+        at_once: int = 10,
+        dry_run: bool = False,
+        on_progress: Callable[[RebalanceProgress], None] | None = None,
+        timeout: Duration = math.inf,
+    ) -> list[Move]:
+        """Spread the replicas of all partitions evenly over the running brokers, and return the moves.
+
+        The brokers in `without` get none, and lose those that they have: they can be stopped for good
+        afterwards. They are leaving until the next rebalance, so new topics get no replicas there. With
+        `replicas`, each partition gets that many, as do new ones, and a majority has to be in sync.
+        `throttle` limits the bytes a second that are copied, but for topics that have a `catch_up_rate` of
+        their own; `at_once` partitions move at the same time. Producers and consumers are not interrupted.
+
+        If this call is interrupted, the moves that have started continue, and another call does the rest;
+        `cancel_moves` undoes them. With `dry_run`, nothing is changed. Raises OperationTimeout, and
+        InvalidRequest if no broker would be left, if a broker that has replicas is neither running nor in
+        `without`, if a move is cancelled in the meantime, or at the end if some partitions could not be moved
+        because only brokers that are not running have them.
+        """
+        if throttle is not None and throttle < at_once:
+            raise InvalidConfig(key="throttle", reason=f"{throttle} bytes a second is too low")
+        deadline = self._connection.deadline(timeout)
+        await catch_up(self._connection, deadline)
+        topics = {topic.name: topic for topic in await calls.describe(self._connection, (), deadline)}
+        view = self._connection.view
+        racks = {
+            broker.id: broker.rack
+            for broker in view.brokers.values()
+            if broker.state == "running" and broker.id not in without
+        }
+        if not racks or (replicas or 0) > len(racks):
+            raise InvalidRequest(
+                reason=f"{replicas or 1} replicas need as many brokers, and {len(racks)} would be left"
+            )
+        _refuse_absent(topics, {*racks, *without})
+        moves = _moves(topics, racks, replicas)
+        if not dry_run:
+            await self._set_leaving({*without} & view.brokers.keys())
+            lost = _without_source(topics, {*without} - _running(view))
+            moves = [move for move in moves if (move.topic, move.partition) not in lost]
+            await self._throttle(topics, None)  # an earlier call may have been killed
+            moved = {name: topics[name] for name in {move.topic: None for move in moves if move.is_copy}}
+            try:
+                if throttle is not None:
+                    await self._throttle(moved, throttle // at_once)
+                await self._carry_out(moves, at_once, on_progress, deadline)
+            finally:
+                if throttle is not None:
+                    await self._throttle(self._connection.view.topics, None)
+            if replicas is not None:
+                await self._set_replicas(topics, replicas)
+            _refuse_lost(lost)
+        return moves
+
+    async def _set_leaving(self, brokers: set[int]) -> None:
+        """A cluster with older brokers has no leaving ones, and is rebalanced all the same."""
+        if brokers != {broker.id for broker in self._connection.view.brokers.values() if broker.leaving}:
+            with suppress(UnsupportedFormat):
+                await calls.set_leaving(self._connection, brokers, self._connection.deadline(None))
+
+    def _waiting(self, moving: Iterable[TopicPartition]) -> dict[TopicPartition, str]:
+        """The moves that cannot go on, with the reason."""
+        view, found = self._connection.view, {}
+        for key in filter(self._is_moving, moving):
+            state = view.topics[key.topic].partitions[key.partition]
+            absent = sorted({*state.replicas} - _running(view))
+            if state.leader is None:
+                found[key] = "it has no leader" + (f"; broker {absent[0]} is not running" if absent else "")
+            elif new := [broker for broker in absent if broker in state.target]:
+                found[key] = f"broker {new[0]} is to get it, and is not running"
+        return found
+
+    async def _throttle(self, topics: Mapping[str, TopicView], rate: int | None) -> None:
+        """Set how fast the partitions of these topics are copied; None restores the previous rate. A rate
+        that rebalancing did not set is kept. Internal topics are small, and take no settings.
+        """
+        for name, topic in topics.items():
+            set_before = topic.config.get("catch_up_rate", "-1")
+            is_ours = is_left(set_before) or (rate is not None and set_before == "-1")
+            if name.startswith(INTERNAL) or not is_ours:
+                continue
+            with suppress(UnknownTopic):
+                await calls.alter_topic(
+                    self._connection,
+                    name,
+                    self._connection.deadline(None),
+                    partitions=None,
+                    config={} if rate is None else {"catch_up_rate": str(limit(rate))},
+                    unset=("catch_up_rate",) if rate is None else (),
+                    min_insync=None,
+                )
+
+    async def _carry_out(
+        self,
+        moves: Sequence[Move],
+        at_once: int,
+        on_progress: Callable[[RebalanceProgress], None] | None,
+        deadline: Deadline,
+    ) -> None:
+        waiting, done = [*moves], 0
+        furthest, since = (0, 0.0), time.monotonic()
+        moving: dict[TopicPartition, Move] = {}
+        while waiting or moving:
+            if not self._connection.left_s(deadline):
+                why = [
+                    f", which waits for {key.topic}-{key.partition} ({reason}),"
+                    for key, reason in self._waiting(moving).items()
+                ]
+                raise OperationTimeout(what="a rebalance" + "".join(why[:1]), timeout=deadline.timeout)
+            while waiting and len(moving) < at_once:
+                move = waiting.pop(0)
+                with suppress(UnknownTopic):
+                    await calls.reassign(
+                        self._connection,
+                        move.topic,
+                        {move.partition: move.after},
+                        self._connection.deadline(None),
+                    )
+                    moving[TopicPartition(move.topic, move.partition)] = move
+            if on_progress is not None:
+                copied = await self._copied(moving)
+                if (done, copied) > furthest:
+                    furthest, since = (done, copied), time.monotonic()
+                on_progress(
+                    RebalanceProgress(
+                        done=done,
+                        moving=len(moving),
+                        total=len(moves),
+                        copied=copied,
+                        is_stuck=time.monotonic() - since > STUCK_S,
+                        waiting=self._waiting(moving),
+                    )
+                )
+            with suppress(TimeoutError):
+                async with asyncio.timeout(LOOK_S):
+                    while all(map(self._is_moving, moving)):
+                        await self._connection.changed()
+                        self._connection.check()
+            finished = [key for key in moving if not self._is_moving(key)]
+            for key in finished:
+                self._check_arrived(moving.pop(key))
+            done += len(finished)
+
+    def _is_moving(self, key: TopicPartition) -> bool:
+        topic = self._connection.view.topics.get(key.topic)
+        return topic is not None and topic.partitions[key.partition].is_moving
+
+    def _check_arrived(self, move: Move) -> None:
+        """A move that was cancelled has ended, too, and its broker must not be taken for empty."""
+        topic = self._connection.view.topics.get(move.topic)
+        if topic is not None and {*topic.partitions[move.partition].replicas} != {*move.after}:
+            raise InvalidRequest(
+                reason=f"the move of {move.topic}-{move.partition} was cancelled or changed meanwhile,"
+                " so the rebalance is not complete"
+            )
+
+    async def _copied(self, moving: Mapping[TopicPartition, Move]) -> float:
+        """The share of records that the new replicas have."""
+        view = self._connection.view
+        questions = [
+            OffsetQuestion(view.topics[key.topic], key.partition, with_replicas=True)
+            for key in moving
+            if key.topic in view.topics
+        ]
+        wanted = there = 0
+        try:
+            answers = await list_offsets(self._connection, questions, self._connection.deadline(LOOK_S))
+        except MillpondError:  # a leader is away, and it is asked again
+            return 0.0
+        for key, answer in answers.items():
+            for broker in {*moving[key].after} - {*moving[key].before}:
+                wanted += answer.log_end - answer.log_start
+                there += max(0, answer.replica_ends.get(broker, 0) - answer.log_start)
+        return there / wanted if wanted else 1.0
+
+    async def _set_replicas(self, topics: Mapping[str, TopicView], replicas: int) -> None:
+        """Let new partitions have this many, and a majority be in sync."""
+        for name, topic in topics.items():
+            if name.startswith(INTERNAL) or topic.replicas == replicas:
+                continue
+            with suppress(UnknownTopic):
+                await calls.alter_topic(
+                    self._connection,
+                    name,
+                    self._connection.deadline(None),
+                    partitions=None,
+                    config={},
+                    unset=(),
+                    min_insync=replicas // 2 + 1,
+                    replicas=replicas,
+                )
+
+    async def cancel_moves(self, *, timeout: Duration | None = None) -> list[TopicPartition]:
+        """Let all partitions that are being moved keep the replicas that they had, and return them. No
+        broker is leaving afterwards.
+        """
+        deadline = self._connection.deadline(timeout)
+        cancelled, topics = [], await calls.describe(self._connection, (), deadline)
+        await self._throttle({topic.name: topic for topic in topics}, None)
+        await self._set_leaving(set())
+        for topic in topics:
+            before = {
+                each.partition: [one for one in each.replicas if one not in each.adding]
+                for each in topic.partitions
+                if each.is_moving
+            }
+            if before:
+                await calls.reassign(self._connection, topic.name, before, deadline)
+                cancelled += [TopicPartition(topic.name, partition) for partition in before]
+        return cancelled
+
+
+def _refuse_absent(topics: Mapping[str, TopicView], expected: set[int]) -> None:
+    """A broker that is only being restarted would lose its replicas, and perhaps no other could take them."""
+    holders = {broker for topic in topics.values() for each in topic.partitions for broker in each.target}
+    if absent := sorted(holders - expected):
+        raise InvalidRequest(
+            reason=f"broker {absent[0]} has replicas and is not running: start it, or rebalance without it"
+            f" (--without {absent[0]}) if it is gone for good"
+        )
+
+
+def _running(view: ClusterView) -> set[int]:
+    return {broker.id for broker in view.brokers.values() if broker.state == "running"}
+
+
+def _without_source(topics: Mapping[str, TopicView], gone: set[int]) -> dict[TopicPartition, bool]:
+    """The partitions that cannot be copied from anywhere, and whether they have replicas on other brokers."""
+    return {
+        TopicPartition(name, each.partition): bool({*each.replicas} - {*each.adding} - gone)
+        for name, topic in topics.items()
+        for each in topic.partitions
+        if each.leader is None and gone & {*each.replicas}
+    }
+
+
+def _refuse_lost(lost: Mapping[TopicPartition, bool]) -> None:
+    if not lost:
+        return
+    topic, partition = first = min(lost)
+    more = f" and {len(lost) - 1} more" if len(lost) > 1 else ""
+    way_out = (
+        f"elect another replica (millpond cluster elect-leaders --topic {topic} --unclean)"
+        if lost[first]
+        else f"delete the topic (millpond topic delete {topic})"
+    )
+    raise InvalidRequest(
+        reason=f"{topic}-{partition}{more} cannot be moved, because no running broker has all the records;"
+        f" everything else was. Start the broker that has them, or {way_out}, and rebalance again"
+    )
+
+
+def _moves(topics: Mapping[str, TopicView], racks: Mapping[int, str], replicas: int | None) -> list[Move]:
+    """Partitions that are being moved already are planned by where they go."""
+    partitions = {
+        TopicPartition(name, each.partition): each.target
+        for name, topic in topics.items()
+        for each in topic.partitions
+    }
+    return plan(partitions, racks, replicas)

@@ -1,0 +1,217 @@
+"""What principals may do: the part of `client.admin` for rules, roles and tenants."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass
+from types import EllipsisType
+from typing import Any, Literal
+
+from millpond._core.durations import Duration
+from millpond._transport.admin import rights as calls
+from millpond._transport.connection import Connection
+from millpond.wire.errors import InvalidConfig, InvalidRequest
+
+Granted = Literal["read", "write", "administer"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class AccessRule:
+    """Allows `subject` an operation. Without a rule, nothing is allowed.
+
+    The subject is the name of a principal, `role:NAME`, `tenant:NAME`, or `*` for everybody. The resource is
+    `topic:NAME`, `group:NAME` or `cluster`; a name that ends in `*` stands for all that begin like it.
+    """
+
+    subject: str
+    operation: str
+    resource: str
+
+    def __str__(self) -> str:
+        return f"{self.subject} {self.operation} {self.resource}"
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the object that the command line prints as JSON."""
+        return asdict(self)
+
+
+@dataclass(frozen=True, kw_only=True)
+class AccessDecision:
+    """Whether a principal may do something. `rule` allows it; `reason` says why there is none."""
+
+    allowed: bool
+    rule: AccessRule | None
+    reason: str
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the object that the command line prints as JSON."""
+        return asdict(self)
+
+
+@dataclass(frozen=True, kw_only=True)
+class QuotaUsage:
+    """How much of a limit is used. `limit` is its name: see `RightsAdmin.set_quota`. Each broker counts
+    rates, connections and groups for itself; `used` is then that of the broker with most of them.
+    """
+
+    subject: str
+    limit: str
+    used: int
+    maximum: int
+    throttled_seconds: float
+    """For how long brokers have held answers back since their start, because the rate was exceeded."""
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the object that the command line prints as JSON."""
+        return asdict(self)
+
+
+class RightsAdmin:
+    """Describes and changes what principals may do. Every call takes a `timeout` in seconds.
+
+    Rules count in clusters that require security. A role is a set of principals that share rules. A tenant is
+    one, too, and has names of its own: its principals call `orders` what everybody else calls `NAME.orders`,
+    and reach nothing else.
+    """
+
+    _connection: Connection
+
+    async def add_rule(
+        self, subject: str, operation: Granted, resource: str, *, timeout: Duration | None = None
+    ) -> None:
+        """Allow something: see `AccessRule`. It counts on every running broker when this returns. Adding a
+        rule again changes nothing. Raises InvalidRequest.
+        """
+        rule = _rule(subject, operation, resource)
+        await calls.change_rules(self._connection, self._connection.deadline(timeout), added=[rule])
+
+    async def remove_rule(
+        self, subject: str, operation: Granted, resource: str, *, timeout: Duration | None = None
+    ) -> None:
+        """Remove a rule. Who has lost a right by that is refused from then on, also on open streams. Raises
+        InvalidRequest if there is no such rule.
+        """
+        rule = _rule(subject, operation, resource)
+        await calls.change_rules(self._connection, self._connection.deadline(timeout), removed=[rule])
+
+    async def list_rules(self, *, timeout: Duration | None = None) -> list[AccessRule]:
+        """List all rules, by subject."""
+        found = await calls.list_rules(self._connection, self._connection.deadline(timeout))
+        return list(map(_shown, found.rules))
+
+    async def test_access(
+        self,
+        principal: str,
+        operation: Granted | Literal["describe"],
+        resource: str,
+        *,
+        timeout: Duration | None = None,
+    ) -> AccessDecision:
+        """Tell whether a principal may do something, and by which rule, without doing it."""
+        asked = _rule(principal, operation, resource)
+        found = await calls.test_access(self._connection, asked, self._connection.deadline(timeout))
+        return AccessDecision(
+            allowed=found.allowed,
+            rule=None if found.rule is None else _shown(found.rule),
+            reason=found.reason,
+        )
+
+    async def add_members(self, party: str, *principals: str, timeout: Duration | None = None) -> None:
+        """Add principals to `role:NAME` or `tenant:NAME`, which need not exist yet. A principal belongs to
+        one tenant at most. Raises InvalidRequest.
+        """
+        deadline = self._connection.deadline(timeout)
+        await calls.change_members(self._connection, party, deadline, added=principals)
+
+    async def remove_members(self, party: str, *principals: str, timeout: Duration | None = None) -> None:
+        """Remove principals from a role or tenant, which ends with its last member. What a tenant has stored
+        stays. A principal that leaves a tenant loses its own rules and its roles.
+
+        Raises InvalidRequest, also if the principal has a token or a password, and a rule for `*` would open
+        tenants to it once it is outside of its own.
+        """
+        deadline = self._connection.deadline(timeout)
+        await calls.change_members(self._connection, party, deadline, removed=principals)
+
+    async def list_members(self, *, timeout: Duration | None = None) -> dict[str, tuple[str, ...]]:
+        """Return the principals of each role and tenant, by `role:NAME` and `tenant:NAME`."""
+        found = await calls.list_rules(self._connection, self._connection.deadline(timeout))
+        return dict(found.members)
+
+    async def set_quota(
+        self,
+        subject: str,
+        *,
+        write_rate: int | EllipsisType | None = ...,
+        read_rate: int | EllipsisType | None = ...,
+        connections: int | EllipsisType | None = ...,
+        stored_bytes: int | EllipsisType | None = ...,
+        topics: int | EllipsisType | None = ...,
+        partitions: int | EllipsisType | None = ...,
+        groups: int | EllipsisType | None = ...,
+        timeout: Duration | None = None,
+    ) -> None:
+        """Limit what a principal or `tenant:NAME` uses. What is not named stays; None removes a limit.
+
+        `write_rate` and `read_rate` are in bytes a second: who exceeds them waits. With more `connections`,
+        clients are refused. These and `groups` count for each broker. The other limits are for tenants, and
+        exclude replicas: what would exceed them raises QuotaExceeded. Raises InvalidConfig, which names the
+        limit, and InvalidRequest.
+        """
+        given = {
+            "write_rate": write_rate,
+            "read_rate": read_rate,
+            "connections": connections,
+            "stored_bytes": stored_bytes,
+            "topics": topics,
+            "partitions": partitions,
+            "groups": groups,
+        }
+        limits = {name: _limit(name, value) for name, value in given.items() if value not in (..., None)}
+        unset = [name for name, value in given.items() if value is None]
+        deadline = self._connection.deadline(timeout)
+        await calls.change_quota(self._connection, subject, deadline, limits=limits, unset=unset)
+
+    async def describe_quotas(self, *, timeout: Duration | None = None) -> list[QuotaUsage]:
+        """Return how much is used of every limit, by subject."""
+        answers = await calls.describe_quotas(self._connection, self._connection.deadline(timeout))
+        newest = max((answer.version for answer in answers), default=0)
+        known = {
+            (each.subject, each.limit): each.maximum
+            for answer in answers
+            if answer.version == newest
+            for each in answer.limits
+        }
+        found = [each for answer in answers for each in answer.limits]
+        return [
+            QuotaUsage(
+                subject=subject,
+                limit=limit,
+                used=max(each.used for each in found if (each.subject, each.limit) == (subject, limit)),
+                maximum=maximum,
+                throttled_seconds=sum(
+                    each.throttled_ms for each in found if (each.subject, each.limit) == (subject, limit)
+                )
+                / 1000,
+            )
+            for (subject, limit), maximum in known.items()
+        ]
+
+
+def _limit(name: str, value: object) -> int:
+    if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value < 1 << 63:
+        raise InvalidConfig(key=name, reason=f"{value!r} is not a whole number of at least 1")
+    return value
+
+
+def _rule(subject: str, operation: str, resource: str) -> calls.Rule:
+    kind, _, name = resource.partition(":")  # brokers check the name
+    if kind not in ("topic", "group", "cluster"):
+        raise InvalidRequest(reason=f"{resource!r} is not topic:NAME, group:NAME or cluster")
+    if subject.partition(":")[0].lower() == "user":
+        raise InvalidRequest(reason=f"{subject!r}: the name of a principal takes no prefix")
+    return calls.Rule(subject, operation, kind, name)
+
+
+def _shown(rule: calls.Rule) -> AccessRule:
+    resource = f"{rule.kind}:{rule.name}" if rule.name else rule.kind
+    return AccessRule(subject=rule.subject, operation=rule.operation, resource=resource)

@@ -1,0 +1,258 @@
+"""The methods of `client.admin` for schemas."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from millpond._core.durations import Duration
+from millpond._transport.admin.schemas import ask
+from millpond._transport.connection import Connection
+from millpond.wire.errors import SchemaProtected, UnknownSchema
+from millpond.wire.schemas import Kind
+
+
+@dataclass(frozen=True, kw_only=True)
+class SchemaReference:
+    """Another schema that one uses, and the name by which it does. Version 0 is the latest."""
+
+    name: str
+    subject: str
+    version: int = 0
+
+
+@dataclass(frozen=True, kw_only=True)
+class Schema:
+    """A schema. `descriptor` is what Protobuf's compiler makes of it: a serialized FileDescriptorProto."""
+
+    text: str
+    kind: Kind = "JSON"
+    references: tuple[SchemaReference, ...] = ()
+    descriptor: bytes = b""
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the object that the command line prints as JSON."""
+        references = [asdict(reference) for reference in self.references]
+        return {"kind": self.kind, "schema": self.text, "references": references}
+
+
+@dataclass(frozen=True, kw_only=True)
+class SchemaVersion:
+    """A version of a subject. The same schema has the same `id` everywhere. Lists are without schemas."""
+
+    subject: str
+    version: int
+    id: int
+    deleted: bool = False
+    schema: Schema | None = None
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the object that the command line prints as JSON."""
+        head = {"subject": self.subject, "version": self.version, "id": self.id, "deleted": self.deleted}
+        return head if self.schema is None else head | self.schema.as_dict()
+
+
+@dataclass(frozen=True, kw_only=True)
+class SchemaSettings:
+    """How compatible new versions have to be, and what may be changed. None: the subject has no setting of
+    its own.
+    """
+
+    compatibility: str | None
+    mode: str | None
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the object that the command line prints as JSON."""
+        return asdict(self)
+
+
+class SchemaAdmin:
+    """Registers and reads schemas. Every call takes a `timeout` in seconds.
+
+    A schema is a `Schema`, or for JSON Schema also its text or the object itself.
+    """
+
+    _connection: Connection
+
+    async def register_schema(
+        self,
+        subject: str,
+        schema: Schema | str | Mapping[str, Any],
+        *,
+        normalize: bool = False,
+        id: int | None = None,  # noqa: A002 - as the registry calls it
+        version: int | None = None,
+        timeout: Duration | None = None,
+    ) -> SchemaVersion:
+        """Add a schema as the next version of a subject, and return that. If the subject has it, nothing
+        changes.
+
+        With `normalize`, schemas that differ only in the order of their names are the same. `id` and
+        `version` can be chosen in mode IMPORT. Raises InvalidSchema, IncompatibleSchema and SchemaProtected.
+        """
+        request = {
+            "subject": subject,
+            "schema": _fields(schema),
+            "normalize": normalize,
+            "id": id or 0,
+            "version": version or 0,
+        }
+        return _version(await self._ask_registry("Register", request, timeout))
+
+    async def find_schema(
+        self,
+        subject: str,
+        schema: Schema | str | Mapping[str, Any],
+        *,
+        normalize: bool = False,
+        deleted: bool = False,
+        timeout: Duration | None = None,
+    ) -> SchemaVersion:
+        """Return the version of a subject that has this schema. Raises UnknownSchema."""
+        request = {"subject": subject, "schema": _fields(schema), "normalize": normalize, "deleted": deleted}
+        return _version(await self._ask_registry("Find", request, timeout))
+
+    async def check_schema(
+        self,
+        subject: str,
+        schema: Schema | str | Mapping[str, Any],
+        *,
+        version: int | None = None,
+        normalize: bool = False,
+        timeout: Duration | None = None,
+    ) -> tuple[str, ...]:
+        """Return why a schema could not be the next version of a subject. Nothing: it could.
+
+        With a `version`, it is compared with that one only; 0 is the latest. Raises InvalidSchema.
+        """
+        request = {"subject": subject, "schema": _fields(schema), "version": version, "normalize": normalize}
+        return tuple((await self._ask_registry("Check", request, timeout)).reasons)
+
+    async def get_schema(
+        self, subject: str, version: int = 0, *, deleted: bool = False, timeout: Duration | None = None
+    ) -> SchemaVersion:
+        """Return a version of a subject, by default the latest. Raises UnknownSchema."""
+        request = {"subject": subject, "version": version, "deleted": deleted}
+        return _version(await self._ask_registry("GetVersion", request, timeout))
+
+    async def get_schema_by_id(
+        self,
+        id: int,  # noqa: A002 - as the registry calls it
+        *,
+        timeout: Duration | None = None,
+    ) -> tuple[Schema, list[SchemaVersion]]:
+        """Return the schema with this id, and the versions that have it. Raises UnknownSchema."""
+        found = await self._ask_registry("GetSchema", {"id": id}, timeout)
+        return _schema(found.schema), [_version(each) for each in found.versions]
+
+    async def list_schemas(
+        self,
+        subject: str | None = None,
+        *,
+        deleted: bool = False,
+        using_version: int | None = None,
+        timeout: Duration | None = None,
+    ) -> list[SchemaVersion]:
+        """List the versions of a subject, or of all, without their schemas.
+
+        With `using_version`, list those that use this version of the subject.
+        """
+        request = {"subject": subject or "", "deleted": deleted, "using_version": using_version or 0}
+        return [_version(each) for each in (await self._ask_registry("List", request, timeout)).versions]
+
+    async def delete_schema(
+        self,
+        subject: str,
+        version: int | None = None,
+        *,
+        permanent: bool = False,
+        timeout: Duration | None = None,
+    ) -> tuple[int, ...]:
+        """Delete a version of a subject, or all, and return their numbers. Version 0 is the latest.
+
+        What was deleted can still be read by its id, so that messages stay readable. Deleting it a second
+        time, with `permanent`, ends that. Raises UnknownSchema, and SchemaProtected if another schema uses
+        it.
+        """
+        if version == 0:  # which would be another one if the call had to be repeated
+            version = (await self.get_schema(subject, timeout=timeout)).version
+        request = {"subject": subject, "version": version, "permanent": permanent}
+        unanswered: list[str] = []
+        try:
+            answer = await self._ask_registry("Delete", request, timeout, unanswered)
+        except (SchemaProtected, UnknownSchema) as error:
+            is_done = isinstance(error, UnknownSchema) or error.by.endswith("_deleted")
+            if unanswered and is_done:  # by an attempt whose answer was lost
+                return () if version is None else (version,)
+            raise
+        return tuple(answer.versions)
+
+    async def schema_settings(
+        self, subject: str | None = None, *, timeout: Duration | None = None
+    ) -> SchemaSettings:
+        """Return the settings of a subject, or those of all subjects that have none of their own."""
+        request = {"subject": subject or ""}
+        return _settings(await self._ask_registry("DescribeSettings", request, timeout))
+
+    async def set_schema_settings(
+        self,
+        subject: str | None = None,
+        *,
+        compatibility: str | None = None,
+        mode: str | None = None,
+        force: bool = False,
+        timeout: Duration | None = None,
+    ) -> SchemaSettings:
+        """Change the settings of a subject, or of all that have none of their own, and return them. An empty
+        text takes a setting away.
+
+        `compatibility` is BACKWARD (the default), FORWARD, FULL, each also with _TRANSITIVE, or NONE. `mode`
+        is READWRITE, READONLY or IMPORT; for the last, with schemas there already, `force` is needed.
+        """
+        request = {"subject": subject or "", "compatibility": compatibility, "mode": mode, "force": force}
+        return _settings(await self._ask_registry("ChangeSettings", request, timeout))
+
+    async def _ask_registry(
+        self,
+        method: str,
+        request: dict[str, Any],
+        timeout: Duration | None,
+        unanswered: list[str] | None = None,
+    ) -> Any:
+        deadline = self._connection.deadline(timeout)
+        return await ask(self._connection, method, request, deadline, unanswered)
+
+
+def _fields(schema: Schema | str | Mapping[str, Any]) -> dict[str, Any]:
+    if not isinstance(schema, Schema):
+        schema = Schema(text=schema if isinstance(schema, str) else json.dumps(schema))
+    references = [asdict(reference) for reference in schema.references]
+    return {"kind": schema.kind, "text": schema.text, "references": references}
+
+
+def _schema(message: Any) -> Schema:
+    return Schema(
+        text=message.text,
+        kind=message.kind,
+        references=tuple(
+            SchemaReference(name=each.name, subject=each.subject, version=each.version)
+            for each in message.references
+        ),
+        descriptor=message.descriptor,
+    )
+
+
+def _version(message: Any) -> SchemaVersion:
+    return SchemaVersion(
+        subject=message.subject,
+        version=message.version,
+        id=message.id,
+        deleted=message.deleted,
+        schema=_schema(message.schema) if message.HasField("schema") else None,
+    )
+
+
+def _settings(message: Any) -> SchemaSettings:
+    return SchemaSettings(compatibility=message.compatibility or None, mode=message.mode or None)

@@ -1,0 +1,550 @@
+"""The method of `client.admin` that says where a message is now, and what it waits for.
+
+It needs no tracing: logs, high watermarks, committed offsets, the state of work queues, dead letters and
+schedules tell it together.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_left
+from dataclasses import asdict, dataclass
+from datetime import UTC, datetime
+from typing import Any, Final, Literal, NamedTuple
+
+from millpond._core.cluster_view import PartitionView, TopicView
+from millpond._core.durations import Duration
+from millpond._core.queue_lanes import dead_letter, dead_letters, lanes, owner_of, place_of
+from millpond._core.retry import Deadline
+from millpond._transport.admin import groups as group_calls
+from millpond._transport.admin import work as calls
+from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, check_partition, list_offsets
+from millpond._transport.admin.work import Listed
+from millpond.admin.groups import GroupAdmin
+from millpond.admin.queue_contents import BUFFER_BYTES, QueueContents, State, Stored
+from millpond.admin.queues import QueueListing
+from millpond.consumer import Consumer
+from millpond.schedules import ScheduleAdmin
+from millpond.wire.companions import DEAD_LETTERS
+from millpond.wire.errors import (
+    Forbidden,
+    InvalidRequest,
+    OffsetOutOfRange,
+    OperationTimeout,
+    UnknownGroup,
+)
+from millpond.wire.partitioner import partition_for
+from millpond.wire.record import TopicPartition
+
+AT_ONCE: Final = 16
+"""Groups that are asked for at the same time."""
+SCHEDULED_MAX: Final = 10_000
+"""Scheduled messages that brokers list."""
+FIRST_LOOK: Final = 10_000
+"""Records that are searched for a key at first, at the end of a partition. Each further look goes back four
+times as far.
+"""
+LOOK_MAX: Final = 1_000_000
+CLOCKS_APART_MS: Final = 60_000
+"""How far the clock of a producer may be ahead of that of a broker."""
+NOT_READABLE: Final = "it cannot be read yet"
+_IN_WORK: Final[tuple[State, ...]] = ("ready", "leased", "waiting", "dead")
+"""In the order in which a message has these states, so that one that moves on meanwhile is found."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class GroupTrace:
+    """How far a consumer group is with a message. It has `read` the message once it has committed an offset
+    behind it. Until then, `before` is the number of offsets that it has to commit first, `member` names the
+    consumer that reads the partition, and `why` says what the message waits for.
+    """
+
+    group: str
+    state: Literal["read", "unread"]
+    before: int = 0
+    member: str = ""
+    why: str = ""
+
+
+@dataclass(frozen=True, kw_only=True)
+class QueueTrace:
+    """What has become of a message in a work queue. `attempts` have failed, the latest for this `reason`.
+    `before` is the number of messages that are handed out first, and `due` the time of the next attempt, in
+    ms since 1970. `worker` names who has the message, and `dead_letter` is the place of its dead letter, as
+    `emails.dlq-0-4`. `why` says what it waits for.
+    """
+
+    group: str
+    state: Literal["ready", "leased", "waiting", "dead", "settled"]
+    before: int = 0
+    attempts: int = 0
+    reason: str = ""
+    due: int | None = None
+    worker: str = ""
+    dead_letter: str = ""
+    why: str = ""
+
+
+@dataclass(frozen=True, kw_only=True)
+class MessageTrace:
+    """Where a message is. It is `replicated` when consumers can read it, and `replicating` before. A message
+    that is `deleted` is in the log no more, and one that is `scheduled` not yet: it has neither partition nor
+    offset. Nobody gets one that is `aborted`, with the transaction that it was of. `why` says what it waits
+    for, or what has deleted it.
+
+    `leader` and `in_sync` are the brokers that have the partition. `record` is None if it cannot be read.
+    `received` is when the leader got the message, in ms since 1970, and `acknowledged_ms` how long it then
+    took until its sender knew that it is safe. Both are None unless that was one of the last 10,000 batches
+    of the leader.
+    """
+
+    id: str
+    topic: str
+    state: Literal["scheduled", "replicating", "replicated", "aborted", "deleted"]
+    partition: int | None = None
+    offset: int | None = None
+    why: str = ""
+    leader: int | None = None
+    in_sync: tuple[int, ...] = ()
+    record: Stored | None = None
+    received: int | None = None
+    acknowledged_ms: float | None = None
+    groups: tuple[GroupTrace, ...] = ()
+    queues: tuple[QueueTrace, ...] = ()
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the object that the command line prints as JSON, without the record."""
+        record = self.record
+        return {
+            "id": self.id,
+            "topic": self.topic,
+            "partition": self.partition,
+            "offset": self.offset,
+            "state": self.state,
+            "why": self.why,
+            "timestamp": None if record is None else record.timestamp,
+            "received": self.received,
+            "acknowledged_ms": self.acknowledged_ms,
+            "leader": self.leader,
+            "in_sync": list(self.in_sync),
+            "groups": [asdict(group) for group in self.groups],
+            "queues": [asdict(queue) for queue in self.queues],
+        }
+
+
+class _Place(NamedTuple):
+    """A message, and the log that it is in."""
+
+    key: TopicPartition
+    offset: int
+    topic: TopicView
+    log: OffsetAnswer
+
+    @property
+    def id(self) -> str:
+        return _id(self.key, self.offset)
+
+    @property
+    def partition(self) -> PartitionView:
+        return self.topic.partitions[self.key.partition]
+
+
+class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
+    """Says where a message is, and what it waits for."""
+
+    async def trace(
+        self,
+        topic: str,
+        partition: int | None = None,
+        offset: int | None = None,
+        *,
+        key: bytes | str | None = None,
+        id: str | None = None,  # noqa: A002 - as messages call it
+        timeout: Duration | None = None,
+    ) -> MessageTrace:
+        """Say where a message is now: replicated or not, and for each consumer group and work queue whether
+        it was delivered, settled or has died, and otherwise what it waits for.
+
+        The message is named by its partition and offset, by its `key`, which finds the newest one, or by its
+        `id`: that of a message of a worker, such as emails-0-17, or of a scheduled one. Such an id also does
+        alone, in place of the topic. For a dead letter, this is about the message that it was.
+
+        Groups that the caller may not see are left out. Raises UnknownTopic, UnknownPartition,
+        OffsetOutOfRange for an offset that no record has yet, and InvalidRequest if no message is found.
+        """
+        deadline = self._connection.deadline(timeout)
+        if (partition is None) != (offset is None) or [offset, key, id].count(None) < 2:
+            raise TypeError("trace() takes a partition and an offset, key=, id=, or only the id of a message")
+        if partition is None and key is None:
+            place = place_of(topic if id is None else id)
+            if place is None or (id is not None and not await self._is_of(place[0].topic, topic, deadline)):
+                return await self._scheduled(topic, id, deadline)
+            (topic, partition), offset = place
+        elif key is not None:
+            found = await self._newest(topic, key.encode() if isinstance(key, str) else key, deadline)
+            topic, partition, offset = found[:3]
+        assert partition is not None, "a partition was given or found"
+        assert offset is not None, "likewise"
+        try:
+            async with asyncio.timeout_at(deadline.at):
+                return await self._trace(TopicPartition(topic, partition), offset, deadline)
+        except OperationTimeout:
+            raise
+        except TimeoutError:
+            what = f"following {topic}-{partition}-{offset}"
+            raise OperationTimeout(what=what, timeout=deadline.timeout) from None
+
+    async def _trace(self, key: TopicPartition, offset: int, deadline: Deadline) -> MessageTrace:
+        view = await self._connection.topic(key.topic, deadline)
+        check_partition(view, key.partition)
+        question = OffsetQuestion(view, key.partition, written=(offset,), uncommitted=True)
+        log = (await list_offsets(self._connection, [question], deadline))[key]
+        if not 0 <= offset < log.log_end:
+            raise OffsetOutOfRange(
+                topic=key.topic,
+                partition=key.partition,
+                offset=offset,
+                log_start=log.log_start,
+                log_end=log.log_end,
+            )
+        readable = log.high_watermark if log.last_stable is None else log.last_stable
+        place = _Place(key, offset, view, log._replace(high_watermark=readable))
+        record = None
+        if log.log_start <= offset < readable:
+            record = next(iter(await self._records(key, [offset], deadline)), None)
+            if record is None and await self._records(key, [offset], deadline, isolation="uncommitted"):
+                return MessageTrace(
+                    id=place.id,
+                    topic=key.topic,
+                    state="aborted",
+                    partition=key.partition,
+                    offset=offset,
+                    why="its transaction was aborted: nobody gets it",
+                )
+        if record is not None and (letter := self._letter_in(record)) is not None:
+            original = place_of(letter.id)
+            if original is not None and original[0].topic in self._connection.view.topics:
+                return await self._trace(*original, deadline)
+        groups, queues = await asyncio.gather(
+            self._groups_of(place, deadline), self._queues_of(place, record, deadline)
+        )
+        state, why = log_state(place.partition, log, offset, has_record=record is not None)
+        times = log.written.get(offset)
+        return MessageTrace(
+            id=place.id,
+            topic=key.topic,
+            partition=key.partition,
+            offset=offset,
+            state=state,
+            why=why,
+            leader=place.partition.leader,
+            in_sync=place.partition.isr,
+            record=record,
+            received=None if times is None else times.received_ms,
+            acknowledged_ms=None if times is None else times.acknowledged_ms,
+            groups=groups,
+            queues=queues,
+        )
+
+    # --- which message is meant -------------------------------------------------------------------------
+
+    async def _is_of(self, name: str, topic: str, deadline: Deadline) -> bool:
+        """Whether a topic belongs to this one."""
+        await self._connection.topic(topic, deadline)
+        known = self._connection.view.topics
+        return name in (*lanes(topic, known), *dead_letters(topic, known))
+
+    async def _scheduled(self, topic: str, message_id: str | None, deadline: Deadline) -> MessageTrace:
+        if message_id is None:
+            raise InvalidRequest(reason=f"{topic!r} is not the id of a message, such as emails-0-17")
+        left_s = self._connection.left_s(deadline)
+        for each in await self.list_scheduled(topic, limit=SCHEDULED_MAX, timeout=left_s):
+            if each.id == message_id:
+                why = each.reason or f"it is sent at {_time(round(1000 * each.at.timestamp()))}"
+                return MessageTrace(id=message_id, topic=topic, state="scheduled", why=why)
+        raise InvalidRequest(
+            reason=f"no scheduled message {message_id!r} waits; if it was sent, name its key or offset"
+        )
+
+    async def _newest(self, topic: str, key: bytes, deadline: Deadline) -> Stored:
+        """The newest message with this key."""
+        await self._connection.topic(topic, deadline)
+        known = self._connection.view.topics
+        names = lanes(topic, known)
+        own = [TopicPartition(name, partition_for(key, len(known[name].partitions))) for name in names]
+        # It may have been sent to another partition, or before there were as many.
+        others = [each for each in self._partitions(names) if each not in own]
+        for partitions in (own, others):
+            questions = [OffsetQuestion(known[each.topic], each.partition) for each in partitions]
+            logs = await list_offsets(self._connection, questions, deadline)
+            looked = [await self._last_with(each, key, logs[each], deadline) for each in partitions]
+            if found := [record for record in looked if record is not None]:
+                return max(found, key=lambda record: record.timestamp)
+        raise InvalidRequest(reason=f"no message of {topic!r} has the key {key.decode(errors='replace')!r}")
+
+    async def _last_with(
+        self, partition: TopicPartition, key: bytes, log: OffsetAnswer, deadline: Deadline
+    ) -> Stored | None:
+        """Search backwards, a part of the log at a time."""
+        end, size = log.high_watermark, FIRST_LOOK
+        while end > log.log_start:
+            start = max(log.log_start, end - size)
+            if (found := await self._last_in(partition, key, start, end, deadline)) is not None:
+                return found
+            end, size = start, min(4 * size, LOOK_MAX)
+        return None
+
+    async def _last_in(
+        self, partition: TopicPartition, key: bytes, start: int, end: int, deadline: Deadline
+    ) -> Stored | None:
+        found = None
+        async with Consumer[bytes | None, bytes | None](
+            self._connection,
+            partition.topic,
+            partitions=(partition.partition,),
+            start=start,
+            stop="end",
+            buffer_bytes=BUFFER_BYTES,
+            trouble_timeout=max(0.001, self._connection.left_s(deadline)),
+        ) as consumer:
+            async for batch in consumer.batches():
+                if deadline.expired(self._connection.loop.time()):
+                    raise OperationTimeout(what="searching for the key", timeout=deadline.timeout)
+                count = bisect_left(batch.offsets, end)  # later ones were looked at before
+                keys = batch.keys[:count]
+                if key in keys:
+                    at = count - 1 - keys[::-1].index(key)
+                    (found,) = batch.slice(at, at + 1).records()
+                if batch.next_offset >= end:
+                    break
+        return found
+
+    # --- consumer groups --------------------------------------------------------------------------------
+
+    async def _groups_of(self, place: _Place, deadline: Deadline) -> tuple[GroupTrace, ...]:
+        turn = asyncio.Semaphore(AT_ONCE)
+
+        async def ask(group: str) -> GroupTrace | None:
+            async with turn:
+                try:
+                    found = await self._ask("Describe", group, deadline)
+                except (UnknownGroup, Forbidden):
+                    return None
+            return group_trace(found, (place.topic.topic_id, place.key.partition), place.offset, place.log)
+
+        listed = await self.list_groups(timeout=self._connection.left_s(deadline))
+        found = await asyncio.gather(*(ask(each.group) for each in listed))
+        return tuple(each for each in found if each is not None)
+
+    # --- work queues ------------------------------------------------------------------------------------
+
+    async def _queues_of(
+        self, place: _Place, record: Stored | None, deadline: Deadline
+    ) -> tuple[QueueTrace, ...]:
+        owner = owner_of(place.key.topic, self._connection.view.topics)
+        listed = await self.list_queues(owner, timeout=self._connection.left_s(deadline))
+        found = await asyncio.gather(*(self._in_queue(each, place, record, deadline) for each in listed))
+        return tuple(each for each in found if each is not None)
+
+    async def _in_queue(
+        self, queue: QueueListing, place: _Place, record: Stored | None, deadline: Deadline
+    ) -> QueueTrace | None:
+        if place.offset >= place.log.high_watermark:
+            return QueueTrace(group=queue.group, state="ready", why=NOT_READABLE)
+        try:
+            state, listed, known = await self._state_in(queue.group, place.key, place.offset, deadline)
+            if state is not None:
+                return queue_trace(queue, state, listed, known)
+            return await self._died(queue, place, record, deadline)
+        except Forbidden:
+            return None
+
+    async def _state_in(
+        self, group: str, key: TopicPartition, offset: int, deadline: Deadline
+    ) -> tuple[State | None, Listed, Any]:
+        """The state of a message, what is known of it, and how far the group is before it. None: settled."""
+        known = (await calls.describe(self._connection, group, {key: offset}, deadline))[key]
+        for state in _IN_WORK * 2:  # it may have gone from the last one to the first meanwhile
+            page = await calls.list_page(
+                self._connection,
+                group,
+                key,
+                state=state,
+                start=offset,
+                limit=1,
+                reason="",
+                deadline=deadline,
+            )
+            if page and page[0].offset == offset:
+                return state, page[0], known
+        return None, Listed(offset, 0, "", 0, ""), known
+
+    async def _died(
+        self, queue: QueueListing, place: _Place, record: Stored | None, deadline: Deadline
+    ) -> QueueTrace:
+        """A message that no worker has or gets: it is settled, unless there is a dead letter of it."""
+        name = place.key.topic + DEAD_LETTERS
+        known = self._connection.view.topics
+        owner = owner_of(place.key.topic, known)
+        if name not in dead_letters(owner, known):
+            return QueueTrace(group=queue.group, state="settled")
+        written = 0 if record is None else record.timestamp
+        since = max(0, min(written, _now_ms()) - CLOCKS_APART_MS)
+        question = OffsetQuestion(known[name], 0, since)
+        (answer,) = (await list_offsets(self._connection, [question], deadline)).values()
+        letter = await self._letter_of(place.id, queue.group, name, answer, deadline)
+        if letter is None:
+            return QueueTrace(group=queue.group, state="settled")
+        offset, attempts, reason = letter
+        key = TopicPartition(name, 0)
+        state, listed, described = await self._state_in(queue.group, key, offset, deadline)
+        dead = _id(key, offset)
+        if state is None:
+            return QueueTrace(
+                group=queue.group, state="settled", attempts=attempts, reason=reason, dead_letter=dead
+            )
+        if state != "dead":  # it was opened again
+            return queue_trace(queue, state, listed._replace(failures=attempts), described, dead)
+        return queue_trace(queue, state, Listed(offset, attempts, reason, 0, ""), described, dead)
+
+    async def _letter_of(
+        self, message_id: str, group: str, topic: str, log: OffsetAnswer, deadline: Deadline
+    ) -> tuple[int, int, str] | None:
+        """The dead letter of a message: its offset, the failed attempts and the reason."""
+        if log.of_time >= log.high_watermark:
+            return None
+        found = None
+        async with Consumer[bytes | None, bytes | None](
+            self._connection,
+            topic,
+            start=log.of_time,
+            stop="end",
+            buffer_bytes=BUFFER_BYTES,
+            trouble_timeout=max(0.001, self._connection.left_s(deadline)),
+        ) as consumer:
+            async for record in consumer:
+                letter = dead_letter(record, self._connection.view.full_name(""))
+                if letter is not None and (letter.id, letter.group) == (message_id, group):
+                    found = record.offset, letter.attempts, letter.reason
+                    break
+        return found
+
+    def _letter_in(self, record: Stored) -> Any:
+        """What a dead letter says of itself. None: this is another record."""
+        if not record.topic.endswith(DEAD_LETTERS):
+            return None
+        return dead_letter(record, self._connection.view.full_name(""))
+
+
+# --- in words -------------------------------------------------------------------------------------------
+
+
+def log_state(
+    partition: PartitionView, log: OffsetAnswer, offset: int, *, has_record: bool
+) -> tuple[Literal["replicating", "replicated", "deleted"], str]:
+    """Where a record is in its log, and why."""
+    if offset < log.log_start:
+        return "deleted", f"the log begins at offset {log.log_start}: retention or a trim has deleted it"
+    if offset >= log.high_watermark:
+        others = [broker for broker in partition.isr if broker != partition.leader]
+        names = ", ".join(map(str, others))
+        return (
+            "replicating",
+            f"it waits for broker {names}" if others else "it waits for the leader's disk",
+        )
+    if log.last_stable is not None and offset >= log.last_stable:
+        return "replicated", (
+            "readers wait for an open transaction, of this message or of one before it; "
+            "`millpond transaction list` names it"
+        )
+    if not has_record:
+        return (
+            "deleted",
+            "no message has this offset: compaction or a restore left it out, or it ends a transaction",
+        )
+    return "replicated", ""
+
+
+def group_trace(
+    group: Any, partition: tuple[bytes, int], offset: int, log: OffsetAnswer
+) -> GroupTrace | None:
+    """How far a group is, as its coordinator describes it. None: it does not read the topic."""
+    topic_id = partition[0]
+    committed = {(each.topic_id, each.partition): each.next_offset for each in group.offsets}
+    held = {member.member_id: group_calls.partitions_of(member.assigned) for member in group.members}
+    read = {each[0] for each in (*committed, *(each for parts in held.values() for each in parts))}
+    if topic_id not in read:
+        return None
+    name = group.group.group
+    reached = committed.get(partition)
+    if reached is not None and reached > offset:
+        return GroupTrace(group=name, state="read")
+    before = max(0, offset - max(reached or 0, log.log_start))
+    reader = next((each for each in group.members if partition in held[each.member_id]), None)
+    if reader is None:
+        why = "no member reads the partition now" if group.members else "the group has no members"
+        return GroupTrace(group=name, state="unread", before=before, why=why)
+    if reader.is_stuck:
+        why = "the member is alive and makes no progress"
+    elif offset >= log.high_watermark:
+        why = NOT_READABLE
+    elif before:
+        why = f"the group has not committed {_counted(before, 'record')} before it"
+    else:
+        why = "it is the next one that the group commits"
+    member = f"{reader.client_id} at {reader.address}"
+    return GroupTrace(group=name, state="unread", before=before, member=member, why=why)
+
+
+def queue_trace(
+    queue: QueueListing, state: State, listed: Listed, known: Any, dead_letter: str = ""
+) -> QueueTrace:
+    """What has become of a message that is not settled. `known`: how far the queue is before it."""
+    workers = {each.worker_id: f"{each.client_id} at {each.address}" for each in known.workers}
+    worker = workers.get(listed.worker, listed.worker)
+    before = known.ready if state == "ready" else 0
+    return QueueTrace(
+        group=queue.group,
+        state=state,
+        before=before,
+        attempts=listed.failures,
+        reason=listed.reason,
+        due=listed.due or None,
+        worker=worker,
+        dead_letter=dead_letter,
+        why=_why(queue, state, listed, known, worker),
+    )
+
+
+def _why(queue: QueueListing, state: State, listed: Listed, known: Any, worker: str) -> str:
+    if state == "leased":
+        return f"{worker} has it" if worker else "it was received with a receipt, or its worker is away"
+    if state == "waiting":
+        return f"attempt {listed.failures + 1} begins at {_time(listed.due)}"
+    if state == "dead":
+        return "it has failed for good; a redrive hands it out again"
+    if queue.settings.paused:
+        return "the queue is paused"
+    if not known.workers:
+        return "no worker is connected to the leader of the partition"
+    if known.full:
+        return "nothing new begins in the partition: 10,000 messages are in work there or wait for a retry"
+    if known.ready:
+        return f"{_counted(known.ready, 'message')} before it can be taken first"
+    return "the next free worker gets it"
+
+
+def _counted(number: int, noun: str) -> str:
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"
+
+
+def _time(milliseconds: int) -> str:
+    return datetime.fromtimestamp(milliseconds / 1000, tz=UTC).isoformat(timespec="seconds")
+
+
+def _now_ms() -> int:
+    return round(1000 * datetime.now(UTC).timestamp())
+
+
+def _id(key: TopicPartition, offset: int) -> str:
+    return f"{key.topic}-{key.partition}-{offset}"
