@@ -14,14 +14,14 @@ from typing import Any, NamedTuple
 from millpond._core.cluster_view import ClusterView, PartitionView, TopicView
 from millpond._core.durations import Duration, in_seconds
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, ask_leaders
-from millpond._transport.consumer.delegate import GroupDelegate, GroupOffset
-from millpond._transport.consumer.delegate import committed_offsets as _committed_offsets
-from millpond._transport.consumer.delegate import set_offsets as _set_offsets
+from millpond._transport.gateways.consumer import GroupDelegate, GroupOffset
+from millpond._transport.gateways.consumer import committed_offsets as _committed_offsets
+from millpond._transport.gateways.consumer import set_offsets as _set_offsets
 from millpond._transport.gateways.epochs import EpochQuestion
 from millpond._transport.gateways.epochs import epoch_ends as _epoch_ends
+from millpond._transport.gateways.producer import TransactionDelegate, TransactionName
 from millpond._transport.gateways.reading import BatchReader, Read
 from millpond._transport.gateways.writing import Acks, BatchWriter, Written
-from millpond._transport.producer.delegate import TransactionDelegate, TransactionName
 from millpond._transport.sign_in import ScramExchange
 from millpond._transport.tls import ClientTls, tls_files
 from millpond.client import BOOTSTRAP_VARIABLE, Client

@@ -5,8 +5,8 @@ from __future__ import annotations
 from itertools import count
 
 from millpond._core.consumer import member as core
-from millpond._core.consumer.known_member import KnownMember
 from millpond._core.consumer.member import Member, Subscribed
+from millpond._core.gateways.known_member import KnownMember
 from millpond.wire.errors import MillpondError
 from millpond_broker.core.groups import requests as r
 from millpond_broker.core.groups.events import Assigned, Released, Revoked

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from millpond._core.cluster_view import ClusterView
-from millpond._core.consumer.partition_fetcher import PartitionFetcher
+from millpond._core.gateways.partition_fetcher import PartitionFetcher
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.stream import Fetching
 from millpond.wire.batch import Batch

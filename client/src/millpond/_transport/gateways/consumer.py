@@ -21,7 +21,6 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from typing import Final, NamedTuple
 
-from millpond._core.consumer.known_member import KnownMember
 from millpond._core.consumer.member import (
     Member,
     Partition,
@@ -31,6 +30,7 @@ from millpond._core.consumer.member import (
     StartReading,
     Subscribed,
 )
+from millpond._core.gateways.known_member import KnownMember
 from millpond._core.retry import Deadline
 from millpond._transport.admin import groups as calls
 from millpond._transport.admin.offsets import past_the_end
