@@ -62,7 +62,7 @@ PROTOBUF_NEWEST := protobuf<8
 # The ends of the range of grpcio in pyproject.toml; 1.72.0 itself was withdrawn.
 GRPCIO_OLDEST := grpcio==1.72.1
 GRPCIO_NEWEST := grpcio<2
-STUBS := client/src/millpond/v1
+STUBS := client/src/millpond/v1 broker/src/millpond_broker/v1
 
 .DELETE_ON_ERROR:
 .PHONY: help demo up down chaos test proofs proofs-simulated proofs-real pytest test-python check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster failover upgrade bank soak stalled bench bench-kafka bench-queues compare figures docs deploy-check kafka-check clean
@@ -177,15 +177,16 @@ docs: $(VENV)/.installed-dev ## regenerate docs/configuration.md and docs/refere
 	$(BIN)/python docs/reference.py
 
 proto: $(PROTO_VENV)/.installed ## regenerate the protobuf stubs; a second run leaves no diff
-	cd proto && ../$(PROTO_VENV)/bin/python -m grpc_tools.protoc --proto_path=. \
-		--python_out=../client/src --pyi_out=../client/src $$(find millpond -name '*.proto' | sort)
+	cd proto && for stubs in $(STUBS); do root=../$${stubs%%/src/*}/src; \
+		../$(PROTO_VENV)/bin/python -m grpc_tools.protoc --proto_path=. --python_out=$$root --pyi_out=$$root \
+		$${stubs#*/src/}/*.proto || exit 1; done
 
 proto-check: proto $(VENV)/.installed-dev ## the committed stubs are the generated ones and load on both ends of the range
 	git diff --exit-code -- $(STUBS)
 	@for wanted in '$(PROTOBUF_OLDEST)' '$(PROTOBUF_NEWEST)'; do \
 		where=$$(mktemp -d) && $(BIN)/python $(PIP_INSTALL) --no-deps --target "$$where" "$$wanted" && \
-		PYTHONPATH="$$where" $(BIN)/python -W error -c 'import importlib, pkgutil, google.protobuf as p, millpond.v1 as v; \
-			names = [m.name for m in pkgutil.walk_packages(v.__path__, "millpond.v1.")]; \
+		PYTHONPATH="$$where" $(BIN)/python -W error -c 'import importlib, pkgutil, google.protobuf as p, millpond.v1 as v, millpond_broker.v1 as b; \
+			names = [m.name for each in (v, b) for m in pkgutil.iter_modules(each.__path__, each.__name__ + ".")]; \
 			modules = [importlib.import_module(name) for name in names if name.endswith("_pb2")]; \
 			e = importlib.import_module("millpond.v1.errors_pb2"); \
 			e.ErrorDetail.FromString(e.ErrorDetail(facts={"a": "b"}).SerializeToString()); \

@@ -26,7 +26,7 @@ SOURCE_ROOTS: Final = ("client/src", "broker/src")
 HAND_WRITTEN_ROOTS: Final = (*SOURCE_ROOTS, "tests", "deploy", "docs")
 """Where the rules on form hold."""
 
-GENERATED: Final = re.compile(r"client/src/millpond/v1/.*_pb2\.pyi?$")
+GENERATED: Final = re.compile(r".*/v1/.*_pb2\.pyi?$")
 
 
 class Unit(NamedTuple):
@@ -94,6 +94,7 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond.cli": Unit("cli", 4),
         "millpond.__main__": Unit("the command's module", 5),
         "millpond_broker": Unit("the broker's name", 0),  # an empty package: importing it is free
+        "millpond_broker.v1": Unit("the messages between brokers", 0),
         "millpond_broker.listening": Unit("listening", 1),
         "millpond_broker.core": Unit("core", 1),
         "millpond_broker.observe": Unit("observe", 2),
@@ -236,6 +237,7 @@ FENCES: Final = (
     Fence("pysyncobj", ("millpond_broker.metadata.raft.library",)),
     Fence("google.protobuf", _PROTOBUF_USERS),
     Fence("millpond.v1", _PROTOBUF_USERS),
+    Fence("millpond_broker.v1", _PROTOBUF_USERS),
     Fence("avro", ("millpond_broker.schemas.checker.avro",)),
     Fence("fastavro", ("millpond_broker.schemas.checker", "millpond.serde")),
     Fence("grpc_tools", ("millpond_broker.schemas.checker.protobuf",)),

@@ -12,7 +12,7 @@ from millpond.wire.errors import ERRORS
 
 ROOT = Path(__file__).parents[2]
 SOURCES = ROOT / "proto"
-STUBS = ROOT / "client" / "src"
+STUBS = {"millpond": ROOT / "client/src", "millpond_broker": ROOT / "broker/src"}
 GENERATOR = ROOT / ".venv-proto" / "bin" / "python"
 
 
@@ -31,8 +31,9 @@ def test_an_error_travels_with_its_facts() -> None:
 def test_every_source_has_its_stubs() -> None:
     sources = {path.relative_to(SOURCES).with_suffix("") for path in SOURCES.rglob("*.proto")}
     stubs = {
-        path.relative_to(STUBS).with_name(path.name.removesuffix("_pb2.py"))
-        for path in STUBS.rglob("*_pb2.py")
+        path.relative_to(root).with_name(path.name.removesuffix("_pb2.py"))
+        for root in STUBS.values()
+        for path in root.rglob("*_pb2.py")
     }
     assert sources == stubs
 
@@ -52,4 +53,4 @@ def test_the_stubs_are_those_of_the_sources(tmp_path: Path) -> None:
     )
     made = {path.relative_to(tmp_path): path.read_text() for path in tmp_path.rglob("*_pb2.py*")}
     assert made
-    assert made == {name: (STUBS / name).read_text() for name in made}
+    assert made == {name: (STUBS[name.parts[0]] / name).read_text() for name in made}

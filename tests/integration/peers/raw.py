@@ -9,11 +9,11 @@ from typing import Any, Self
 
 import grpc
 
-from millpond.v1.internal import peer_pb2 as pb
 from millpond_broker.peers.voter_port import PeerIdentity
 from millpond_broker.rpc.peers.frames import FrameSplitter, parse_frame
 from millpond_broker.rpc.peers.handshake import NONCE_BYTES, AuthenticatedPeer, Opener
 from millpond_broker.rpc.peers.voter_connection import METHOD
+from millpond_broker.v1 import peer_pb2 as pb
 from tests.integration.peers.voters import SECRET, WAIT_SECONDS
 
 OPTIONS = (

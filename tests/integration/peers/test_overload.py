@@ -8,10 +8,10 @@ import threading
 import grpc
 import pytest
 
-from millpond.v1.internal import peer_pb2 as pb
 from millpond_broker.rpc.peers.frames import FRAME_PAYLOAD_BYTES_MAX, MESSAGE_BYTES_MAX
 from millpond_broker.rpc.peers.handshake import Reason
 from millpond_broker.rpc.peers.voter_connection import QUEUED_BYTES_MAX, QUEUED_MESSAGES_MAX
+from millpond_broker.v1 import peer_pb2 as pb
 from tests.awake import awake
 from tests.integration.peers.conftest import MakeVoter
 from tests.integration.peers.raw import RawPeer

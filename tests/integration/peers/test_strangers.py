@@ -12,10 +12,10 @@ from typing import Any
 import grpc
 import pytest
 
-from millpond.v1.internal import peer_pb2 as pb
 from millpond_broker.rpc.peers.handshake import NONCE_BYTES, Opener
 from millpond_broker.rpc.peers.handshake_limit import HANDSHAKE_SECONDS_MAX, HANDSHAKES_MAX
 from millpond_broker.rpc.peers.server import CONNECTIONS_MAX, IDLE_MS_MAX, STREAMS_MAX
+from millpond_broker.v1 import peer_pb2 as pb
 from tests.awake import awake
 from tests.integration.peers.conftest import MakeVoter
 from tests.integration.peers.raw import RawPeer

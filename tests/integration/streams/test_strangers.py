@@ -13,13 +13,13 @@ from typing import Any
 import grpc
 import pytest
 
-from millpond.v1.internal import peer_pb2 as pb
 from millpond_broker.peers.port import PeerRefused, PeerUnreachable, Purpose, StreamClosed
 from millpond_broker.rpc.peers import control_codec
 from millpond_broker.rpc.peers.frames import BODY, LAST, STREAM_PAYLOAD_BYTES_MAX, FrameSplitter
 from millpond_broker.rpc.peers.handshake_limit import HANDSHAKES_MAX
 from millpond_broker.rpc.peers.server import SERVICE
 from millpond_broker.rpc.peers.stream import GrpcPeerStream
+from millpond_broker.v1 import peer_pb2 as pb
 from tests.awake import awake
 from tests.integration.peers.raw import RawPeer
 from tests.integration.peers.test_strangers import GARBAGE

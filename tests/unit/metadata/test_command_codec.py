@@ -7,7 +7,6 @@ from typing import get_args
 
 import pytest
 
-from millpond.v1.internal import commands_pb2 as pb
 from millpond.wire.errors import ErrorCode
 from millpond_broker.core.metadata.apply import HANDLERS, Refused, apply
 from millpond_broker.core.metadata.commands import (
@@ -69,6 +68,7 @@ from millpond_broker.metadata.command_codec import (
     encode,
     encode_snapshot,
 )
+from millpond_broker.v1 import commands_pb2 as pb
 from tests.unit.core.metadata.clusters import PROPOSER, cluster, id_of
 from tests.unit.core.metadata.test_snapshot import lived
 

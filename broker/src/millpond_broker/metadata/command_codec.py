@@ -15,7 +15,6 @@ from typing import Any, Final
 
 from google.protobuf.message import DecodeError, Message
 
-from millpond.v1.internal import commands_pb2 as pb
 from millpond.wire.errors import InvalidConfig
 from millpond_broker.core.metadata.apply import MetadataImage, from_snapshot, to_snapshot
 from millpond_broker.core.metadata.commands import (
@@ -69,6 +68,7 @@ from millpond_broker.core.metadata.commands import (
     UnfenceBroker,
     Voter,
 )
+from millpond_broker.v1 import commands_pb2 as pb
 
 FORMAT: Final = 1
 """The format of the envelope."""

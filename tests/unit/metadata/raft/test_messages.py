@@ -9,7 +9,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from millpond.v1.internal import raft_pb2 as pb
 from millpond_broker.metadata.command_codec import COMMAND_BYTES_MAX
 from millpond_broker.metadata.journal import Entry, EntryKind
 from millpond_broker.metadata.raft.codec import NUMBER_END, BadMessage, decode, encode
@@ -27,6 +26,7 @@ from millpond_broker.metadata.raft.messages import (
     Vote,
 )
 from millpond_broker.metadata.snapshots import Snapshot
+from millpond_broker.v1 import raft_pb2 as pb
 
 EXAMPLES: list[Message] = [
     AppendEntries(5, 3, 4, 2, ()),

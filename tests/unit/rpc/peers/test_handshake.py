@@ -9,7 +9,6 @@ from google.protobuf.message import Message
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from millpond.v1.internal import peer_pb2 as pb
 from millpond_broker.peers.voter_port import PeerIdentity
 from millpond_broker.rpc.peers.frames import (
     FRAME_BYTES_MAX,
@@ -30,6 +29,7 @@ from millpond_broker.rpc.peers.handshake import (
     Reason,
     Server,
 )
+from millpond_broker.v1 import peer_pb2 as pb
 
 SECRET = b"a secret of the whole cluster"
 ONE = PeerIdentity(1, "directory-one", b"c" * 16)

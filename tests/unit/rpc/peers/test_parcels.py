@@ -9,7 +9,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from millpond.v1.internal import peer_pb2 as pb
 from millpond_broker.peers.voter_port import PeerIdentity
 from millpond_broker.rpc.peers.frames import (
     BODY,
@@ -32,6 +31,7 @@ from millpond_broker.rpc.peers.handshake import (
     Reason,
     Server,
 )
+from millpond_broker.v1 import peer_pb2 as pb
 
 SECRET = b"a secret of the whole cluster"
 ONE = PeerIdentity(1, "directory-one", b"c" * 16)

@@ -9,7 +9,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from millpond.v1.internal import control_pb2, replication_pb2, subscription_pb2
 from millpond.wire.errors import ERRORS, ErrorCode, FencedEpoch
 from millpond_broker.core.cluster.sessions import Heartbeat, HeartbeatResult
 from millpond_broker.core.groups.lag import Lag, ReadPosition
@@ -23,6 +22,7 @@ from millpond_broker.peers import observer_messages as subscription
 from millpond_broker.peers import replication_messages as replication
 from millpond_broker.rpc.peers import control_codec, observer_codec, replication_codec
 from millpond_broker.rpc.peers.handshake import LinkRefused, Reason
+from millpond_broker.v1 import control_pb2, replication_pb2, subscription_pb2
 from tests.unit.metadata.test_command_codec import EXAMPLES
 
 u32 = st.integers(0, (1 << 32) - 1)

@@ -9,7 +9,6 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from millpond.v1.internal import raft_pb2 as pb
 from millpond_broker.core.metadata.brokers import TEXT_CHARACTERS_MAX
 from millpond_broker.metadata.command_codec import COMMAND_BYTES_MAX
 from millpond_broker.metadata.journal import Entry, EntryKind
@@ -27,6 +26,7 @@ from millpond_broker.metadata.raft.messages import (
     Vote,
 )
 from millpond_broker.metadata.snapshots import Snapshot
+from millpond_broker.v1 import raft_pb2 as pb
 
 NUMBER_END: Final = 1 << 62
 """The exclusive limit for terms and indexes, which is never reached, and avoids overflows on disk."""

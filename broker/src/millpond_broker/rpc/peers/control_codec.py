@@ -11,7 +11,6 @@ from typing import Any, Final
 
 from google.protobuf.message import DecodeError, Message
 
-from millpond.v1.internal import control_pb2 as pb
 from millpond.wire.error_codes import ErrorCode
 from millpond.wire.errors import InternalError
 from millpond_broker.core.cluster.clocks import ClockReport, ClusterTime
@@ -50,6 +49,7 @@ from millpond_broker.peers.control_messages import (
 )
 from millpond_broker.rpc.peers.frames import Parcel
 from millpond_broker.rpc.peers.handshake import LinkRefused, Reason
+from millpond_broker.v1 import control_pb2 as pb
 
 _NUMBER_END: Final = 1 << 63
 """The exclusive limit for values that are sent as signed numbers."""

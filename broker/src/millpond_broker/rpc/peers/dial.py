@@ -12,7 +12,6 @@ from typing import Any, Final
 
 import grpc
 
-from millpond.v1.internal import peer_pb2 as pb
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.port import Peer
 from millpond_broker.peers.voter_port import PeerIdentity
@@ -22,6 +21,7 @@ from millpond_broker.rpc.peers.handshake import NONCE_BYTES, AuthenticatedPeer, 
 from millpond_broker.rpc.peers.round_trips import RoundTrips
 from millpond_broker.rpc.peers.server import SERVICE
 from millpond_broker.rpc.peers.stream import GrpcPeerStream, StreamKind, ended_by
+from millpond_broker.v1 import peer_pb2 as pb
 
 _log: Final = logging.getLogger(__name__)
 

@@ -16,8 +16,8 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from millpond.v1.internal import peer_pb2 as pb
 from millpond_broker.rpc.peers.handshake import LinkRefused, Reason
+from millpond_broker.v1 import peer_pb2 as pb
 
 MESSAGE_BYTES_MAX: Final = 64 << 20
 """The limit for one message, which may be a snapshot of the metadata. It also bounds the memory for joining

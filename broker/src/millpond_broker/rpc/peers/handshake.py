@@ -22,8 +22,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Final
 
-from millpond.v1.internal import peer_pb2 as pb
 from millpond_broker.peers.voter_port import PeerIdentity
+from millpond_broker.v1 import peer_pb2 as pb
 
 VERSION: Final = 1
 NONCE_BYTES: Final = 32

@@ -11,7 +11,6 @@ from typing import Any, Final
 
 from google.protobuf.message import DecodeError, Message
 
-from millpond.v1.internal import subscription_pb2 as pb
 from millpond_broker.peers.observer_messages import (
     Delta,
     Progress,
@@ -22,6 +21,7 @@ from millpond_broker.peers.observer_messages import (
 )
 from millpond_broker.rpc.peers.frames import Parcel
 from millpond_broker.rpc.peers.handshake import LinkRefused, Reason
+from millpond_broker.v1 import subscription_pb2 as pb
 
 
 @dataclass(frozen=True, slots=True)

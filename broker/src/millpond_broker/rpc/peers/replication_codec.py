@@ -12,7 +12,6 @@ from typing import Any, Final
 
 from google.protobuf.message import DecodeError, Message
 
-from millpond.v1.internal import replication_pb2 as pb
 from millpond_broker.core.metadata.commands import ID_BYTES
 from millpond_broker.core.replication.messages import (
     Acknowledgement,
@@ -37,6 +36,7 @@ from millpond_broker.peers.replication_messages import (
 )
 from millpond_broker.rpc.peers.frames import Parcel
 from millpond_broker.rpc.peers.handshake import LinkRefused, Reason
+from millpond_broker.v1 import replication_pb2 as pb
 
 
 @dataclass(frozen=True, slots=True)

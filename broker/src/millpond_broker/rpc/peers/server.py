@@ -15,7 +15,6 @@ from typing import Final
 
 import grpc
 
-from millpond.v1.internal import peer_pb2 as pb
 from millpond_broker.core.metadata.brokers import VOTERS_MAX
 from millpond_broker.listening import bind
 from millpond_broker.rpc.encryption import Encryption
@@ -23,6 +22,7 @@ from millpond_broker.rpc.peers.frames import STREAM_FRAME_BYTES_MAX, parse_frame
 from millpond_broker.rpc.peers.handshake import AuthenticatedPeer, LinkRefused, Reason, Server
 from millpond_broker.rpc.peers.handshake_limit import HANDSHAKES_MAX, HandshakeLimit
 from millpond_broker.rpc.peers.log import PeerLog
+from millpond_broker.v1 import peer_pb2 as pb
 
 LINKS_MAX: Final = 2 * VOTERS_MAX
 """The number of links that are served at once: one for each other voter, and as many that were replaced but

@@ -19,7 +19,6 @@ from typing import Any, Final
 
 import grpc
 
-from millpond.v1.internal import peer_pb2 as pb
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.port import Peer, Purpose, StreamClosed
 from millpond_broker.rpc.peers import control_codec, observer_codec, replication_codec
@@ -32,6 +31,7 @@ from millpond_broker.rpc.peers.frames import (
     parse_frame,
 )
 from millpond_broker.rpc.peers.handshake import DETAILS_CHARACTERS_MAX, LinkRefused, Reason, unreached
+from millpond_broker.v1 import peer_pb2 as pb
 
 _log: Final = logging.getLogger(__name__)
 

@@ -17,7 +17,6 @@ from typing import Any, Final
 
 import grpc
 
-from millpond.v1.internal import peer_pb2 as pb
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.voter_port import PeerEvents
 from millpond_broker.rpc.encryption import Encryption
@@ -36,6 +35,7 @@ from millpond_broker.rpc.peers.handshake import (
     Reason,
     unreached,
 )
+from millpond_broker.v1 import peer_pb2 as pb
 
 _log: Final = logging.getLogger(__name__)
 

@@ -10,12 +10,12 @@ from typing import Final
 
 import grpc
 
-from millpond.v1.internal import peer_pb2 as pb
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.voter_port import PeerEvents
 from millpond_broker.rpc.peers.frames import FrameJoiner, parse_frame
 from millpond_broker.rpc.peers.handshake import NONCE_BYTES, AuthenticatedPeer, LinkRefused, Reason, Server
 from millpond_broker.rpc.peers.server import LINKS_MAX, PeerServer, abort, serve_handshake
+from millpond_broker.v1 import peer_pb2 as pb
 
 _log: Final = logging.getLogger(__name__)
 
