@@ -11,8 +11,8 @@ import threading
 import time
 from typing import Final
 
-TICK_S: Final = 0.02
-TICK_S_MAX: Final = 0.06
+TICK_SECONDS: Final = 0.02
+TICK_SECONDS_MAX: Final = 0.06
 """A tick that took longer counts as this much, or as what this process had of the processor meanwhile: who
 keeps the interpreter to itself is not excused."""
 
@@ -25,9 +25,9 @@ class _Clock:
 
     def _tick(self) -> None:
         while True:
-            time.sleep(TICK_S)
+            time.sleep(TICK_SECONDS)
             now, cpu_s = time.monotonic(), time.process_time()
-            self._seconds += min(now - self._ticked_at, max(TICK_S_MAX, cpu_s - self._cpu_s))
+            self._seconds += min(now - self._ticked_at, max(TICK_SECONDS_MAX, cpu_s - self._cpu_s))
             self._ticked_at, self._cpu_s = now, cpu_s
 
     def now(self) -> float:

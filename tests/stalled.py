@@ -21,8 +21,8 @@ from typing import Final
 from tests.proofs import note
 
 CONTROL_GROUPS: Final = Path("/sys/fs/cgroup")
-BETWEEN_S: Final = (2.0, 7.0)
-END_S_MAX: Final = 30.0
+BETWEEN_SECONDS: Final = (2.0, 7.0)
+END_SECONDS_MAX: Final = 30.0
 
 
 class Freezer:
@@ -51,7 +51,7 @@ class Freezer:
 
     def close(self) -> None:
         """Ends what the command left behind."""
-        procs, give_up_at = self.group / "cgroup.procs", time.monotonic() + END_S_MAX
+        procs, give_up_at = self.group / "cgroup.procs", time.monotonic() + END_SECONDS_MAX
         while (left := procs.read_text().split()) and time.monotonic() < give_up_at:
             for pid in left:
                 with suppress(ProcessLookupError):
@@ -71,7 +71,7 @@ def main() -> int:
     try:
         with subprocess.Popen(options.command, preexec_fn=freezer.join) as process:  # noqa: PLW1509 - no threads
             while process.poll() is None:
-                time.sleep(chance.uniform(*BETWEEN_S))
+                time.sleep(chance.uniform(*BETWEEN_SECONDS))
                 freezer.stand_still(chance.uniform(0.2, options.seconds_max))
                 stalls += 1
     finally:

@@ -24,7 +24,7 @@ BACK_SECONDS_MAX: Final = 120.0
 else may take a hundred times as long, and that is no failure of the demo."""
 PHASE_SECONDS_MAX: Final = 3 * BACK_SECONDS_MAX
 """A process that takes longer is stuck: two brokers may be waited for while it is at work."""
-LOOK_SECONDS: Final = 0.05
+POLL_SECONDS: Final = 0.05
 
 READERS: Final = ("reader-1", "reader-2", "reader-3")
 SESSION_SECONDS: Final = 5.0
@@ -133,7 +133,7 @@ class Demo:
             partitions = [partition for topic in topics for partition in topic.partitions]
             if all(len(partition.isr) == len(partition.replicas) for partition in partitions):
                 break
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
         await self._client.admin.elect_leaders()
 
     async def act(
@@ -164,7 +164,7 @@ async def work(
                 assert share < gate.SHARE, "it gets so far by itself"
                 # Of what another process writes to a file there is no event to wait for.
                 while process.returncode is None and tally.count() < share * total:  # noqa: ASYNC110 - see above
-                    await asyncio.sleep(LOOK_SECONDS)
+                    await asyncio.sleep(POLL_SECONDS)
                 if process.returncode is not None:
                     raise RuntimeError(f"{name} ended with {process.returncode} before the next kill")
                 if number == len(strikes):

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 import millpond
-from acts import BACK_SECONDS_MAX, LOOK_SECONDS, PHASE_SECONDS_MAX
+from acts import BACK_SECONDS_MAX, PHASE_SECONDS_MAX, POLL_SECONDS
 from jobs import GROUP, JOBS, PARTITIONS, TOPIC, jobs
 from journal import Tally
 from millpond.errors import MillpondError
@@ -96,7 +96,7 @@ class SecondAct:
         async with asyncio.timeout(BACK_SECONDS_MAX):
             await self._cluster.aio.restart(broker - 1)
             while not await self._is_whole():  # noqa: ASYNC110 - there is no event to wait for
-                await asyncio.sleep(LOOK_SECONDS)
+                await asyncio.sleep(POLL_SECONDS)
 
     async def _is_whole(self) -> bool:
         topics = await self._client.admin.list_topics(internal=True)
@@ -140,7 +140,7 @@ async def work_through(cluster: LocalCluster, client: millpond.Client, directory
         while strikes or tally.count() + await act.dead() < JOBS:
             if strikes and tally.count() >= strikes[0][0] * JOBS:
                 await strikes.pop(0)[1](tally.count())
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
     view.progress = str
     took = time.monotonic() - began
     view.say(f"every job is done or dead after {took:.1f} s, in which {workers.deaths} workers died")

@@ -30,7 +30,7 @@ ADMIN_TOKEN = "/var/lib/millpond/admin-token"  # noqa: S105 - the path of a file
 FILES = ("--file", "docker-compose.yml", "--file", "deploy/docker/secure.yml")
 HEALTHY_SECONDS_MAX = 120.0
 """From the start of the containers: founding takes a second or two, recovery after a crash some more."""
-LOOK_SECONDS = 0.25
+POLL_SECONDS = 0.25
 LOG_LINES = "30"
 
 
@@ -71,7 +71,7 @@ class Cluster:
                 raise Failed(
                     f"not healthy after {HEALTHY_SECONDS_MAX:.0f} s: {waiting}; their logs are above"
                 )
-            time.sleep(LOOK_SECONDS)
+            time.sleep(POLL_SECONDS)
         http = ", ".join(f"{port + HTTP_OFFSET}" for port in self._ports.values())
         print(f"three brokers are healthy, {time.monotonic() - began:.1f} s after their start")
         print(f"HTTP (/metrics, /readyz) on 127.0.0.1: {http}")

@@ -21,7 +21,7 @@ import millpond.sync
 from millpond.testing import LocalCluster
 
 ROUNDS = 5
-ROUND_S = 1.5
+ROUND_SECONDS = 1.5
 CONNECTIONS = 32
 MANY_CONNECTIONS = 256
 """Each caller waits for its answer. Few of them measure how long a sync takes, many what a server can do."""
@@ -29,7 +29,7 @@ MESSAGES = 1000
 """In one request with many."""
 RATE = 300
 """Requests a second, for latency."""
-LATENCY_S = 5.0
+LATENCY_SECONDS = 5.0
 
 Row = dict[str, Any]
 
@@ -85,7 +85,7 @@ async def throughput(served: Served, request: bytes, connections: int = CONNECTI
 
     async def repeat(caller: Caller) -> None:
         nonlocal count
-        while time.perf_counter() - started < ROUND_S:
+        while time.perf_counter() - started < ROUND_SECONDS:
             await caller.call(request)
             count += 1
 
@@ -116,7 +116,7 @@ async def latencies(port: int, request: bytes) -> list[float]:
 
     started = time.perf_counter()
     async with asyncio.TaskGroup() as tasks:
-        for number in range(int(RATE * LATENCY_S)):
+        for number in range(int(RATE * LATENCY_SECONDS)):
             await asyncio.sleep(started + number / RATE - time.perf_counter())
             tasks.create_task(one())
     for caller in every:

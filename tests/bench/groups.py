@@ -39,7 +39,7 @@ TOPIC = "written"
 PARTITIONS = 12
 INTERVAL_SECONDS = 0.1
 """Between two records of a partition."""
-LOOK_SECONDS = 0.01
+POLL_SECONDS = 0.01
 WAIT_SECONDS_MAX = 120.0
 
 CHANGES = 100
@@ -85,7 +85,7 @@ async def stable(client: Client, members: int) -> None:
         while [(each.state, each.members) for each in await client.admin.list_groups()] != [
             ("stable", members)
         ]:
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
 
 
 async def balanced(client: Client) -> None:
@@ -96,7 +96,7 @@ async def balanced(client: Client) -> None:
             for topic in await client.admin.list_topics(internal=True)
             for partition in topic.partitions
         ):
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
 
 
 # --- members come and go ---------------------------------------------------------------------------------

@@ -25,7 +25,7 @@ from tests.integration.gateway.conftest import running
 PARTITIONS = 4
 RECORDS = 300_000
 ROUNDS = 3
-WAIT_S = 120.0
+WAIT_SECONDS = 120.0
 IN_QUEUE = 1_000_000
 
 
@@ -39,14 +39,14 @@ def write(address: str, topic: str, records: int) -> None:
         producer.produce(topic, value, partition=number % PARTITIONS)
         if number % 1000 == 0:
             producer.poll(0)
-    assert producer.flush(WAIT_S) == 0
+    assert producer.flush(WAIT_SECONDS) == 0
 
 
 def read(address: str, topic: str, records: int) -> None:
     """Read all partitions from their beginning."""
     consumer = Consumer({"bootstrap.servers": address, "group.id": "unused", "enable.auto.commit": False})
     consumer.assign([TopicPartition(topic, number, OFFSET_BEGINNING) for number in range(PARTITIONS)])
-    seen, until = 0, time.monotonic() + WAIT_S
+    seen, until = 0, time.monotonic() + WAIT_SECONDS
     while seen < records:
         assert time.monotonic() < until, f"{seen} of {records} were read"
         seen += len(consumer.consume(10_000, timeout=1.0))

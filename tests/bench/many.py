@@ -28,7 +28,7 @@ BROKERS: Final = 3
 TOPIC_PARTITIONS_MAX: Final = 1000
 """Of one topic; more are several topics."""
 STEP_SECONDS_MAX: Final = 300.0
-LOOK_SECONDS: Final = 0.05
+POLL_SECONDS: Final = 0.05
 TICKS_PER_SECOND: Final = os.sysconf("SC_CLK_TCK")
 
 
@@ -97,14 +97,14 @@ class Many:
         async with asyncio.timeout(STEP_SECONDS_MAX):
             for name in self.topics:
                 while not holds(await self._described(name)):
-                    await asyncio.sleep(LOOK_SECONDS)
+                    await asyncio.sleep(POLL_SECONDS)
 
     async def _described(self, name: str) -> TopicDescription:
         while True:
             try:
                 return await self._client.admin.describe_topic(name)
             except MillpondError:
-                await asyncio.sleep(LOOK_SECONDS)
+                await asyncio.sleep(POLL_SECONDS)
 
     async def controller(self) -> int:
         """Its broker id."""
@@ -113,7 +113,7 @@ class Many:
                 for broker in await self._client.admin.brokers():
                     if broker.controller and broker.state == "running":
                         return broker.id
-                await asyncio.sleep(LOOK_SECONDS)
+                await asyncio.sleep(POLL_SECONDS)
 
     async def missing(self) -> int:
         """How many acknowledged records a fresh client does not find where they were acknowledged."""

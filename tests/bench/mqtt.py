@@ -33,7 +33,7 @@ WINDOW: Final = 200
 SUBSCRIBERS: Final = 1_000
 MESSAGES_TO_ALL: Final = 20
 CLIENTS: Final = 5_000
-END_S: Final = 120.0
+END_SECONDS: Final = 120.0
 OPENED_AT_ONCE: Final = 100
 
 Row = dict[str, Any]
@@ -102,7 +102,7 @@ class Line(asyncio.Protocol):
         """Until so many bytes have come in all."""
         if self.received < received:
             self.goal, self._reached = received, asyncio.get_running_loop().create_future()
-            async with asyncio.timeout(END_S):
+            async with asyncio.timeout(END_SECONDS):
                 await self._reached
 
 
@@ -231,7 +231,7 @@ PEERS: Final = {"millpond": millpond, "mosquitto": mosquitto, "amqtt": amqtt}
 
 
 async def _until_ready(port: int) -> None:
-    async with asyncio.timeout(END_S):
+    async with asyncio.timeout(END_SECONDS):
         while True:
             try:
                 await close(await line(port, "bench-first"))

@@ -26,7 +26,7 @@ PROCESSES = 2
 ROUNDS = 3
 EARLIER = "519d3508"
 DRAINED = 400_000
-WAIT_S = 300.0
+WAIT_SECONDS = 300.0
 
 Row = dict[str, Any]
 
@@ -52,7 +52,7 @@ def _rate(command: list[str], directory: Path, environment: dict[str, str], jobs
     """Jobs a second from the first to the last of a backlog."""
     first, last = directory / "first", directory / "last"
     with _running([sys.executable, "-m", *command], cwd=directory, env=environment):
-        deadline = time.monotonic() + WAIT_S
+        deadline = time.monotonic() + WAIT_SECONDS
         while not (last.exists() and last.read_text()):
             assert time.monotonic() < deadline, f"{command[0]} has not come to the last job"
             time.sleep(0.1)

@@ -25,7 +25,7 @@ from tests.proofs import note
 BANK: Final = Path(__file__).parents[2] / "docs" / "examples" / "bank" / "bank.py"
 OPENING_CENTS: Final = 10_000
 ACCOUNTS: Final = [f"account-{number}" for number in range(8)]
-STANDSTILL_S: Final = 120.0
+STANDSTILL_SECONDS: Final = 120.0
 """For so long the bank may write no statement while some are missing."""
 BEHIND_MAX: Final = 300
 """Orders without a statement, before more are sent."""
@@ -119,7 +119,7 @@ class Run:
         """A kill has to hit the group and the queue at work."""
         first, since = len(self._statements), awake()
         while len({each["via"] for each in self._statements[first:] if not each["is_late"]}) < 2:
-            assert awake() - since < STANDSTILL_S, f"the bank stands still at {len(self._statements)}"
+            assert awake() - since < STANDSTILL_SECONDS, f"the bank stands still at {len(self._statements)}"
             await asyncio.sleep(0.05)
 
     async def _until_statements(self, count: int) -> None:
@@ -127,7 +127,7 @@ class Run:
         while len(self._statements) < count:
             if len(self._statements) > before:
                 before, moved_at = len(self._statements), awake()
-            assert awake() - moved_at < STANDSTILL_S, (
+            assert awake() - moved_at < STANDSTILL_SECONDS, (
                 f"the bank stands still at {before} of {self._ordered}: {await self._left()}"
             )
             await asyncio.sleep(0.05)
@@ -136,7 +136,7 @@ class Run:
         """An order that would be carried out a second time must have had its chance."""
         since = awake()
         while any((left := await self._left()).values()):
-            assert awake() - since < STANDSTILL_S, f"the bank does not come to its end: {left}"
+            assert awake() - since < STANDSTILL_SECONDS, f"the bank does not come to its end: {left}"
             await asyncio.sleep(0.2)
 
     async def _left(self) -> dict[str, int]:

@@ -15,7 +15,7 @@ from millpond.admin import BrokerDescription, TopicDescription
 from millpond.errors import MillpondError
 from tests.chaos.containers import BROKERS, Containers
 
-LOOK_SECONDS: Final = 1.0
+POLL_SECONDS: Final = 1.0
 ANSWER_SECONDS: Final = 3.0
 AGAIN_SECONDS: Final = 0.2
 CONNECT_SECONDS: Final = 60.0
@@ -112,7 +112,7 @@ class Observer:
         while True:
             with contextlib.suppress(DockerException):  # busy with what it was told to do: next time
                 self._statuses = await asyncio.to_thread(self._containers.statuses)
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
 
     async def _ask(self) -> None:
         async with millpond.connect(self._containers.bootstrap, timeout=CONNECT_SECONDS) as client:
@@ -128,4 +128,4 @@ class Observer:
                     topic = next(topic for topic in topics if topic.name == self._topic)
                     self._seen, self._asked_at = (topic, brokers), asked_at
                     self._changed.set()
-                await asyncio.sleep(max(0.0, asked_at + LOOK_SECONDS - time.monotonic()))
+                await asyncio.sleep(max(0.0, asked_at + POLL_SECONDS - time.monotonic()))

@@ -15,15 +15,15 @@ from millpond.wire.errors import MillpondError
 from millpond_broker.core.coordination import load, slices
 from millpond_broker.core.queues import receiving
 from millpond_broker.core.queues.administration import change
-from millpond_broker.core.queues.delivery import AWAY_S, LEADER_LEASE_S, Delivery
+from millpond_broker.core.queues.delivery import AWAY_SECONDS, LEADER_LEASE_SECONDS, Delivery
 from millpond_broker.core.queues.leases import Changed, Settlement, Terms, Verdict
 from millpond_broker.core.queues.machine import LoadProgress, QueueMachine, StoreProgress
 from millpond_broker.core.queues.offsets import Range
 
 KEY = ("emails", "ab" * 16, 0)
-STEP_S = 0.5
+STEP_SECONDS = 0.5
 RECORDS = 120
-RECEIPT_S = 8.0
+RECEIPT_SECONDS = 8.0
 QUIET_STEPS_MAX = 4000
 MS = 1_700_000_000_000
 
@@ -130,7 +130,7 @@ class World:
     def elect(self):
         if self.leader is not None:
             self.before = self.leader
-            self.before.serves_until = self.now + self.random.uniform(0, LEADER_LEASE_S - STEP_S)
+            self.before.serves_until = self.now + self.random.uniform(0, LEADER_LEASE_SECONDS - STEP_SECONDS)
         epoch = len(self.epochs) + 1
         self.epochs.append((epoch, self.end))
         loaded = self.ask(LoadProgress(KEY, tuple(self.epochs), self.end))
@@ -232,7 +232,7 @@ class World:
     def receive(self):
         """Somebody without a stream takes some records, or settles those that it has."""
         leader = self.random.choice(self.serving())
-        deadline = self.now + RECEIPT_S
+        deadline = self.now + RECEIPT_SECONDS
 
         def take(answer):
             for lease in answer.leases:
@@ -244,7 +244,7 @@ class World:
         if self.random.random() < 0.3:
             times = {"now": self.now, "now_ms": self.now_ms}
             receiving.receive(
-                leader.delivery, take, self.random.randrange(1, 4), RECEIPT_S, end=RECORDS, **times
+                leader.delivery, take, self.random.randrange(1, 4), RECEIPT_SECONDS, end=RECORDS, **times
             )
         for offset, receipt in list(self.out.items()):
             if receipt.outcome is None and self.now >= receipt.deadline:
@@ -291,7 +291,7 @@ class World:
         if worker.leader not in serving:
             worker.leader = self.random.choice(serving)
             if self.in_order:  # it has begun only the first one, and forgets the others
-                is_lost = self.now - worker.in_touch_at >= AWAY_S
+                is_lost = self.now - worker.in_touch_at >= AWAY_SECONDS
                 first = None if is_lost else min([*worker.work, *worker.awaited], default=None)
                 worker.awaited.clear()
                 worker.work = {
@@ -354,7 +354,7 @@ class World:
         for other in self.workers:
             if offset in other.work and other is not worker and other.work[offset].outcome is None:
                 away = self.now - other.in_touch_at
-                if away < AWAY_S:
+                if away < AWAY_SECONDS:
                     raise Violation(f"record {offset} is in work by two, one away for {away} s")
         receipt = self.out.get(offset)
         if receipt is not None and receipt.outcome is None and self.now < receipt.deadline:
@@ -382,7 +382,7 @@ class World:
                     worker.leader = None
 
     def step(self, *, with_faults):
-        self.now += STEP_S
+        self.now += STEP_SECONDS
         if with_faults:
             self.fault()
             self.end = min(RECORDS, self.end + self.random.randrange(0, 4))

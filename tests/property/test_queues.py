@@ -133,7 +133,7 @@ BUGS = [
         "worked on before",
         in_order=True,
     ),
-    Bug(delivery, "AWAY_S", 1.0, "by two"),
+    Bug(delivery, "AWAY_SECONDS", 1.0, "by two"),
 ]
 
 

@@ -19,7 +19,7 @@ from tests.proofs import note
 from tests.soak.mix import Mix
 from tests.soak.resources import Usage, leaks, slopes, usage_of
 
-LOOK_SECONDS = 5.0
+POLL_SECONDS = 5.0
 TELL_SECONDS = 60.0
 PROTOCOLS = ("--mqtt", "127.0.0.1:0", "--kafka", "127.0.0.1:0")
 
@@ -36,7 +36,7 @@ async def soak(mix: Mix, pids: dict[str, int], seconds: float) -> dict[str, list
             told = now + TELL_SECONDS
             used = "  ".join(f"{name} {found[-1][1].memory_mib:.0f} MiB" for name, found in samples.items())
             print(f"{now - began:5.0f} s  {used}  {dict(mix.counts)}  errors {dict(mix.errors)}", flush=True)
-        await asyncio.sleep(LOOK_SECONDS)
+        await asyncio.sleep(POLL_SECONDS)
     mix.stop()
     await working
     return samples

@@ -19,9 +19,9 @@ from millpond.client import Client
 from millpond.testing import LocalCluster
 from tests.soak.dashboards import Prometheus, prometheus
 
-WAIT_S: Final = 420.0
+WAIT_SECONDS: Final = 420.0
 """For the alerts of one round. The slowest waits for five minutes."""
-QUIET_S: Final = 40.0
+QUIET_SECONDS: Final = 40.0
 """That the healthy cluster is watched first."""
 UNSETTLED_MAX: Final = 10_000
 """Messages of a partition that a work queue has begun."""
@@ -55,7 +55,7 @@ class Watch:
         self._seen: set[str] = set()
         self.wrong: list[str] = []
 
-    async def until(self, faults: Mapping[str, str], seconds: float = WAIT_S) -> None:
+    async def until(self, faults: Mapping[str, str], seconds: float = WAIT_SECONDS) -> None:
         """Wait for the alerts of faults that have just begun; without any, for all of the time."""
         began = time.monotonic()
         while (passed := time.monotonic() - began) < seconds and not (faults and self._seen >= faults.keys()):
@@ -110,7 +110,7 @@ async def run(cluster: LocalCluster, watch: Watch) -> None:
             await client.admin.create_topic(name, partitions=1)
         await client.admin.create_topic("strict", partitions=3, min_insync=3)
         alone = await client.admin.create_topic("alone", partitions=1, replicas=1)
-        await watch.until({}, QUIET_S)
+        await watch.until({}, QUIET_SECONDS)
         await clients_fail(client, watch)
         async with client.producer() as producer:
             await producer.schedule("alone", b"x", delay=5.0)

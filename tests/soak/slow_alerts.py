@@ -24,10 +24,10 @@ from millpond._local.encryption import BROKER, CERTIFICATES
 from millpond.errors import MillpondError
 from millpond.testing import LocalCluster
 from tests.integration.cluster.disks import LOGS, FaultyCluster, fill, small_disk
-from tests.soak.alerts import QUIET_S, Watch
+from tests.soak.alerts import QUIET_SECONDS, Watch
 from tests.soak.dashboards import prometheus
 
-WAIT_S: Final = 1500.0
+WAIT_SECONDS: Final = 1500.0
 """The slowest alert waits for a message that is ten minutes old, and then for ten more."""
 DISK_BYTES: Final = 128 << 20
 WINDOW_BYTES: Final = 1 << 16
@@ -110,7 +110,7 @@ async def run(brokers: Brokers, advertised: socket.socket, watch: Watch) -> None
         with (data / "growing").open("ab") as file:
             file.write(bytes(40_000))
 
-    await watch.until({}, QUIET_S)
+    await watch.until({}, QUIET_SECONDS)
     advertised.close()
     Authority(brokers.encrypted.data_dir / CERTIFICATES).broker([BROKER], days=3)
     async with asyncio.TaskGroup() as tasks:
@@ -120,7 +120,7 @@ async def run(brokers: Brokers, advertised: socket.socket, watch: Watch) -> None
             tasks.create_task(every(0.1, lambda: starve(brokers.starved))),
             tasks.create_task(every(1.0, take_room)),
         ]
-        await watch.until(GRADUAL, WAIT_S)
+        await watch.until(GRADUAL, WAIT_SECONDS)
         faults.pop().cancel()
         fill(data)
         brokers.slow.order(1, ("sync", LOGS, errno.EIO))

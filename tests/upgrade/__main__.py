@@ -32,7 +32,7 @@ LATER = ("group", "send-jobs", "work")
 """What clients of the first version cannot do yet."""
 PROGRESS_RECORDS = 30
 """That each client writes between two steps."""
-WAIT_S = 120.0
+WAIT_SECONDS = 120.0
 NEW_SETTING = {"catch_up_rate": "1000000000"}
 """Brokers take it once all of them have today's version."""
 
@@ -101,7 +101,7 @@ class Clients:
             self._account.wrong += [f"{count} have not reached {who}" for who, count in missing.items()]
 
     async def _until(self, is_so: Callable[[], bool]) -> None:
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(WAIT_SECONDS):
             while not is_so():
                 self._changed.clear()
                 await self._changed.wait()
@@ -110,7 +110,7 @@ class Clients:
         """Let them end, or kill them."""
         await self.tell_all()
         listening = [task for _, task in self._running.values()]
-        _, late = await asyncio.wait(listening, timeout=WAIT_S)
+        _, late = await asyncio.wait(listening, timeout=WAIT_SECONDS)
         for process, task in self._running.values():
             if task in late:
                 process.kill()
@@ -119,7 +119,7 @@ class Clients:
 
 async def is_new(client: Client) -> None:
     """Until the brokers take what only today's version has."""
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(WAIT_SECONDS):
         while True:
             try:
                 await client.admin.alter_topic("records", config=NEW_SETTING)

@@ -19,7 +19,7 @@ import millpond
 from millpond.errors import MillpondError
 
 PARTITIONS = 3
-PAUSE_S = 0.05
+PAUSE_SECONDS = 0.05
 """Between two records of a partition."""
 
 
@@ -41,7 +41,7 @@ async def write(client: Any, name: str, topic: str, stopping: asyncio.Event) -> 
             else:
                 tell("sent", topic, partition, ack.offset, value, round(time.monotonic() - began, 3))
             number += 1
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(PAUSE_SECONDS)
 
     async with client.producer(delivery_timeout=60.0) as producer:
         await asyncio.gather(*(fill(producer, partition) for partition in range(PARTITIONS)))

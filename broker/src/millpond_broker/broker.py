@@ -48,7 +48,7 @@ from millpond_broker.replication.cleaner import Cleaning
 from millpond_broker.replication.lag import Counter
 from millpond_broker.replication.partition import Bounds
 from millpond_broker.replication.replica_manager import Partitions, PartitionsOptions
-from millpond_broker.replication.troubles import LOOK_SECONDS, Troubles
+from millpond_broker.replication.troubles import POLL_SECONDS, Troubles
 from millpond_broker.schedules.coordinator import Schedules
 from millpond_broker.schemas.record_checks import RecordChecks
 from millpond_broker.schemas.registry import SchemaRegistry
@@ -377,7 +377,7 @@ class Broker:
             self.troubles.look_at_clock(
                 self._clock, is_serving=self.phase is Phase.RUNNING and self.is_in_touch()
             )
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
 
     async def _drain(self) -> None:
         """Refuse new requests, answer those in progress, and end the streams."""

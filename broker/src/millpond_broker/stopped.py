@@ -52,7 +52,7 @@ from millpond_broker.system import DiskThread, IdleClock
 HOST: Final = "127.0.0.1"
 SPARE_BYTES: Final = 64 << 20
 """Room for what the broker writes to the copy."""
-LOOK_SECONDS: Final = 0.05
+POLL_SECONDS: Final = 0.05
 STOP_SECONDS_MAX: Final = 30.0
 _LEFT_OUT: Final = OF_FILE_SYSTEMS | {LOCK, admin_token.FILE}
 
@@ -271,5 +271,5 @@ async def _finish_transactions(broker: Broker, seconds_max: float) -> bool:
                 with suppress(MillpondError):  # its coordinators are still loading
                     if not any(each.untold for each in await broker.transactions().list()):
                         return True
-                await asyncio.sleep(LOOK_SECONDS)
+                await asyncio.sleep(POLL_SECONDS)
     return False

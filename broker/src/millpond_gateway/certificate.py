@@ -12,7 +12,7 @@ from typing import Final
 
 from millpond.errors import InvalidConfig
 
-RENEW_S: Final = 2.0
+RENEW_SECONDS: Final = 2.0
 """How often the files are looked at."""
 
 _log: Final = logging.getLogger("millpond")
@@ -56,7 +56,7 @@ async def renewing(context: ssl.SSLContext | None, files: Sequence[str]) -> Asyn
 async def _renew(context: ssl.SSLContext, files: Sequence[str]) -> None:
     seen = await asyncio.to_thread(_changed_at, files)
     while True:
-        await asyncio.sleep(RENEW_S)
+        await asyncio.sleep(RENEW_SECONDS)
         now = await asyncio.to_thread(_changed_at, files)
         if now != seen:
             try:

@@ -11,11 +11,11 @@ from typing import Final, Self
 import millpond
 from millpond.errors import ClientClosed, ClusterUnavailable, MillpondError, Unauthenticated
 
-CONNECT_S: Final = 5.0
+CONNECT_SECONDS: Final = 5.0
 """How long one attempt to connect may take."""
-OPEN_S: Final = 2.0
+OPEN_SECONDS: Final = 2.0
 """How long a request waits for the first connection."""
-AGAIN_S: Final = 0.5
+AGAIN_SECONDS: Final = 0.5
 
 
 def _nothing(_: bool) -> None:
@@ -75,7 +75,7 @@ class Cluster:
             client = millpond.connect(
                 self._bootstrap,
                 client_id="millpond-gateway",
-                timeout=CONNECT_S,
+                timeout=CONNECT_SECONDS,
                 token=self._token,
                 user=self._user,
             )
@@ -89,7 +89,7 @@ class Cluster:
             except MillpondError as error:
                 self._trouble = error
                 await client.close()
-                await asyncio.sleep(AGAIN_S)
+                await asyncio.sleep(AGAIN_SECONDS)
             else:
                 self._client = client
                 self._is_open.set()
@@ -125,7 +125,7 @@ class Cluster:
     async def _opened(self) -> None:
         if not self.stopping.is_set():
             try:
-                async with asyncio.timeout(OPEN_S):
+                async with asyncio.timeout(OPEN_SECONDS):
                     await self._is_open.wait()
             except TimeoutError:
                 raise self._trouble from None

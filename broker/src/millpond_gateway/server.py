@@ -16,12 +16,12 @@ from millpond_gateway.certificate import renewing, unusable
 
 WHOLE: Final = "millpond.whole"
 """In the scope of a request whose body has arrived with its headers, as that of most has."""
-GRACE_S: Final = 10
+GRACE_SECONDS: Final = 10
 """How long requests that are under way may take at the end."""
-IDLE_S: Final = 75
+IDLE_SECONDS: Final = 75
 """How long a connection may wait for its next request. Proxies and clients that keep connections for a minute
 would else send on one that is being closed."""
-HEAD_S: Final = 10.0
+HEAD_SECONDS: Final = 10.0
 """How long the headers of a request may take after their first byte."""
 HEAD_BYTES_MAX: Final = 64 << 10
 JOINED_BYTES_MAX: Final = 64 << 10
@@ -123,7 +123,7 @@ class _Connection(HttpToolsProtocol):
         self._waits, self._timers = _Waits(self.loop), self.loop
         self.loop = self._waits  # type: ignore[assignment]  # it has what uvicorn uses
         super().connection_made(self._joining)  # type: ignore[arg-type]  # it has what uvicorn uses
-        self._late = self._timers.call_later(IDLE_S, transport.close)
+        self._late = self._timers.call_later(IDLE_SECONDS, transport.close)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._in_time()
@@ -135,7 +135,7 @@ class _Connection(HttpToolsProtocol):
         if not self._is_in_head:
             return
         if self._late is None:
-            self._late = self._timers.call_later(HEAD_S, self.transport.close)
+            self._late = self._timers.call_later(HEAD_SECONDS, self.transport.close)
         self._head_bytes += len(data)
         if self._head_bytes > HEAD_BYTES_MAX and not self.transport.is_closing():
             self.send_400_response(f"The headers have more than {HEAD_BYTES_MAX} bytes.")
@@ -185,8 +185,8 @@ class Server(uvicorn.Server):
                 access_log=False,
                 server_header=False,
                 proxy_headers=False,  # nothing here depends on the caller's address
-                timeout_keep_alive=IDLE_S,
-                timeout_graceful_shutdown=GRACE_S,
+                timeout_keep_alive=IDLE_SECONDS,
+                timeout_graceful_shutdown=GRACE_SECONDS,
                 ssl_certfile=certificate,
                 ssl_keyfile=key,
             )

@@ -55,9 +55,9 @@ OnRevoke = Callable[[list[TopicPartition]], Awaitable[None] | None]
 
 YIELD_RECORDS: Final = 1000
 """The number of records after which iteration lets other tasks run, even if more are ready."""
-TROUBLE_CHECK_S: Final = 0.5
+TROUBLE_CHECK_SECONDS: Final = 0.5
 """How often a waiting consumer checks for errors to raise."""
-TROUBLE_TOLD_S: Final = 5.0
+TROUBLE_TOLD_SECONDS: Final = 5.0
 """How long an error lasts before it is logged. A failed leader is replaced by then."""
 
 
@@ -529,7 +529,7 @@ class Consumer(Openable, Generic[K, V]):
         if self.finished:
             return False
         self._look_for_trouble(loop.time())
-        wait = TROUBLE_CHECK_S
+        wait = TROUBLE_CHECK_SECONDS
         if deadline is not None:
             if deadline.expired(loop.time()):
                 await asyncio.sleep(0)  # a program that polls in a loop must not block other tasks
@@ -551,7 +551,10 @@ class Consumer(Openable, Generic[K, V]):
                 self._is_trouble_told = False
                 _log.warning("reading continues")
             return
-        if not self._is_trouble_told and (trouble := self._fetcher.troubled(now, TROUBLE_TOLD_S)) is not None:
+        if (
+            not self._is_trouble_told
+            and (trouble := self._fetcher.troubled(now, TROUBLE_TOLD_SECONDS)) is not None
+        ):
             self._is_trouble_told = True
             _log.warning("%s; reading waits until this is resolved", trouble)
         if (overdue := self._fetcher.overdue(now, self._trouble_timeout)) is not None:

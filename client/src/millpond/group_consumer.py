@@ -44,7 +44,7 @@ from millpond._transport.consumer.membership import Membership
 from millpond._transport.consumer.reading_task import ReadingTask
 from millpond._transport.own_loop import clock_of
 from millpond._transport.tasks import Tasks
-from millpond.consumer import TROUBLE_CHECK_S, Consumer, OnRevoke
+from millpond.consumer import TROUBLE_CHECK_SECONDS, Consumer, OnRevoke
 from millpond.wire.errors import (
     ClientClosed,
     CommitFenced,
@@ -68,11 +68,11 @@ GROUP_OPTIONS: Final = frozenset(("assignor", "session_timeout", "commit_interva
 """Options that mean nothing without `group`."""
 NEED_GROUP: Final = ("producer", "on_assign", "on_lost")
 """Options that are refused without it."""
-FIRST_S: Final = 1.0
+FIRST_SECONDS: Final = 1.0
 """How long opening waits for the first partitions. There may be none left for this member."""
-COMMIT_S: Final = 5.0
+COMMIT_SECONDS: Final = 5.0
 """What the last commit and leaving the group may take."""
-LEAVE_S: Final = 1.0
+LEAVE_SECONDS: Final = 1.0
 """What leaving may take if nothing is left to commit. Otherwise the group waits until the session ends."""
 
 _log: Final = logging.getLogger("millpond")
@@ -220,7 +220,7 @@ class GroupConsumer(Consumer[K, V]):
         if self._stop is not None:
             self._tasks.keep(self._group_end.look, "group-end")
         if wanted:  # so that a program can look at its partitions, and seek
-            await self._wait_for(lambda: bool(self._share.reading), FIRST_S)
+            await self._wait_for(lambda: bool(self._share.reading), FIRST_SECONDS)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -231,7 +231,9 @@ class GroupConsumer(Consumer[K, V]):
             self._begin_postponed()
             if has_lapsed and self._binding.is_auto:
                 # What was finished after the session had ended can be committed once it has joined again.
-                await self._wait_for(lambda: not (self._is_fenced() or self._share.has_dropped), LEAVE_S)
+                await self._wait_for(
+                    lambda: not (self._is_fenced() or self._share.has_dropped), LEAVE_SECONDS
+                )
         await self.close()
 
     async def _wait_for(self, holds: Callable[[], bool], seconds: float) -> None:
@@ -259,7 +261,7 @@ class GroupConsumer(Consumer[K, V]):
     async def _end(self, timeout: float | None) -> None:
         began = self._now()
         try:
-            await self._leave(COMMIT_S if timeout is None else min(timeout, COMMIT_S))
+            await self._leave(COMMIT_SECONDS if timeout is None else min(timeout, COMMIT_SECONDS))
         finally:
             try:
                 await super()._end(None if timeout is None else max(0.0, began + timeout - self._now()))
@@ -271,7 +273,7 @@ class GroupConsumer(Consumer[K, V]):
         if self._binding.is_auto:
             self._share.commit_finished(self._committed, may_wait=False)
         if self._member.is_committed:
-            timeout = min(timeout, LEAVE_S)
+            timeout = min(timeout, LEAVE_SECONDS)
         if not await self._membership.leave(timeout) and not self._member.is_committed:
             _log.warning(
                 "the last offsets of group %r could not be committed; some records will be read again",
@@ -564,7 +566,9 @@ class GroupConsumer(Consumer[K, V]):
         self._ready.clear()
         try:
             async with asyncio.timeout(
-                TROUBLE_CHECK_S if deadline is None else min(TROUBLE_CHECK_S, deadline.left_s(now))
+                TROUBLE_CHECK_SECONDS
+                if deadline is None
+                else min(TROUBLE_CHECK_SECONDS, deadline.left_s(now))
             ):
                 await self._ready.wait()
         except TimeoutError:

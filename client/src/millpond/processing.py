@@ -39,11 +39,11 @@ Wait = Callable[[Callable[[], Coroutine[Any, Any, Any]]], Awaitable[Any]]
 
 RECORDS_TOGETHER: Final = 100
 """Records or messages in one transaction, unless the program says otherwise."""
-RUN_AGAIN_S: Final = 30.0
+RUN_AGAIN_SECONDS: Final = 30.0
 """How long a transaction waits for a handler that runs again. After that the job goes into a later one."""
 FAILURES_MAX: Final = 10
 """Transactions of a group that the cluster may abort in a row before the error is raised."""
-AGAIN_S: Final = 0.5
+AGAIN_SECONDS: Final = 0.5
 """Until what the cluster has aborted is tried again."""
 
 _log: Final = logging.getLogger("millpond")
@@ -134,7 +134,7 @@ async def process_records(
             if is_handling or failures >= FAILURES_MAX or not _may_pass(error):
                 raise
             _log.warning("%s; its records are handled again", error)
-            await wait(partial(asyncio.sleep, AGAIN_S))
+            await wait(partial(asyncio.sleep, AGAIN_SECONDS))
 
 
 async def _bind(producer: Producer[Any, Any], consumer: GroupConsumer[Any, Any]) -> None:
@@ -319,7 +319,7 @@ class _Jobs:
             job.changes, job.has_run = None, self._loop.create_future()
             has_run = job.has_run
             job.tell(transaction)
-            await asyncio.wait([has_run], timeout=RUN_AGAIN_S)
+            await asyncio.wait([has_run], timeout=RUN_AGAIN_SECONDS)
             has_run.cancel()
         return False
 
@@ -343,7 +343,7 @@ class _Jobs:
             self._give_back(job)
 
     def _give_back(self, job: _Job) -> None:
-        job.message.release(AGAIN_S)
+        job.message.release(AGAIN_SECONDS)
         job.tell(None)
 
 

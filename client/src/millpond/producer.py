@@ -58,7 +58,7 @@ V = TypeVar("V")
 
 TRANSACTIONAL_ID_MAX: Final = 200
 """Characters."""
-TRANSACTION_S_MAX: Final = 900
+TRANSACTION_SECONDS_MAX: Final = 900
 """A transaction may block the readers of its partitions for this long."""
 
 _open: weakref.WeakSet[Pipeline] = weakref.WeakSet()
@@ -559,9 +559,10 @@ def _transactional(
     if not isinstance(transactional_id, str) or not 0 < len(transactional_id) <= TRANSACTIONAL_ID_MAX:
         reason = f"must be a str of 1 to {TRANSACTIONAL_ID_MAX} characters, not {transactional_id!r}"
         raise InvalidConfig(key="transactional_id", reason=reason)
-    if not 1 <= timeout <= TRANSACTION_S_MAX:
+    if not 1 <= timeout <= TRANSACTION_SECONDS_MAX:
         raise InvalidConfig(
-            key="transaction_timeout", reason=f"must be from 1 to {TRANSACTION_S_MAX} seconds, not {timeout}"
+            key="transaction_timeout",
+            reason=f"must be from 1 to {TRANSACTION_SECONDS_MAX} seconds, not {timeout}",
         )
     if acks != "all":
         raise InvalidConfig(key="acks", reason="transactions need acks='all'")

@@ -19,7 +19,7 @@ from millpond._core.retry import Deadline
 from millpond._core.worker.messages import checked_reason, delay_of
 from millpond._transport import receiving
 from millpond._transport.connection import Connection
-from millpond._transport.receiving import ATTEMPT_S, VERDICTS, Place, Taken
+from millpond._transport.receiving import ATTEMPT_SECONDS, VERDICTS, Place, Taken
 from millpond.wire.companions import WEIGHTS
 from millpond.wire.errors import InvalidRequest, LeaseLost, MillpondError, NotLeader, UnknownTopic
 from millpond.wire.names import check_group_name
@@ -115,7 +115,7 @@ class Receipts:
             for place in places:
                 if self._connection.view.leader(*place.partition) is None:
                     continue  # others may have messages
-                attempt = self._connection.deadline(min(ATTEMPT_S, self._connection.left_s(deadline)))
+                attempt = self._connection.deadline(min(ATTEMPT_SECONDS, self._connection.left_s(deadline)))
                 room = messages_max - len(found)
                 try:
                     found += await receiving.receive(self._connection, place, room, lease, attempt)

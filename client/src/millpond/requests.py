@@ -50,7 +50,7 @@ SETTINGS: Final = {
     "flush": "interval",
 }
 """A reply is read at once or never, so it is not worth a sync."""
-EXPIRY_MARGIN_S: Final = 1.0
+EXPIRY_MARGIN_SECONDS: Final = 1.0
 """A request expires this long after its time-out, because the requester's and worker's clocks may differ."""
 
 Reply = Record[bytes | None, bytes | None]
@@ -106,7 +106,7 @@ class Requests:
                 if self._replies is None:
                     await self._listen(deadline)
         request_id = f"{self._asker}-{next(self._numbers)}".encode()
-        left_s = self._connection.left_s(deadline) + EXPIRY_MARGIN_S
+        left_s = self._connection.left_s(deadline) + EXPIRY_MARGIN_SECONDS
         pairs = expiring(headers, left_s).multi_items()
         had = Headers([*pairs, (REPLY_TO, self._address), (REQUEST_ID, request_id)])
         request = self._waiting[request_id] = Request(topic, had, deadline)

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-LOOK_S: Final = 5.0
+POLL_SECONDS: Final = 5.0
 """How long a caller waits for the registry. An event loop stands still meanwhile."""
 BUILT_IN: Final = "google/protobuf/"
 """Where the files are that every compiler has."""
@@ -51,7 +51,7 @@ class _AtOnce(SchemaAdmin):
         unanswered: list[str] | None = None,
     ) -> Any:
         del timeout, unanswered
-        return ask_now(self._connection, method, request, LOOK_S)
+        return ask_now(self._connection, method, request, POLL_SECONDS)
 
 
 def _result(work: Coroutine[Any, Any, T]) -> T:

@@ -47,7 +47,7 @@ V = TypeVar("V")
 
 OnChange = Callable[[Any, Any], Awaitable[None] | None]
 
-RETRY_S: Final = 1.0
+RETRY_SECONDS: Final = 1.0
 """The pause before the topic is read again after an error."""
 
 _log: Final = logging.getLogger("millpond")
@@ -414,7 +414,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
             except MillpondError as error:
                 if not error.retriable:
                     raise
-                await asyncio.sleep(RETRY_S)
+                await asyncio.sleep(RETRY_SECONDS)
         before, old = self._consumer, self._values
         self._consumer, self._values = found
         self._values.version += old.version + 1

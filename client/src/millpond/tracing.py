@@ -36,13 +36,13 @@ from millpond.wire.trace_context import parse
 __all__ = ["Span", "Tracing", "continuing"]
 
 VARIABLE: Final = "MILLPOND_TRACING"
-FLUSH_S: Final = 1.0
+FLUSH_SECONDS: Final = 1.0
 """How often spans are exported."""
-BROKERS_S: Final = 2.0
+BROKERS_SECONDS: Final = 2.0
 """What brokers may take to say what they did with records."""
 WRITTEN_MAX: Final = 20
 """Records of a partition that they are asked for at once."""
-CLOSE_S: Final = 5.0
+CLOSE_SECONDS: Final = 5.0
 """What the last export may take."""
 SPANS_MAX: Final = 20_000
 """Spans that wait for their export. More of them are dropped, and counted in a warning."""
@@ -183,7 +183,7 @@ class Exporter:
 
     async def _run(self) -> None:
         while True:
-            await asyncio.sleep(FLUSH_S)
+            await asyncio.sleep(FLUSH_SECONDS)
             await self.flush()
 
     async def flush(self) -> None:
@@ -224,7 +224,7 @@ class Exporter:
             OffsetQuestion(view.topics[key.topic], key.partition, written=tuple(found))
             for key, found in sent.items()
         ]
-        answers = await list_offsets(self._connection, questions, self._connection.deadline(BROKERS_S))
+        answers = await list_offsets(self._connection, questions, self._connection.deadline(BROKERS_SECONDS))
         return [
             span
             for key, answer in answers.items()
@@ -243,7 +243,7 @@ class Exporter:
         if self._producer is None:
             await self._create_topic()
             producer = Producer[bytes, bytes](
-                self._connection, acks="leader", compression="zstd", delivery_timeout=CLOSE_S
+                self._connection, acks="leader", compression="zstd", delivery_timeout=CLOSE_SECONDS
             )
             await producer
             self._connection.release(producer)  # `close` needs it after all others are closed
@@ -255,7 +255,7 @@ class Exporter:
         )
 
     async def _create_topic(self) -> None:
-        deadline = self._connection.deadline(CLOSE_S)
+        deadline = self._connection.deadline(CLOSE_SECONDS)
         try:
             await self._connection.topic(TRACES, deadline)
         except UnknownTopic:
@@ -277,7 +277,7 @@ class Exporter:
         """Export the last spans, and end. The client closes this after its producers and workers."""
         self._connection.release(self)
         now = asyncio.get_running_loop().time
-        end = now() + (CLOSE_S if timeout is None else min(CLOSE_S, timeout))
+        end = now() + (CLOSE_SECONDS if timeout is None else min(CLOSE_SECONDS, timeout))
         try:
             async with asyncio.timeout_at(end):
                 await self.flush()

@@ -10,7 +10,7 @@ from typing import Any
 
 from millpond.client import Client
 
-WAIT_S = 60
+WAIT_SECONDS = 60
 TIME_MS = 1_700_000_000_000
 """Of records. Older than any retention, so that nothing may depend on it."""
 KEPT = {"retention_ms": -1}
@@ -84,7 +84,7 @@ async def write(client: Client, start: int, count: int) -> None:
 async def taken(consumer: Any, count: int) -> list[Any]:
     """So many records."""
     found: list[Any] = []
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(WAIT_SECONDS):
         while len(found) < count:
             found += await consumer.poll(max_records=count - len(found), timeout=1.0)
     return found
@@ -94,7 +94,7 @@ async def work(client: Client) -> None:
     """Of eleven emails some are sent, one is dead, one waits, and the rest was not touched."""
     async with client.worker("emails", group="mailers", concurrency=11) as worker:
         messages: list[Any] = []
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(WAIT_SECONDS):
             while len(messages) < 11:
                 messages += await worker.poll(max_messages=11 - len(messages), timeout=1.0)
         outcomes = []
@@ -110,7 +110,7 @@ async def work(client: Client) -> None:
                     outcomes.append(message.release())
         for outcome in outcomes:
             await outcome
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(WAIT_SECONDS):
         while not await client.admin.peek("emails", "mailers", state="dead"):
             await asyncio.sleep(0.05)
 

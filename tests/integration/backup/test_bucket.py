@@ -88,7 +88,7 @@ async def test_backups_in_one_bucket_lock_each_other_out(
 ) -> None:
     pytest.importorskip("moto")
     monkeypatch.setattr(bucket_lock, "RENEW_SECONDS", 0.05)
-    monkeypatch.setattr(bucket_lock, "LOOK_SECONDS", 0.05)
+    monkeypatch.setattr(bucket_lock, "POLL_SECONDS", 0.05)
     with bucket_served() as url:
         async with opened(f"{url}/one", is_new=True):
             with pytest.raises(DirectoryInUse, match="another backup"):

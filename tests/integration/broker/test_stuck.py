@@ -18,7 +18,7 @@ async def test_a_stuck_member_is_described_exported_and_logged_once(
 ):
     """Until it commits."""
     monkeypatch.setattr(stuck, "STUCK_MS", 200)
-    monkeypatch.setattr(lag, "LOOK_SECONDS_MIN", 0.02)
+    monkeypatch.setattr(lag, "POLL_SECONDS_MIN", 0.02)
     topic_id = await new_topic()
     name = served.broker.metadata().topics[topic_id].name
     member = await joined(client, "billing", "a", name)

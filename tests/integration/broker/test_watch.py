@@ -10,7 +10,7 @@ import pytest
 from millpond._transport.channel import Link
 from millpond.errors import BrokerNotReady
 from millpond.v1 import metadata_pb2
-from millpond_broker.rpc.metadata import LOOK_SECONDS, LOST_SECONDS, NEVER_SECONDS, ControllerContact
+from millpond_broker.rpc.metadata import LOST_SECONDS, NEVER_SECONDS, POLL_SECONDS, ControllerContact
 from tests.integration.broker.serving import Served
 
 METADATA = metadata_pb2.DESCRIPTOR.services_by_name["MetadataService"]
@@ -27,7 +27,7 @@ def test_a_watch_ends_soon_after_the_lease_and_later_where_there_was_none() -> N
     never = ControllerContact()
     assert not any(never.is_lost(now, is_in_touch=False) for now in (0.0, 1.0, 2.5))
     assert never.is_lost(3.0, is_in_touch=False)
-    assert LOOK_SECONDS + LOST_SECONDS <= 1.0 < NEVER_SECONDS
+    assert POLL_SECONDS + LOST_SECONDS <= 1.0 < NEVER_SECONDS
 
 
 @pytest.mark.parametrize(("asked_ms", "idle_ms"), [(0, 1000), (2000, 2000), (3_600_000, 10_000)])
@@ -55,6 +55,6 @@ async def test_a_metadata_watch_learns_that_its_broker_lost_the_controller(
             await watch.read()
 
     with pytest.raises(grpc.aio.AioRpcError) as ended:
-        await asyncio.wait_for(read_on(), NEVER_SECONDS - LOOK_SECONDS)
+        await asyncio.wait_for(read_on(), NEVER_SECONDS - POLL_SECONDS)
     assert isinstance(link.error_of(ended.value, "Watch"), BrokerNotReady)
     await link.close()

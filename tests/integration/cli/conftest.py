@@ -20,7 +20,7 @@ from millpond.testing import LocalCluster
 from tests.integration.cli import quick
 
 COMMAND = (sys.executable, "-m", "millpond")
-DEADLINE_S = 60
+DEADLINE_SECONDS = 60
 
 
 @dataclass(frozen=True)
@@ -36,7 +36,7 @@ class Cli:
 
     def run(self, *words: str, stdin: bytes = b"", status: int = 0) -> subprocess.CompletedProcess[bytes]:
         """To its end, which is to be that status; and what it printed."""
-        done = quick.run(words, stdin, self.environment, DEADLINE_S)
+        done = quick.run(words, stdin, self.environment, DEADLINE_SECONDS)
         assert done.returncode == status, (done.returncode, done.stdout[-2000:], done.stderr[-2000:])
         assert b"Traceback" not in done.stderr
         return done

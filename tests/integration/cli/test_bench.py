@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from tests.integration.cli.conftest import DEADLINE_S, Cli
+from tests.integration.cli.conftest import DEADLINE_SECONDS, Cli
 
 COMMON = [
     "bench",
@@ -63,7 +63,7 @@ def test_ctrl_c_leaves_no_topic_behind(cli: Cli) -> None:
         while "bench-" not in cli.text("topic", "ls"):
             assert process.poll() is None
         process.send_signal(signal.SIGINT)
-        assert process.communicate(timeout=DEADLINE_S) == (b"", b"")
+        assert process.communicate(timeout=DEADLINE_SECONDS) == (b"", b"")
     assert process.returncode == 130
     assert "bench-" not in cli.text("topic", "ls")
 

@@ -14,7 +14,7 @@ from subprocess import PIPE
 import pytest
 
 from millpond.testing import LocalCluster
-from tests.integration.cli.conftest import DEADLINE_S, Cli
+from tests.integration.cli.conftest import DEADLINE_SECONDS, Cli
 
 
 def fill(cli: Cli, topic: str, count: int) -> None:
@@ -51,7 +51,7 @@ def test_a_reader_that_stops_early_ends_it_with_0(cli: Cli, follow: str) -> None
         assert process.stdout.readline() == b"0\n"
         process.stdout.close()
         assert process.stderr.read() == b""
-        assert process.wait(DEADLINE_S) == 0
+        assert process.wait(DEADLINE_SECONDS) == 0
 
 
 def test_a_reader_that_leaves_is_noticed_although_nothing_more_comes(cli: Cli) -> None:
@@ -61,7 +61,7 @@ def test_a_reader_that_leaves_is_noticed_although_nothing_more_comes(cli: Cli) -
         assert process.stdout is not None
         assert [process.stdout.readline() for _ in range(2)] == [b"0\n", b"1\n"]
         process.stdout.close()
-        assert process.wait(DEADLINE_S) == 0
+        assert process.wait(DEADLINE_SECONDS) == 0
 
 
 def test_a_reader_that_pauses_loses_nothing(cli: Cli) -> None:
@@ -72,7 +72,7 @@ def test_a_reader_that_pauses_loses_nothing(cli: Cli) -> None:
         first = process.stdout.readline()  # the pipe is full long before the reader goes on
         cli.run("cluster", "status")
         rest = process.stdout.read()
-        assert process.wait(DEADLINE_S) == 0
+        assert process.wait(DEADLINE_SECONDS) == 0
     assert (first + rest).split() == [b"%d" % n for n in range(100_000)]
 
 
@@ -84,7 +84,7 @@ def test_following_shows_what_comes_and_ctrl_c_ends_it_quietly_with_130(cli: Cli
             cli.run("produce", topic, stdin=b"%d" % n)
             assert json.loads(process.stdout.readline())["value"] == str(n)
         process.send_signal(signal.SIGINT)
-        assert process.communicate(timeout=DEADLINE_S) == (b"", b"")
+        assert process.communicate(timeout=DEADLINE_SECONDS) == (b"", b"")
     assert process.returncode == 130
 
 
@@ -104,13 +104,13 @@ def test_following_waits_for_a_cluster_that_is_away_and_says_so_once() -> None:
             )
             assert said.endswith("; reading waits until this is resolved\n")
             with cli.start("consume", topic, "--timeout", "1") as impatient:
-                assert impatient.wait(DEADLINE_S) == 1
+                assert impatient.wait(DEADLINE_SECONDS) == 1
             cluster.restart(0)
             cli.run("produce", topic, stdin=b"after")
             assert process.stdout.readline() == b"after\n"
             assert process.stderr.readline() == b"millpond: reading continues\n"
             process.send_signal(signal.SIGINT)
-            assert process.communicate(timeout=DEADLINE_S) == (b"", b"")
+            assert process.communicate(timeout=DEADLINE_SECONDS) == (b"", b"")
 
 
 def test_ctrl_c_ends_a_consumer_whose_reader_does_not_read(cli: Cli) -> None:
@@ -120,7 +120,7 @@ def test_ctrl_c_ends_a_consumer_whose_reader_does_not_read(cli: Cli) -> None:
         assert process.stdout is not None
         process.stdout.readline()
         process.send_signal(signal.SIGINT)
-        assert process.wait(DEADLINE_S) == 130
+        assert process.wait(DEADLINE_SECONDS) == 130
 
 
 def test_consume_follows_on_a_terminal(cli: Cli) -> None:
@@ -131,7 +131,7 @@ def test_consume_follows_on_a_terminal(cli: Cli) -> None:
         cli.run("produce", topic, stdin=b"later")
         read_until(person, b"later\r\n")
         process.send_signal(signal.SIGINT)
-        assert process.wait(DEADLINE_S) == 130
+        assert process.wait(DEADLINE_SECONDS) == 130
 
 
 def test_produce_sends_each_typed_line_at_once(cli: Cli) -> None:
@@ -143,10 +143,10 @@ def test_produce_sends_each_typed_line_at_once(cli: Cli) -> None:
             writer.stdin.write(line)
             writer.stdin.flush()
             assert reader.stdout.readline() == line  # although the input goes on
-        _, said = writer.communicate(timeout=DEADLINE_S)
+        _, said = writer.communicate(timeout=DEADLINE_SECONDS)
         assert (writer.returncode, said) == (0, b"2 records acknowledged\n")
         reader.send_signal(signal.SIGINT)
-        reader.communicate(timeout=DEADLINE_S)
+        reader.communicate(timeout=DEADLINE_SECONDS)
 
 
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
@@ -162,8 +162,8 @@ def test_an_interrupt_ends_a_producer_that_waits_and_says_how_far_it_came(
         assert reader.stdout.readline() == b"one\n"
         writer.send_signal(number)
         reader.send_signal(number)
-        reader.communicate(timeout=DEADLINE_S)
-        _, said = writer.communicate(timeout=DEADLINE_S)
+        reader.communicate(timeout=DEADLINE_SECONDS)
+        _, said = writer.communicate(timeout=DEADLINE_SECONDS)
     assert (reader.returncode, writer.returncode) == (status, status)
     assert said == b"millpond: interrupted; 1 record acknowledged\n"
 
@@ -176,9 +176,9 @@ def test_records_sent_before_an_interrupt_are_acknowledged_and_counted(cli: Cli)
     ):
         assert endless.stdout is not None
         with cli.start("produce", topic, stdin=endless.stdout.fileno()) as writer:
-            assert reader.wait(DEADLINE_S) == 0  # many more are on their way now
+            assert reader.wait(DEADLINE_SECONDS) == 0  # many more are on their way now
             writer.send_signal(signal.SIGTERM)
-            _, said = writer.communicate(timeout=DEADLINE_S)
+            _, said = writer.communicate(timeout=DEADLINE_SECONDS)
         endless.kill()
     assert writer.returncode == 143
     (partition,) = cli.json("topic", "describe", topic)[0]["partitions"]
@@ -203,7 +203,7 @@ def test_a_bar_is_shown_on_a_terminal_and_nowhere_else(cli: Cli) -> None:
             read_until(person, b"records")
             process.stdin.close()
             seen = read_until(person, b"1 record acknowledged")
-            assert process.wait(DEADLINE_S) == 0
+            assert process.wait(DEADLINE_SECONDS) == 0
         assert b"\x1b[" in seen
 
 
@@ -228,11 +228,11 @@ def test_a_broker_that_restarts_is_waited_for(own: tuple[LocalCluster, Cli]) -> 
         writer.stdin.flush()
         cluster.restart(0)
         assert reader.stdout.readline() == b"two\n"
-        _, said = writer.communicate(timeout=DEADLINE_S)
+        _, said = writer.communicate(timeout=DEADLINE_SECONDS)
         assert writer.returncode == 0
         assert said.splitlines()[-1] == b"2 records acknowledged"
         reader.send_signal(signal.SIGINT)
-        reader.communicate(timeout=DEADLINE_S)
+        reader.communicate(timeout=DEADLINE_SECONDS)
 
 
 def test_a_broker_that_stays_away_is_a_failure_that_says_how_far_it_came(
@@ -249,9 +249,9 @@ def test_a_broker_that_stays_away_is_a_failure_that_says_how_far_it_came(
         writer.stdin.write(b"one\n")
         writer.stdin.flush()
         assert reader.stdout.readline() == b"one\n"
-        assert reader.wait(DEADLINE_S) == 0
+        assert reader.wait(DEADLINE_SECONDS) == 0
         cluster.kill(0)
-        out, said = writer.communicate(b"two\nthree\n", timeout=DEADLINE_S)
+        out, said = writer.communicate(b"two\nthree\n", timeout=DEADLINE_SECONDS)
     assert writer.returncode == 1
     assert said.splitlines()[-1].endswith(b"; 1 record acknowledged")
     summary = json.loads(out)

@@ -24,7 +24,7 @@ import pytest
 from millpond._local.ports import free_ports, is_taken
 from millpond._local.up.checks import LOCK
 from millpond._transport.default_address import default_bootstrap
-from tests.integration.cli.conftest import COMMAND, DEADLINE_S, Cli
+from tests.integration.cli.conftest import COMMAND, DEADLINE_SECONDS, Cli
 from tests.integration.gateway.mqtt_client import MqttClient
 
 
@@ -61,7 +61,7 @@ class Up:
         self.process.send_signal(number)
         assert self.process.stdout is not None
         names = [json.loads(line)["event"] for line in self.process.stdout]
-        assert self.process.wait(DEADLINE_S) == status
+        assert self.process.wait(DEADLINE_SECONDS) == status
         return names
 
 
@@ -110,7 +110,7 @@ def pause(pid: int) -> None:
     its parent ends.
     """
     os.kill(pid, signal.SIGSTOP)
-    until = time.monotonic() + DEADLINE_S
+    until = time.monotonic() + DEADLINE_SECONDS
     while any(state(thread) != "T" for thread in Path(f"/proc/{pid}/task").iterdir()):
         assert time.monotonic() < until, "it does not stop"
         time.sleep(0.002)
@@ -142,7 +142,7 @@ def held(pid: int) -> Iterator[None]:
 
 
 def wait_until_gone(pids: list[int]) -> None:
-    until = time.monotonic() + DEADLINE_S
+    until = time.monotonic() + DEADLINE_SECONDS
     while any(map(runs, pids)):
         assert time.monotonic() < until, "a broker was left behind"
         time.sleep(0.02)
@@ -150,7 +150,7 @@ def wait_until_gone(pids: list[int]) -> None:
 
 def wait_until_there(where: Path, pattern: str, count: int = 1) -> None:
     """Until so many files of a directory are there."""
-    until = time.monotonic() + DEADLINE_S
+    until = time.monotonic() + DEADLINE_SECONDS
     while len(list(where.glob(pattern))) < count:
         assert time.monotonic() < until, pattern
         time.sleep(0.002)
@@ -162,7 +162,12 @@ def refused(where: Path, *words: str, status: int = 1, beside_another: bool = Fa
     """
     before = contents(where)
     done = subprocess.run(
-        [*COMMAND, "up", *words], capture_output=True, text=True, cwd=where, check=False, timeout=DEADLINE_S
+        [*COMMAND, "up", *words],
+        capture_output=True,
+        text=True,
+        cwd=where,
+        check=False,
+        timeout=DEADLINE_SECONDS,
     )
     assert (done.returncode, done.stdout) == (status, ""), done.stderr
     (line,) = (line for line in done.stderr.splitlines() if line.startswith("millpond: "))
@@ -193,7 +198,7 @@ def test_three_brokers_serve_one_that_dies_comes_back_and_ctrl_c_stops_all(tmp_p
         back = one.event("broker_ready")
         assert back["client"] == one.ready["brokers"][1]["client"], "the same ports"
         assert cli.text("consume", "orders") == "hello\n"
-        until = time.monotonic() + DEADLINE_S
+        until = time.monotonic() + DEADLINE_SECONDS
         while not (status := cli.json("cluster", "status")[0])["healthy"]:
             assert time.monotonic() < until, status
         assert one.end() == ["stopping", "stopped"]
@@ -247,7 +252,7 @@ def test_a_gateway_serves_all_protocols_beside_the_brokers_and_comes_back(tmp_pa
     with up(tmp_path, "--gateway", "--ephemeral", "--brokers", "1", "--port", str(first)) as one:
         gateway = one.event("gateway_ready")
         assert gateway["http"] == f"127.0.0.1:{first + 5}"
-        with urllib.request.urlopen(f"http://{gateway['http']}/readyz", timeout=DEADLINE_S) as answer:
+        with urllib.request.urlopen(f"http://{gateway['http']}/readyz", timeout=DEADLINE_SECONDS) as answer:
             assert answer.status == 200
         assert gateway["mqtt"] == f"127.0.0.1:{first + 6}"
         assert gateway["kafka"] == f"127.0.0.1:{first + 7}"
@@ -289,7 +294,7 @@ def test_without_restarts_a_broker_that_dies_stays_down_and_the_last_one_ends_it
     with up(tmp_path, "--ephemeral", "--brokers", "1", "--port", "0", "--no-restart") as one:
         os.kill(one.pid(1), signal.SIGKILL)
         assert one.event("broker_ended")["restart_in_seconds"] is None
-        assert one.process.wait(DEADLINE_S) == 1
+        assert one.process.wait(DEADLINE_SECONDS) == 1
     assert "all brokers have ended" in (tmp_path / "err").read_text()
 
 
@@ -324,7 +329,7 @@ def at_default_port(port: int, *words: str) -> str:
         capture_output=True,
         text=True,
         check=True,
-        timeout=DEADLINE_S,
+        timeout=DEADLINE_SECONDS,
     ).stdout
 
 
@@ -343,7 +348,7 @@ def test_without_a_broker_the_status_says_which_and_what_to_do(tmp_path: Path) -
         cli.run("topic", "create", "orders")
         os.kill(one.pid(3), signal.SIGKILL)
         one.event("broker_ended")
-        until = time.monotonic() + DEADLINE_S
+        until = time.monotonic() + DEADLINE_SECONDS
         names: set[str] = set()
         while not {"not_running", "under_replicated"} <= names:
             assert time.monotonic() < until, names
@@ -366,8 +371,8 @@ def test_the_other_ports_of_a_broker_are_told_by_what_they_are(tmp_path: Path) -
             (first + 2, "this port speaks HTTP"),
         ):
             began = time.monotonic()
-            line = cli.refusal("topic", "list", "-b", f"127.0.0.1:{port}", "--timeout", str(DEADLINE_S))
-            assert time.monotonic() - began < DEADLINE_S / 2, "it will never be another port"
+            line = cli.refusal("topic", "list", "-b", f"127.0.0.1:{port}", "--timeout", str(DEADLINE_SECONDS))
+            assert time.monotonic() - began < DEADLINE_SECONDS / 2, "it will never be another port"
             assert is_what in line
             assert f"try -b 127.0.0.1:{first}" in line
         one.end()
@@ -427,7 +432,7 @@ def test_a_signal_before_there_is_an_event_loop_is_kept_for_it(tmp_path: Path) -
             capture_output=True,
             text=True,
             check=False,
-            timeout=DEADLINE_S,
+            timeout=DEADLINE_SECONDS,
         )
         events = [json.loads(line)["event"] for line in done.stdout.splitlines()]
         assert (done.returncode, events[-2:]) == (0, ["stopping", "stopped"]), done.stderr
@@ -558,7 +563,7 @@ def test_for_people_it_says_how_to_reach_the_cluster_by_any_of_its_brokers(tmp_p
             rest = [process.stdout.readline() for _ in range(3)]
             assert f"  millpond topic create orders -b {addresses}\n" in rest
             process.send_signal(signal.SIGINT)
-            out, err = process.communicate(timeout=DEADLINE_S)
+            out, err = process.communicate(timeout=DEADLINE_SECONDS)
         finally:
             process.kill()
     assert (process.returncode, out) == (0, "")

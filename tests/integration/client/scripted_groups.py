@@ -20,7 +20,7 @@ from tests.unit._core.producer.leader import TOPIC_ID
 from tests.unit.core.groups.hosting import Host
 
 Partition = tuple[str, int]
-TICK_S = 0.02
+TICK_SECONDS = 0.02
 
 
 class ScriptedCoordinator(ScriptedBroker):
@@ -74,7 +74,7 @@ class ScriptedCoordinator(ScriptedBroker):
 
     async def _tick(self) -> None:
         while True:
-            await asyncio.sleep(TICK_S)
+            await asyncio.sleep(TICK_SECONDS)
             for group, members in self.sessions.tick(self._now_ms).items():
                 self.coordinator.ask(r.Leave(group, members))
             for group in self.coordinator.machine.unbalanced():

@@ -12,7 +12,7 @@ from millpond.client import Client
 from millpond.receipts import Outcome
 from millpond.testing import LocalCluster
 
-WAIT_S = 60
+WAIT_SECONDS = 60
 
 
 @pytest_asyncio.fixture
@@ -31,7 +31,7 @@ async def test_a_message_knows_its_last_attempt_by_the_retries_of_the_worker_or_
     async with client.producer() as producer, client.worker(topic, group=topic, retries=own) as worker:
         await producer.send(topic, b"job")
         for _ in expected:
-            (message,) = await worker.poll(1, WAIT_S)
+            (message,) = await worker.poll(1, WAIT_SECONDS)
             seen.append(message.is_last_attempt)
             await message.nack()
     assert seen == expected
@@ -43,7 +43,7 @@ async def test_a_received_message_knows_its_last_attempt(client: Client, millpon
     async with client.producer() as producer:
         await producer.send(topic, b"job")
     for expected in (False, True):
-        (message,) = await client.receipts.receive(topic, topic, wait=WAIT_S)
+        (message,) = await client.receipts.receive(topic, topic, wait=WAIT_SECONDS)
         assert message.is_last_attempt is expected
         await client.receipts.settle([Outcome(message.receipt, "nack")])
 
@@ -58,7 +58,7 @@ async def test_messages_that_fail_together_do_not_come_back_together(
     async with client.worker(topic, group=topic, concurrency=50, retries=[36_000]) as worker:
         messages: list[Any] = []
         while len(messages) < 50:
-            messages += await worker.poll(50, WAIT_S)
+            messages += await worker.poll(50, WAIT_SECONDS)
         for settlement in [message.nack() for message in messages]:
             await settlement
     due = {each.due or 0 for each in await client.admin.peek(topic, topic, state="waiting")}

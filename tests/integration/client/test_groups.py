@@ -334,7 +334,7 @@ async def test_the_group_does_not_wait_for_an_on_revoke_that_fails(
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(callbacks, "REVOKE_S", 0.2 if way == "never ends" else 60.0)
+    monkeypatch.setattr(callbacks, "REVOKE_SECONDS", 0.2 if way == "never ends" else 60.0)
 
     async def on_revoke(_: list[TopicPartition]) -> None:
         if way == "never ends":

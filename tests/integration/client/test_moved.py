@@ -12,7 +12,7 @@ from tests.awake import awake
 from tests.integration.client.scripted import ScriptedBroker
 from tests.integration.peers.nameserver import NameServer
 
-FOUND_S_MAX = 8.0
+FOUND_SECONDS_MAX = 8.0
 """A second between two questions to the name server, one attempt to connect, and a busy machine."""
 
 
@@ -38,7 +38,7 @@ async def test_a_name_that_moves_is_looked_up_again_within_seconds() -> None:
                         break
                     except (ClusterUnavailable, OperationTimeout):
                         await asyncio.sleep(0.05)
-            assert awake() - moved_at < FOUND_S_MAX
+            assert awake() - moved_at < FOUND_SECONDS_MAX
             assert after.described
         finally:
             await link.close()  # before its name server

@@ -19,7 +19,7 @@ from millpond.receipts import Outcome
 from millpond.testing import LocalCluster
 from millpond.worker import Message, Worker
 
-WAIT_S = 30
+WAIT_SECONDS = 30
 
 Sending = Producer[Any, Any]
 
@@ -45,14 +45,14 @@ async def jobs(client: Client, millpond_topic: str) -> str:
 
 async def take(worker: Worker[Any, Any], count: int = 1) -> list[Message[Any, Any]]:
     found: list[Message[Any, Any]] = []
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(WAIT_SECONDS):
         while len(found) < count:
             found += await worker.poll(count - len(found))
     return found
 
 
 async def until(holds: Callable[[], Awaitable[object]]) -> None:
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(WAIT_SECONDS):
         while not await holds():
             await asyncio.sleep(0.05)
 
@@ -105,14 +105,14 @@ async def test_a_worker_that_stops_at_the_end_does_what_was_redriven(
 async def test_a_worker_stops_at_the_end_although_its_group_also_works_on_the_dead_letters(
     client: Client, producer: Sending, jobs: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(queue_end, "REDRIVEN_S", 0.2)
+    monkeypatch.setattr(queue_end, "REDRIVEN_SECONDS", 0.2)
     await producer.send(jobs, b"dies")
     async with client.worker(jobs, group=jobs) as worker:
         await (await take(worker))[0].reject("service down")
     await until(lambda: client.admin.peek(jobs, jobs, state="dead"))
     async with client.worker(f"{jobs}.dlq", group=jobs) as worker:
         await take(worker)
-    async with asyncio.timeout(WAIT_S), client.worker(jobs, group=jobs, stop="end") as worker:
+    async with asyncio.timeout(WAIT_SECONDS), client.worker(jobs, group=jobs, stop="end") as worker:
         assert [message async for message in worker] == []
 
 
@@ -140,10 +140,10 @@ async def test_receipts_bring_a_redriven_message_with_its_id(
     client: Client, producer: Sending, jobs: str
 ) -> None:
     await producer.send(jobs, b"job")
-    (first,) = await client.receipts.receive(jobs, jobs, wait=WAIT_S)
+    (first,) = await client.receipts.receive(jobs, jobs, wait=WAIT_SECONDS)
     await client.receipts.settle([Outcome(first.receipt, "reject")])
     await redrive(client, jobs)
-    (second,) = await client.receipts.receive(jobs, jobs, wait=WAIT_S)
+    (second,) = await client.receipts.receive(jobs, jobs, wait=WAIT_SECONDS)
     assert (second.id, second.topic) == (first.id, jobs)
     assert await client.receipts.settle([Outcome(second.receipt)]) == [None]
 
@@ -168,7 +168,7 @@ async def test_a_redriven_message_is_shown_and_purged_like_any_other(
 async def test_dead_letters_do_not_expire(client: Client, producer: Sending, jobs: str) -> None:
     """Neither by their own time to live nor by that of the queue, redriven or not."""
     await producer.send(jobs, b"invoice", headers={"millpond-expires": b"1"})
-    (first,) = await client.receipts.receive(jobs, jobs, wait=WAIT_S)
+    (first,) = await client.receipts.receive(jobs, jobs, wait=WAIT_SECONDS)
     await client.receipts.settle([Outcome(first.receipt, "reject")])
     await client.admin.alter_queue(jobs, jobs, ttl=0.001)
     await redrive(client, jobs)
@@ -314,7 +314,7 @@ async def test_a_worker_ends_when_the_rest_waits_behind_a_retry(
     begun: list[bytes] = []
     await producer.send_many(jobs, [b"bad", b"behind", b"other"], keys=[b"a", b"a", b"b"])
     async with client.worker(jobs, group=jobs, order=order, stop="end", retries=[3600]) as worker:
-        await asyncio.wait_for(worker.run(handle), WAIT_S)
+        await asyncio.wait_for(worker.run(handle), WAIT_SECONDS)
     assert begun == ([b"bad", b"other"] if order == "key" else [b"bad"])
 
 
@@ -337,5 +337,5 @@ async def test_scheduled_messages_keep_their_order(
     await client.admin.alter_topic(jobs, partitions=partitions)
     values = [b"%d" % number for number in range(40)]
     await asyncio.gather(*(producer.schedule(jobs, value, key=key, delay=0.2) for value in values))
-    async with asyncio.timeout(WAIT_S), client.consumer(jobs) as consumer:
+    async with asyncio.timeout(WAIT_SECONDS), client.consumer(jobs) as consumer:
         assert [(await anext(consumer)).value for _ in values] == values

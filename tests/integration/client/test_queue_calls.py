@@ -11,7 +11,7 @@ from millpond.client import Client
 from millpond.testing import LocalCluster
 from millpond.v1 import queues_pb2 as pb
 
-WAIT_S = 60
+WAIT_SECONDS = 60
 
 
 @pytest.fixture
@@ -33,7 +33,7 @@ class Calls:
         call = self.channel.unary_unary(
             f"/millpond.v1.QueueService/{method}", request.SerializeToString, answer.FromString
         )
-        return await call(request(**self.key, **fields), timeout=WAIT_S)
+        return await call(request(**self.key, **fields), timeout=WAIT_SECONDS)
 
 
 async def test_dead_letters_come_again_to_the_workers_of_their_topic_once_they_are_opened(
@@ -44,7 +44,7 @@ async def test_dead_letters_come_again_to_the_workers_of_their_topic_once_they_a
     await client.admin.create_topic(topic, partitions=1)
     async with client.producer() as producer:
         await producer.send_many(topic, [b"%d" % number for number in range(10)], partition=0)
-    async with client.worker(topic, group="g") as worker, asyncio.timeout(WAIT_S):
+    async with client.worker(topic, group="g") as worker, asyncio.timeout(WAIT_SECONDS):
         messages = []
         while len(messages) < 4:
             messages += await worker.poll(max_messages=4 - len(messages))
@@ -89,7 +89,7 @@ async def test_a_queue_that_is_paused_delivers_nothing_and_a_rate_is_for_the_who
         times.append(asyncio.get_running_loop().time())
 
     workers = [client.worker(millpond_topic, group="g", concurrency=5) for _ in range(2)]
-    async with workers[0], workers[1], asyncio.timeout(WAIT_S):
+    async with workers[0], workers[1], asyncio.timeout(WAIT_SECONDS):
         await client.admin.alter_queue(millpond_topic, "g", rate=50.0)
         await client.admin.pause_queue(millpond_topic, "g")
         running = [asyncio.create_task(worker.run(handle)) for worker in workers]

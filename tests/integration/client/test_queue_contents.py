@@ -16,7 +16,7 @@ from millpond.errors import GroupNotEmpty, InvalidConfig, InvalidRequest, Offset
 from millpond.testing import LocalCluster
 from millpond.wire.record import TopicPartition
 
-WAIT_S = 60
+WAIT_SECONDS = 60
 
 
 @pytest_asyncio.fixture
@@ -34,7 +34,7 @@ async def worked_on(client: Client, topic: str, *, partitions: int = 2) -> str:
     async with client.worker(topic, group=group, concurrency=10) as worker:
         messages: list[Any] = []
         while len(messages) < 10:
-            messages += await worker.poll(max_messages=10 - len(messages), timeout=WAIT_S)
+            messages += await worker.poll(max_messages=10 - len(messages), timeout=WAIT_SECONDS)
         settled = []
         for message in messages:
             match int(message.value):
@@ -49,7 +49,7 @@ async def worked_on(client: Client, topic: str, *, partitions: int = 2) -> str:
         for settlement in settled:
             await settlement
     async with asyncio.timeout(
-        WAIT_S
+        WAIT_SECONDS
     ):  # dead letters are posted a moment later, and then gone from the topic
         while len(await client.admin.peek(topic, group, state="dead")) < 2:
             await asyncio.sleep(0.05)
@@ -59,7 +59,7 @@ async def worked_on(client: Client, topic: str, *, partitions: int = 2) -> str:
 
 
 async def described(client: Client, topic: str, group: str, is_so: Callable[[QueueDescription], bool]) -> Any:
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(WAIT_SECONDS):
         while not is_so(found := await client.admin.describe_queue(topic, group)):
             await asyncio.sleep(0.05)
     return found
@@ -72,7 +72,7 @@ async def test_messages_are_counted_and_shown_by_state(client: Client, millpond_
     assert found.dead == 2
     assert (found.ready, found.leased, found.waiting, found.expired, found.paused) == (3, 0, 1, 0, False)
     assert found.reasons == {"no address 4": 1, "no address 5": 1, "connection refused": 1}
-    assert 0 < found.oldest_seconds < WAIT_S
+    assert 0 < found.oldest_seconds < WAIT_SECONDS
     assert sorted(int(each.record.value) for each in await admin.peek(topic, group)) == [7, 8, 9]
     (waiting,) = await admin.peek(topic, group, state="waiting")
     assert (waiting.record.value, waiting.attempts, waiting.reason) == (b"6", 1, "connection refused")
@@ -126,7 +126,7 @@ async def test_a_queue_is_deleted_once_its_workers_are_gone(client: Client, mill
         await producer.send(topic, b"job")
     group = f"{topic}-workers"
     async with client.worker(topic, group=group) as worker:
-        (message,) = await worker.poll(timeout=WAIT_S)
+        (message,) = await worker.poll(timeout=WAIT_SECONDS)
         await message.ack()
         with pytest.raises(GroupNotEmpty, match="millpond-python at"):
             await admin.delete_queue(topic, group)
@@ -134,7 +134,7 @@ async def test_a_queue_is_deleted_once_its_workers_are_gone(client: Client, mill
     await admin.delete_queue(topic, group)
     assert await admin.list_queues(topic) == []
     async with client.worker(topic, group=group) as worker:
-        (message,) = await worker.poll(timeout=WAIT_S)
+        (message,) = await worker.poll(timeout=WAIT_SECONDS)
         assert message.value == b"job", "it begins anew"
 
 

@@ -14,7 +14,7 @@ from millpond.client import Client
 from millpond.errors import PartialDelivery, QueueFull
 from millpond.testing import LocalCluster
 
-WAIT_S = 60
+WAIT_SECONDS = 60
 
 
 @pytest_asyncio.fixture
@@ -39,7 +39,7 @@ async def test_a_full_queue_refuses_exactly_what_does_not_fit(client: Client, mi
             await producer.send(topic, b"one more", partition=1)
         assert (refused.value.group, refused.value.depth, refused.value.retriable) == (group, 5, True)
         async with client.worker(topic, group=group) as worker:
-            (message,) = await worker.poll(max_messages=1, timeout=WAIT_S)
+            (message,) = await worker.poll(max_messages=1, timeout=WAIT_SECONDS)
             await message.ack()
         await producer.send(topic, b"now there is room", partition=1)
 
@@ -53,8 +53,8 @@ async def test_messages_older_than_the_queue_allows_are_not_handled(
     async with client.producer() as producer:
         await producer.send(topic, b"old", timestamp=datetime.now(UTC) - timedelta(hours=2))
         await producer.send(topic, b"new")
-    async with client.worker(topic, group=group) as worker, asyncio.timeout(WAIT_S):
-        (message,) = await worker.poll(timeout=WAIT_S)
+    async with client.worker(topic, group=group) as worker, asyncio.timeout(WAIT_SECONDS):
+        (message,) = await worker.poll(timeout=WAIT_SECONDS)
         assert message.value == b"new"
         while (await client.admin.describe_queue(topic, group)).expired != 1:
             await asyncio.sleep(0.05)
@@ -85,7 +85,7 @@ async def test_retention_waits_for_a_queue() -> None:
 
 
 async def _begins_late(client: Client, topic: str, before: int = 0) -> None:
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(WAIT_SECONDS):
         while (await client.admin.list_offsets(topic))[topic, 0] <= before:  # type: ignore[index] # it is equal
             await asyncio.sleep(0.05)
 
@@ -93,7 +93,7 @@ async def _begins_late(client: Client, topic: str, before: int = 0) -> None:
 async def _told(cluster: LocalCluster, name: str, value: int) -> None:
     """Wait for a metric of the queue."""
     line = f'millpond_queue_{name}{{topic="jobs",group="workers"}} {value}\n'
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(WAIT_SECONDS):
         while line not in await asyncio.to_thread(_metrics, cluster):
             await asyncio.sleep(0.05)
 

@@ -14,7 +14,7 @@ from millpond.client import Client
 from millpond.errors import InvalidRequest, QueueFull, UnknownTopic
 from millpond.testing import LocalCluster
 
-WAIT_S = 60
+WAIT_SECONDS = 60
 
 
 @pytest.fixture
@@ -32,7 +32,7 @@ async def topic(client: Client):
 
 
 async def values(client: Client, topic: str, count: int) -> list:
-    async with asyncio.timeout(WAIT_S), client.consumer(topic, start="beginning") as consumer:
+    async with asyncio.timeout(WAIT_SECONDS), client.consumer(topic, start="beginning") as consumer:
         return [await anext(consumer) for _ in range(count)]
 
 
@@ -105,7 +105,7 @@ async def test_a_time_that_makes_no_sense_is_refused_and_a_past_one_is_due_at_on
 async def test_a_queue_that_is_full_takes_scheduled_messages(client: Client, topic: str):
     """Nobody is there to be told."""
     await client.admin.alter_queue(topic, "g", depth=1)
-    async with client.producer() as producer, asyncio.timeout(WAIT_S):
+    async with client.producer() as producer, asyncio.timeout(WAIT_SECONDS):
 
         async def fill() -> None:
             while True:
@@ -160,7 +160,7 @@ async def test_each_run_of_an_interval_has_its_own_time_to_live(client: Client, 
             topic, b"tick", key=b"k", every=timedelta(seconds=1), ttl=60, id="tick"
         )
     expires: dict[bytes, list[int]] = {b"once": [], b"tick": []}
-    async with asyncio.timeout(WAIT_S), client.consumer(topic, start="beginning") as consumer:
+    async with asyncio.timeout(WAIT_SECONDS), client.consumer(topic, start="beginning") as consumer:
         async for record in consumer:
             assert "millpond-run-ttl" not in record.headers
             expires[record.value].append(int(record.headers["millpond-expires"]))

@@ -105,8 +105,8 @@ async def test_a_broker_that_comes_back_is_read_on(broker: ScriptedBroker, clien
 async def test_a_stalled_stream_is_given_up_and_opened_anew(
     broker: ScriptedBroker, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("millpond._core.consumer.cursor.PING_AFTER_S", 0.1)
-    monkeypatch.setattr("millpond._core.consumer.cursor.PONG_WITHIN_S", 0.3)
+    monkeypatch.setattr("millpond._core.consumer.cursor.PING_AFTER_SECONDS", 0.1)
+    monkeypatch.setattr("millpond._core.consumer.cursor.PONG_WITHIN_SECONDS", 0.3)
     async with client.consumer("t") as consumer:
         broker.append(0, b"a")
         assert await values(consumer, 1) == [b"a"]
@@ -146,8 +146,8 @@ async def test_trouble_that_lasts_is_raised_instead_of_hanging(broker: ScriptedB
 async def test_a_consumer_outlasts_what_its_client_would_not_wait_for(
     broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("millpond.consumer.TROUBLE_TOLD_S", 0.2)
-    monkeypatch.setattr("millpond._core.consumer.cursor.PING_AFTER_S", 0.1)
+    monkeypatch.setattr("millpond.consumer.TROUBLE_TOLD_SECONDS", 0.2)
+    monkeypatch.setattr("millpond._core.consumer.cursor.PING_AFTER_SECONDS", 0.1)
     async with millpond.connect(broker.address, timeout=1.5) as client, client.consumer("t") as consumer:
         broker.append(0, b"a")
         assert await values(consumer, 1) == [b"a"]

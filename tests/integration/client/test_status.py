@@ -115,7 +115,7 @@ async def test_the_last_broker_is_believed_even_if_the_client_knows_newer_metada
     left_behind: tuple[ScriptedBroker, millpond.Client], monkeypatch: pytest.MonkeyPatch, timeout: float
 ) -> None:
     """With no majority nobody's metadata grow: it will never catch up."""
-    monkeypatch.setattr(metadata, "BEHIND_S", 3600.0)
+    monkeypatch.setattr(metadata, "BEHIND_SECONDS", 3600.0)
     two, client = left_behind
     two.unheard_ms = 14_000
     async with asyncio.timeout(30):
@@ -144,7 +144,7 @@ async def test_status_waits_for_a_connected_broker_to_catch_up(
 async def test_status_finally_accepts_a_broker_that_stays_behind(
     left_behind: tuple[ScriptedBroker, millpond.Client], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(metadata, "BEHIND_S", 0.2)
+    monkeypatch.setattr(metadata, "BEHIND_SECONDS", 0.2)
     two, client = left_behind
     two.told_by = 0
     async with asyncio.timeout(30):

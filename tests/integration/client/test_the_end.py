@@ -96,7 +96,7 @@ async def test_a_committed_transaction_is_read_whole_although_an_older_one_is_op
 async def test_a_transaction_that_stays_open_is_an_error_only_if_it_holds_up_other_records(
     millpond_cluster: LocalCluster, client: Client, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ends, "OPEN_S", 0.0)
+    monkeypatch.setattr(ends, "OPEN_SECONDS", 0.0)
     await client.admin.create_topic(topic, partitions=2)
     async with (
         client.producer(transactional_id=f"{topic}-slow", transaction_timeout=300) as slow,

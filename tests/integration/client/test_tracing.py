@@ -13,7 +13,7 @@ from millpond.errors import InvalidRequest
 from millpond.testing import LocalCluster
 from millpond.tracing import Span, Tracing, continuing
 
-WAIT_S = 30
+WAIT_SECONDS = 30
 
 
 async def test_a_trace_has_every_step_and_goes_on_in_the_handler(
@@ -40,7 +40,7 @@ async def test_a_trace_has_every_step_and_goes_on_in_the_handler(
         async with client.consumer(f"{topic}-next", stop="end") as consumer:
             assert [record.value async for record in consumer] == [b"invoice"]
         admin = client.admin
-        async with asyncio.timeout(WAIT_S):  # spans are stored within a second
+        async with asyncio.timeout(WAIT_SECONDS):  # spans are stored within a second
             while len(found := await admin.list_traces(topic=topic)) < 2 or len(found[-1].spans) < 9:
                 await asyncio.sleep(0.1)
         bad, good = found
@@ -144,7 +144,7 @@ async def test_a_message_that_a_transaction_acknowledges_is_traced_to_its_end(
 
         async with client.worker(topic, group="g", stop="end") as worker:
             await worker.run(handle)
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(WAIT_SECONDS):
             while not (found := await client.admin.list_traces(topic=topic)) or len(found[0].spans) < 5:
                 await asyncio.sleep(0.1)
         process = found[0].spans[-1]
@@ -206,7 +206,7 @@ async def test_a_collector_that_hangs_holds_up_no_other_export(
         try:
             await client.admin.create_topic(millpond_topic, partitions=1)
             await producer.send(millpond_topic, b"order")
-            async with asyncio.timeout(WAIT_S):
+            async with asyncio.timeout(WAIT_SECONDS):
                 while not (threads and await client.admin.list_traces(topic=millpond_topic)):
                     await asyncio.sleep(0.1)
         finally:

@@ -65,7 +65,7 @@ async def test_a_broker_that_never_promised_a_sign_of_life_may_be_silent(
 async def test_a_broker_whose_metadata_stay_behind_is_left(
     brokers: tuple[ScriptedBroker, ScriptedBroker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection_module, "WATCH_BEHIND_S", 0.3)
+    monkeypatch.setattr(connection_module, "WATCH_BEHIND_SECONDS", 0.3)
     ahead, behind = brokers
     ahead.idle_ms = behind.idle_ms = 50
     ahead.version = 5
@@ -101,7 +101,7 @@ async def test_a_description_is_never_older_than_what_was_seen(
 async def test_a_call_to_a_broker_that_hangs_is_made_again_at_the_next(
     brokers: tuple[ScriptedBroker, ScriptedBroker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("millpond._transport.admin.metadata.DESCRIBE_S", 0.3)
+    monkeypatch.setattr("millpond._transport.admin.metadata.DESCRIBE_SECONDS", 0.3)
     hung, other = brokers
     async with millpond.connect(addresses(hung, other)) as client:
         hung.stalled = True
@@ -112,8 +112,8 @@ async def test_a_call_to_a_broker_that_gives_no_sign_of_life_is_soon_made_again_
     brokers: tuple[ScriptedBroker, ScriptedBroker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Within the sum of the two times, not within that of a whole attempt."""
-    monkeypatch.setattr(connection_module, "SILENT_S", 0.1)
-    monkeypatch.setattr(connection_module, "SIGN_OF_LIFE_S", 0.2)
+    monkeypatch.setattr(connection_module, "SILENT_SECONDS", 0.1)
+    monkeypatch.setattr(connection_module, "SIGN_OF_LIFE_SECONDS", 0.2)
     hung, other = brokers
     async with millpond.connect(addresses(hung, other)) as client:
         hung.stalled = True
@@ -147,7 +147,7 @@ async def test_a_slow_broker_is_waited_for_while_it_gives_signs_of_life(
     brokers: tuple[ScriptedBroker, ScriptedBroker], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """To ask another the same would make a slow cluster slower."""
-    monkeypatch.setattr(connection_module, "SILENT_S", 0.1)
+    monkeypatch.setattr(connection_module, "SILENT_SECONDS", 0.1)
     slow, other = brokers
     slow.slow_s = 0.6
     async with millpond.connect(addresses(slow, other)) as client:

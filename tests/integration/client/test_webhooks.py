@@ -8,7 +8,7 @@ import json
 from millpond.admin.queues import new_webhook_secret
 from millpond.testing import LocalCluster
 
-WAIT_S = 60
+WAIT_SECONDS = 60
 
 
 async def test_a_webhook_hears_of_a_message_that_has_failed_for_good() -> None:
@@ -34,9 +34,9 @@ async def test_a_webhook_hears_of_a_message_that_has_failed_for_good() -> None:
         assert changed.settings.webhook == url
         async with client.producer() as producer, client.worker("emails", group="mailer") as worker:
             await producer.send("emails", b"hello")
-            (message,) = await worker.poll(timeout=WAIT_S)
+            (message,) = await worker.poll(timeout=WAIT_SECONDS)
             await message.nack(reason="no such address")
-            async with asyncio.timeout(WAIT_S):
+            async with asyncio.timeout(WAIT_SECONDS):
                 heard = await told.get()
     listener.close()
     assert heard["data"] == {

@@ -16,7 +16,7 @@ from millpond.client import Client
 from millpond.testing import LocalCluster
 from tests.awake import awake
 
-WAIT_S = 60
+WAIT_SECONDS = 60
 
 
 @pytest.fixture
@@ -32,7 +32,7 @@ async def filled(client: Client, topic: str, messages: int) -> None:
 
 
 async def until(condition) -> None:
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(WAIT_SECONDS):
         while not condition():
             await asyncio.sleep(0.01)
 
@@ -42,7 +42,7 @@ async def left(client: Client, topic: str, messages: int) -> list[tuple[bytes, i
     found = []
     async with client.worker(topic, group="g") as worker:
         while len(found) < messages:
-            found += await worker.poll(timeout=WAIT_S)
+            found += await worker.poll(timeout=WAIT_SECONDS)
         for message in found:
             message.ack()
     return sorted((message.value, message.attempt) for message in found)
@@ -55,7 +55,7 @@ async def test_a_handler_that_takes_too_long_is_cancelled_and_has_failed(client:
     async def handle(message) -> None:
         seen.append((message.value, message.attempt))
         try:
-            await asyncio.sleep(WAIT_S if message.attempt == 1 else 0)
+            await asyncio.sleep(WAIT_SECONDS if message.attempt == 1 else 0)
         except asyncio.CancelledError:
             cancelled.append(message.value)
             raise
@@ -78,7 +78,7 @@ async def test_a_thread_that_takes_too_long_loses_its_message_and_is_named(
     def handle(message) -> None:
         attempts.append(message.attempt)
         if message.attempt == 1:
-            go_on.wait(WAIT_S)
+            go_on.wait(WAIT_SECONDS)
 
     options = {"group": "g", "time_limit": 0.1, "retries": [0.01], "concurrency": 2}
     async with client.worker(millpond_topic, **options) as worker:
@@ -134,7 +134,7 @@ async def test_handlers_at_work_have_their_grace_and_then_give_their_messages_ba
 
     async def handle(message) -> None:
         begun.append(message.value)
-        await asyncio.sleep(0.3 if message.value == b"0" else WAIT_S)
+        await asyncio.sleep(0.3 if message.value == b"0" else WAIT_SECONDS)
 
     async with client.worker(millpond_topic, group="g", concurrency=2) as worker:
         running = asyncio.create_task(worker.run(handle, grace=1.0))
@@ -157,7 +157,7 @@ async def test_a_thread_that_does_not_end_in_time_gives_its_message_back(
 
     def handle(message) -> None:
         begun.append(message.value)
-        go_on.wait(WAIT_S)
+        go_on.wait(WAIT_SECONDS)
 
     async with client.worker(millpond_topic, group="g") as worker:
         running = asyncio.create_task(worker.run(handle, grace=0.2))
@@ -177,7 +177,7 @@ async def test_a_handler_can_close_its_worker(client: Client, millpond_topic: st
             if message.value == b"1":
                 await worker.close()
 
-        await asyncio.wait_for(worker.run(handle), WAIT_S)
+        await asyncio.wait_for(worker.run(handle), WAIT_SECONDS)
         assert worker.finished
     assert await left(client, millpond_topic, 1) == [(b"2", 1)]
 
@@ -235,7 +235,7 @@ async def test_a_signal_lets_handlers_finish(
     program = await asyncio.create_subprocess_exec(*words, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
     assert await program.stdout.readline() == b"begun\n"
     program.send_signal(number)
-    output, errors = await asyncio.wait_for(program.communicate(), WAIT_S)
+    output, errors = await asyncio.wait_for(program.communicate(), WAIT_SECONDS)
     if number is signal.SIGTERM:
         assert (program.returncode, output) == (0, b"done\nended\n"), errors
     else:

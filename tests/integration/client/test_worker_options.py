@@ -15,7 +15,7 @@ from millpond.testing import LocalCluster
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.companions import REPLIES, REPLY_TO, REQUEST_ERROR, REQUEST_ID
 
-WAIT_S = 60
+WAIT_SECONDS = 60
 
 
 @pytest.fixture
@@ -46,7 +46,7 @@ async def test_a_worker_can_stop_when_everything_is_done_or_waits(client: Client
         await send(client, topic, b"new")
 
     async with client.worker(topic, group="g", concurrency=5, stop="end") as worker:
-        await asyncio.wait_for(worker.run(handle), WAIT_S)
+        await asyncio.wait_for(worker.run(handle), WAIT_SECONDS)
         assert worker.finished
     assert set(seen) >= {b"%d" % number for number in range(50)}
 
@@ -55,12 +55,12 @@ async def test_a_new_group_can_begin_at_the_end(client: Client, topic: str):
     await send(client, topic, b"old", b"older")
     async with client.worker(topic, group="g", start="end") as worker:
         await send(client, topic, b"new")
-        (message,) = await worker.poll(timeout=WAIT_S)
+        (message,) = await worker.poll(timeout=WAIT_SECONDS)
         assert message.value == b"new"
         await message.ack()
     await send(client, topic, b"newer")
     async with client.worker(topic, group="g", start="end") as worker:  # a group that exists goes on
-        assert [message.value for message in await worker.poll(timeout=WAIT_S)] == [b"newer"]
+        assert [message.value for message in await worker.poll(timeout=WAIT_SECONDS)] == [b"newer"]
 
 
 @pytest.mark.parametrize("order", ["key", "strict"])
@@ -88,7 +88,7 @@ async def test_messages_with_the_same_key_are_handled_in_order_also_if_they_fail
 
     options = {"group": "g", "concurrency": 4, "order": order, "retries": [0.02], "stop": "end"}
     workers = [await client.worker(topic, **options) for _ in range(2)]
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(WAIT_SECONDS):
         while sum(map(len, done.values())) < 140:
             await asyncio.gather(*(worker.run(handle) for worker in workers))
             workers = [await client.worker(topic, **options) for _ in range(2)]
@@ -112,7 +112,7 @@ async def test_whoever_asks_gets_what_the_handler_returns_or_raises(client: Clie
         return b"%d" % (10 // int(message.value))
 
     async with client.worker(topic, group="g", stop="end") as worker:
-        await asyncio.wait_for(worker.run(handle), WAIT_S)
+        await asyncio.wait_for(worker.run(handle), WAIT_SECONDS)
     async with client.consumer(REPLIES, partitions=[1], stop="end") as consumer:
         found = {record.headers[REQUEST_ID]: record async for record in consumer}
     assert (found[b"0"].value, REQUEST_ERROR in found[b"0"].headers) == (b"5", False)
@@ -131,9 +131,9 @@ async def test_a_producer_gets_the_answer_of_a_handler(client: Client, topic: st
 
     async with client.worker(topic, group="g") as worker, client.producer() as producer:
         running = asyncio.create_task(worker.run(divide))
-        assert await producer.request(topic, b"2", timeout=WAIT_S) == b"5"
+        assert await producer.request(topic, b"2", timeout=WAIT_SECONDS) == b"5"
         with pytest.raises(RequestFailed, match="ZeroDivisionError"):
-            await producer.request(topic, b"0", timeout=WAIT_S)
+            await producer.request(topic, b"0", timeout=WAIT_SECONDS)
         await worker.close()
         await running
 
@@ -151,7 +151,7 @@ async def test_urgent_messages_overtake_a_backlog_and_late_ones_expire(client: C
         running = asyncio.create_task(worker.run(handle))
         for value in (b"urgent", b"more urgent"):
             await producer.send(topic, value, priority="critical")
-            async with asyncio.timeout(WAIT_S):
+            async with asyncio.timeout(WAIT_SECONDS):
                 while value not in seen:
                     await asyncio.sleep(0.01)
         assert len(seen) < 900
@@ -174,7 +174,7 @@ async def redrive(client: Client, letter: Record, group: str) -> None:
         partition=letter.partition,
         reopen=[pb.OffsetRange(start=letter.offset, end=letter.offset + 1)],
     )
-    answer = await connection.link(leader.id).call(QUEUES, "Change", request, WAIT_S)
+    answer = await connection.link(leader.id).call(QUEUES, "Change", request, WAIT_SECONDS)
     assert answer.reopened == 1
 
 
@@ -189,7 +189,7 @@ async def test_dead_letters_are_tried_again_by_the_workers_of_their_group(client
 
     async with client.worker(topic, group="g", retries=[]) as worker:
         running = asyncio.create_task(worker.run(handle))
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(WAIT_SECONDS):
             while f"{topic}.dlq" not in client.connection.view.topics:
                 await asyncio.sleep(0.01)
             async with client.consumer(f"{topic}.dlq") as letters:
@@ -207,22 +207,22 @@ async def test_dead_letters_are_tried_again_by_the_workers_of_their_group(client
 async def test_a_poll_that_is_cancelled_takes_no_messages_along(client: Client, topic: str):
     await send(client, topic, b"1", b"2", partition=0)
     async with client.worker(topic, group="g", concurrency=2) as worker:
-        (first,) = await worker.poll(1, timeout=WAIT_S)
+        (first,) = await worker.poll(1, timeout=WAIT_SECONDS)
         while not worker._taking._desk.ready:
             await asyncio.sleep(0.01)
         async with asyncio.TaskGroup() as tasks:
             polling = tasks.create_task(worker.poll(1))
             await asyncio.sleep(0)
             polling.cancel()
-        (second,) = await worker.poll(1, timeout=WAIT_S)
+        (second,) = await worker.poll(1, timeout=WAIT_SECONDS)
         assert {first.value, second.value} == {b"1", b"2"}
 
 
 async def test_messages_without_a_key_need_no_order(client: Client, topic: str):
     await send(client, topic, b"1", b"2", partition=0)
     async with client.worker(topic, group="g", concurrency=2, order="key", keyless_order=False) as worker:
-        (first,) = await worker.poll(1, timeout=WAIT_S)
-        (second,) = await worker.poll(1, timeout=WAIT_S)  # though the first one is not settled
+        (first,) = await worker.poll(1, timeout=WAIT_SECONDS)
+        (second,) = await worker.poll(1, timeout=WAIT_SECONDS)  # though the first one is not settled
         assert {first.value, second.value} == {b"1", b"2"}
 
 
@@ -232,8 +232,10 @@ async def test_a_worker_can_take_the_dead_letters_of_all_groups(client: Client, 
         client.worker(topic, group="g") as worker,
         client.worker(topic, group="undertaker", dead_letters=True) as other,
     ):
-        (message,) = await worker.poll(1, timeout=WAIT_S)
+        (message,) = await worker.poll(1, timeout=WAIT_SECONDS)
         await message.reject("no address")
-        (letter,) = await other.poll(1, timeout=WAIT_S)  # the topic for it was not there when this began
+        (letter,) = await other.poll(
+            1, timeout=WAIT_SECONDS
+        )  # the topic for it was not there when this began
         assert (letter.value, letter.headers["millpond-dead-reason"]) == (b"bad", b"no address")
         await letter.ack()

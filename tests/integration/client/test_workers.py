@@ -17,7 +17,7 @@ from millpond.errors import InvalidConfig, InvalidGroupName, UnknownTopic
 from millpond.testing import LocalCluster
 from tests.awake import awake
 
-WAIT_S = 60
+WAIT_SECONDS = 60
 
 
 @pytest.fixture
@@ -35,7 +35,7 @@ async def filled(client: Client, messages: int, partitions: int = 3) -> str:
 
 
 async def until(condition) -> None:
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(WAIT_SECONDS):
         while not condition():
             await asyncio.sleep(0.01)
 
@@ -84,25 +84,25 @@ async def test_messages_in_ones_own_hands(client: Client):
             break
         await message.ack()  # it is done already, and that is durable now
     async with client.worker(topic, group="g", retries=[0.0]) as worker:
-        (message,) = await worker.poll(max_messages=1, timeout=WAIT_S)
+        (message,) = await worker.poll(max_messages=1, timeout=WAIT_SECONDS)
         assert message.value == b"1"
         await message.release()
-        (again,) = await worker.poll(max_messages=1, timeout=WAIT_S)
+        (again,) = await worker.poll(max_messages=1, timeout=WAIT_SECONDS)
         assert (again.value, again.attempt) == (b"1", 1)
         await again.nack(reason="no")
-        (again,) = await worker.poll(max_messages=1, timeout=WAIT_S)
+        (again,) = await worker.poll(max_messages=1, timeout=WAIT_SECONDS)
         assert (again.value, again.attempt) == (b"1", 2)
 
 
 async def test_what_a_closed_worker_had_not_begun_comes_to_another_one_at_once(client: Client):
     topic = await filled(client, 10, partitions=1)
     async with client.worker(topic, group="g", concurrency=10) as worker:
-        first = await worker.poll(max_messages=1, timeout=WAIT_S)
+        first = await worker.poll(max_messages=1, timeout=WAIT_SECONDS)
         await first[0].ack()
     async with client.worker(topic, group="g", concurrency=10) as worker:
         found = []
         while len(found) < 9:
-            found += await worker.poll(timeout=WAIT_S)
+            found += await worker.poll(timeout=WAIT_SECONDS)
         assert {message.attempt for message in found} == {1}
         assert sorted(message.offset for message in found) == list(range(1, 10))
         for message in found:
@@ -114,7 +114,7 @@ async def test_a_value_that_cannot_be_read_is_a_failure_of_the_message(client: C
     async with client.worker(topic, group="g", value_deserializer=lambda data: 1 // int(data)) as worker:
         found = {}  # by offset, for one that has failed comes again
         while len(found) < 2:
-            found.update({message.offset: message for message in await worker.poll(timeout=WAIT_S)})
+            found.update({message.offset: message for message in await worker.poll(timeout=WAIT_SECONDS)})
         unread, read = found[0], found[1]
         assert "ZeroDivisionError" in str(unread.error)
         assert (read.value, read.error) == (1, None)
@@ -155,7 +155,7 @@ async def test_a_handler_in_a_thread_can_settle_its_message_itself(client: Clien
 
     def handle(message) -> None:
         seen.append(message.value)
-        message.ack().result(timeout=WAIT_S)
+        message.ack().result(timeout=WAIT_SECONDS)
         raise ValueError("after the fact")
 
     async with client.worker(topic, group="g", concurrency=2) as worker:
@@ -186,7 +186,7 @@ def test_workers_without_asyncio(millpond_cluster: LocalCluster, millpond_topic:
             while not handled:
                 time.sleep(0.01)
             worker.close()
-            running.join(WAIT_S)
+            running.join(WAIT_SECONDS)
         assert sorted(found) == [b"%d" % number for number in range(10)]
         assert [message.value for message in handled] == [b"last"]
 
@@ -194,15 +194,15 @@ def test_workers_without_asyncio(millpond_cluster: LocalCluster, millpond_topic:
 def _polled(worker, count):
     found = []
     while len(found) < count:
-        found += worker.poll(timeout=WAIT_S)
+        found += worker.poll(timeout=WAIT_SECONDS)
     for message in found:
-        message.ack().result(WAIT_S)
+        message.ack().result(WAIT_SECONDS)
     return found
 
 
 async def test_leaving_a_worker_does_not_wait_for_what_it_never_began(client: Client):
     topic = await filled(client, 2000, partitions=1)
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(WAIT_SECONDS):
         async with client.worker(topic, group="g", concurrency=5) as worker:
             seen = 0
             async for message in worker:
@@ -282,7 +282,7 @@ with millpond.sync.connect({millpond_cluster.bootstrap!r}) as client:
     async with client.worker(topic, group="g", concurrency=5, retries=[0.01] * 3) as worker:
         attempts = []
         while len(attempts) < 5:
-            for message in await worker.poll(timeout=WAIT_S):
+            for message in await worker.poll(timeout=WAIT_SECONDS):
                 attempts.append(message.attempt)
                 message.ack()
         assert attempts == [2] * 5

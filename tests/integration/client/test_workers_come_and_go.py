@@ -10,7 +10,7 @@ import pytest
 
 from millpond.testing import LocalCluster
 
-WAIT_S = 60
+WAIT_SECONDS = 60
 MESSAGES = 150
 
 
@@ -46,7 +46,7 @@ async def test_nothing_stands_still(millpond_cluster: LocalCluster, millpond_top
         async with client.producer() as producer:
             keys = [b"%d" % (number % 7) for number in range(MESSAGES)]
             await producer.send_many(millpond_topic, [b""] * MESSAGES, keys=keys)
-        async with asyncio.timeout(WAIT_S), asyncio.TaskGroup() as tasks:
+        async with asyncio.timeout(WAIT_SECONDS), asyncio.TaskGroup() as tasks:
             for _ in range(2):
                 tasks.create_task(work())
     if order != "none":

@@ -13,7 +13,7 @@ from millpond.client import Client
 from millpond.errors import InvalidRequest
 from millpond.testing import LocalCluster
 
-HEALED_S = 40.0
+HEALED_SECONDS = 40.0
 """From whatever was done to the cluster until every replica is in sync again, on a busy machine."""
 
 
@@ -65,7 +65,7 @@ async def topic(client: Client) -> AsyncIterator[str]:
 
 async def healed(client: Client, *, elect: bool = True) -> None:
     """Every broker runs and every replica is in sync; with `elect`, preferred leaders lead."""
-    async with asyncio.timeout(HEALED_S):
+    async with asyncio.timeout(HEALED_SECONDS):
         while True:
             brokers = await client.admin.brokers()
             topics = await client.admin.list_topics()
@@ -81,7 +81,7 @@ async def healed(client: Client, *, elect: bool = True) -> None:
 
 async def controller_of(client: Client) -> int:
     """Its broker id."""
-    async with asyncio.timeout(HEALED_S):
+    async with asyncio.timeout(HEALED_SECONDS):
         while True:
             for broker in await client.admin.brokers():
                 if broker.controller and broker.state == "running":
@@ -91,7 +91,7 @@ async def controller_of(client: Client) -> int:
 
 async def led_by(client: Client, topic: str, broker: int) -> int:
     """A partition that the broker leads. If it has just been taken for lost, it gets its own back first."""
-    async with asyncio.timeout(HEALED_S):
+    async with asyncio.timeout(HEALED_SECONDS):
         while True:
             for partition in (await client.admin.describe_topic(topic)).partitions:
                 if partition.leader == broker:

@@ -20,7 +20,7 @@ import millpond
 from millpond.client import Client
 from millpond.errors import MillpondError, Outcome
 
-PAUSE_S = 0.01
+PAUSE_SECONDS = 0.01
 """Between two records of a partition, twice as long as one takes: some are under way at any moment. Each
 costs three brokers some milliseconds of cores that others need, too.
 """
@@ -52,7 +52,7 @@ class Load:
         *,
         delivery_timeout: float = 60.0,
         value_bytes: int = 0,
-        pause_s: float = PAUSE_S,
+        pause_s: float = PAUSE_SECONDS,
     ) -> None:
         """`value_bytes`: shorter values are filled up with spaces. `pause_s`: between two records."""
         self.pause_s = pause_s

@@ -16,7 +16,7 @@ from tests.awake import awake
 from tests.integration.cluster.conftest import healed, led_by
 from tests.integration.cluster.load import Load, Reading
 
-DOWN_S = 12.0
+DOWN_SECONDS = 12.0
 """The whole cluster: longer than any pause between a client's attempts, and than a call may take."""
 
 
@@ -85,23 +85,23 @@ async def test_records_sent_while_the_cluster_is_down_arrive_once_and_in_order(
     wait for less says what is the matter, and goes on all the same.
     """
     load = Load(topic, range(3), delivery_timeout=120.0)
-    async with three.client(timeout=DOWN_S / 2) as other:
-        reading, impatient = Reading(other, topic), Reading(other, topic, trouble_timeout=DOWN_S / 4)
+    async with three.client(timeout=DOWN_SECONDS / 2) as other:
+        reading, impatient = Reading(other, topic), Reading(other, topic, trouble_timeout=DOWN_SECONDS / 4)
         async with reading, impatient, load.running(client):
             await load.progress()
             for broker in range(3):
                 three.kill(broker)
-            await asyncio.sleep(DOWN_S)  # it is the length that is tested
+            await asyncio.sleep(DOWN_SECONDS)  # it is the length that is tested
             told = list(impatient.troubles)
             await three.aio.restart(0, 1, 2)
             back_after = await load.progress()
             await healed(client)
         await reading.reaches(load)
         await impatient.reaches(load)
-    assert back_after < 2 * DOWN_S, "nobody has fallen asleep over it"
+    assert back_after < 2 * DOWN_SECONDS, "nobody has fallen asleep over it"
     assert not load.failures, "within delivery_timeout none fails"
-    assert load.longest_wait > DOWN_S
+    assert load.longest_wait > DOWN_SECONDS
     assert told, "it was told while nobody was there"
-    assert len(told) < 2 * DOWN_S / (DOWN_S / 4), "not for each partition, and not at each look"
+    assert len(told) < 2 * DOWN_SECONDS / (DOWN_SECONDS / 4), "not for each partition, and not at each look"
     assert f"the leader of {topic}-" in str(told[0])
     await load.audit(three.bootstrap)

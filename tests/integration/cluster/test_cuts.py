@@ -23,17 +23,17 @@ from tests.integration.cluster.load import Load, Reading
 from tests.integration.cluster.network import Bytes, NetworkedCluster, Pair, between, ways
 from tests.integration.cluster.raw import RawProducer
 
-SESSION_S = 3.0
+SESSION_SECONDS = 3.0
 """Of silence, after which a broker is fenced; its lease is over by then (rule 39)."""
-LAG_S = 10.0
+LAG_SECONDS = 10.0
 """A follower that lacks a record for longer is out of sync (rule 9)."""
-ELECTION_S = 3.0
+ELECTION_SECONDS = 3.0
 """For the voters to agree on a controller, and for it to elect; on a machine that does other things, too."""
-LATE_S = 1.5
+LATE_SECONDS = 1.5
 """That an acknowledgement may have been on its way, to a client that the machine kept waiting."""
-STALL_S = 0.5
+STALL_SECONDS = 0.5
 """Of the machine: after more of it a broker may have lost its session, and not by the cut."""
-WHOLE_S = 30.0
+WHOLE_SECONDS = 30.0
 """From the end of a cut to full ISRs: reconnecting, registering nobody, catching up on seconds of records."""
 
 Direction = Literal["both", "deaf", "mute"]
@@ -131,11 +131,11 @@ async def agreed(three: NetworkedCluster, topic: str, brokers: set[int], not_led
 
     async def told_by(broker: int) -> tuple[tuple[int | None, int], ...]:
         address = three.bootstrap.split(",")[broker - 1]
-        async with millpond.connect(address, timeout=WHOLE_S) as client:
+        async with millpond.connect(address, timeout=WHOLE_SECONDS) as client:
             seen = await client.admin.describe_topic(topic)
             return tuple((each.leader, each.leader_epoch) for each in seen.partitions)
 
-    async with asyncio.timeout(WHOLE_S):
+    async with asyncio.timeout(WHOLE_SECONDS):
         while True:
             told = {await told_by(broker) for broker in brokers}
             if len(told) == 1 and all(leader not in (None, not_led_by) for leader, _ in told.pop()):
@@ -156,12 +156,14 @@ async def test_a_follower_that_is_cut_off_is_done_without_and_comes_back(
         follower = 1 + await controller_of(client) % 3
         await client.admin.drain(follower)
         with three.network.without(cut_off(follower, "both"), late):
-            assert await load.progress(timeout=2 * (SESSION_S + ELECTION_S)) > 1.0, "it has its session"
+            assert await load.progress(timeout=2 * (SESSION_SECONDS + ELECTION_SECONDS)) > 1.0, (
+                "it has its session"
+            )
             await load.progress()
             await agreed(three, topic, {1, 2, 3} - {follower}, follower)
         began = time.monotonic()
         await healed(client)
-        assert time.monotonic() - began < WHOLE_S
+        assert time.monotonic() - began < WHOLE_SECONDS
         await load.progress()
     assert not load.failures
     await reading.reaches(load)
@@ -194,22 +196,24 @@ async def test_a_leader_that_is_cut_off_stops_acknowledging_and_another_goes_on(
                 is_leader_cut = everywhere.broker == alone.broker == leader
                 with three.network.without(cut_off(leader, direction)):
                     cut_at = time.monotonic()
-                    await load.progress(partition, timeout=2 * (2 * SESSION_S + ELECTION_S))
-                    await asyncio.sleep(max(0.0, cut_at + SESSION_S + 2 * LATE_S - time.monotonic()))
+                    await load.progress(partition, timeout=2 * (2 * SESSION_SECONDS + ELECTION_SECONDS))
+                    await asyncio.sleep(
+                        max(0.0, cut_at + SESSION_SECONDS + 2 * LATE_SECONDS - time.monotonic())
+                    )
                     await load.progress()
                     await agreed(three, topic, {1, 2, 3} - {leader}, leader)
                     healed_at = time.monotonic()
                 await load.progress()
             await healed(client)
-            assert time.monotonic() - healed_at < WHOLE_S
+            assert time.monotonic() - healed_at < WHOLE_SECONDS
             await load.progress()
         assert not load.failures
-        assert not (is_leader_cut and everywhere.acked_between(cut_at + LATE_S, healed_at))
+        assert not (is_leader_cut and everywhere.acked_between(cut_at + LATE_SECONDS, healed_at))
         kept = await values_of(client, topic, partition)
         assert all(
             kept.get(offset) == b"%d/%d" % (partition, number) for _, offset, number in everywhere.acked
         )
-        assert not (is_leader_cut and alone.acked_between(cut_at + SESSION_S + LATE_S, healed_at))
+        assert not (is_leader_cut and alone.acked_between(cut_at + SESSION_SECONDS + LATE_SECONDS, healed_at))
         assert all(isinstance(error, NotLeader | NotEnoughReplicas) for _, error in alone.refused)
         await reading.reaches(load)
         await astray_reading.reaches(load)
@@ -236,16 +240,16 @@ async def test_a_leader_and_one_follower_that_do_not_hear_each_other_go_on_witho
         cut_at, stalls = time.monotonic(), Stalls()
         with three.network.without(between([leader], [follower])):
             partition = await led_by(client, topic, leader)
-            await load.progress(partition, timeout=2 * (LAG_S + SESSION_S + ELECTION_S))
-            if controls == "third" and stalls.seconds < STALL_S:
-                assert time.monotonic() - cut_at > LAG_S - SESSION_S
-            async with asyncio.timeout(WHOLE_S):
+            await load.progress(partition, timeout=2 * (LAG_SECONDS + SESSION_SECONDS + ELECTION_SECONDS))
+            if controls == "third" and stalls.seconds < STALL_SECONDS:
+                assert time.monotonic() - cut_at > LAG_SECONDS - SESSION_SECONDS
+            async with asyncio.timeout(WHOLE_SECONDS):
                 while ("fenced" in await states(client)) == (controls == "third"):
                     await asyncio.sleep(0.1)
-            await load.progress(timeout=2 * (LAG_S + SESSION_S + ELECTION_S))
+            await load.progress(timeout=2 * (LAG_SECONDS + SESSION_SECONDS + ELECTION_SECONDS))
         began = time.monotonic()
         await healed(client)
-        assert time.monotonic() - began < WHOLE_S
+        assert time.monotonic() - began < WHOLE_SECONDS
         await load.progress()
     assert not load.failures
     await reading.reaches(load)
@@ -261,7 +265,7 @@ async def test_the_status_comes_from_a_broker_in_touch_with_the_controller(
     only = three.bootstrap.split(",")[cut - 1]
     async with millpond.connect(only, timeout=10.0) as by_the_cut_off:
         with three.network.without(cut_off(cut, "both")):
-            async with asyncio.timeout(WHOLE_S):
+            async with asyncio.timeout(WHOLE_SECONDS):
                 while True:
                     status = await by_the_cut_off.admin.status()
                     fenced = {broker.id for broker in status.brokers if broker.state == "fenced"}

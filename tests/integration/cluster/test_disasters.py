@@ -13,7 +13,7 @@ import pytest
 
 from millpond.errors import InternalError
 from millpond.testing import LocalCluster
-from tests.integration.cluster.conftest import HEALED_S, controller_of, healed
+from tests.integration.cluster.conftest import HEALED_SECONDS, controller_of, healed
 
 RUNBOOK = Path(__file__).parents[3] / "docs" / "operations.md"
 VALUES = sorted(b"%d" % number for number in range(300))
@@ -61,7 +61,7 @@ async def values(client, topic="orders"):
 
 
 async def logged(cluster, broker, text):
-    async with asyncio.timeout(HEALED_S):
+    async with asyncio.timeout(HEALED_SECONDS):
         while text not in cluster.logs(broker - 1):
             await asyncio.sleep(0.1)
 
@@ -98,7 +98,7 @@ async def test_an_empty_disk_does_not_replace_the_only_copy_unless_the_operator_
 
         cluster.kill(1)
         wipe(cluster, 2)
-        async with asyncio.timeout(HEALED_S):
+        async with asyncio.timeout(HEALED_SECONDS):
             while (await client.admin.brokers())[1].state != "fenced":
                 await asyncio.sleep(0.1)
         await client.admin.forget_broker(2, lose_records=True)

@@ -26,13 +26,13 @@ VALUE_BYTES = 2_000
 SEGMENT_BYTES = 1 << 16
 COLD = 200
 """Records by which a partition has several segments that are sealed, and read by nobody any more."""
-FAST_S = 0.004
+FAST_SECONDS = 0.004
 """Between two records of a partition, until there are so many."""
-PAUSE_S = 0.05
+PAUSE_SECONDS = 0.05
 """From then on: more would fill these disks while a slow machine heals."""
-LAG_S = 10.0
+LAG_SECONDS = 10.0
 """A follower that lacks a record for longer is out of sync (rule 9)."""
-AGAIN_S = 10.0
+AGAIN_SECONDS = 10.0
 """From what is wrong with a disk to its partitions being led, by whomever."""
 
 
@@ -80,11 +80,11 @@ def needs_a_small_disk(three: FaultyCluster) -> None:
 
 async def cold(load: Load) -> None:
     """Until every partition has sealed segments, which takes many records. Then it goes on with fewer."""
-    load.pause_s = FAST_S
+    load.pause_s = FAST_SECONDS
     async with asyncio.timeout(60.0):
         while any(len(acks) < COLD for acks in load.acked.values()):
             await load.progress()
-    load.pause_s = PAUSE_S
+    load.pause_s = PAUSE_SECONDS
 
 
 @pytest.mark.parametrize("controls", [False, True], ids=["leader", "leader-and-controller"])
@@ -93,7 +93,7 @@ async def test_a_leader_without_room_refuses_a_write_and_hands_over(
 ) -> None:
     """Rule 40: retriable, and nothing of it is written. Then all partitions go on without it."""
     needs_a_small_disk(three)
-    load = Load(topic, range(3), value_bytes=VALUE_BYTES, pause_s=PAUSE_S)
+    load = Load(topic, range(3), value_bytes=VALUE_BYTES, pause_s=PAUSE_SECONDS)
     async with Reading(client, topic) as reading, load.running(client):
         await load.progress()
         controller = await controller_of(client)
@@ -109,11 +109,11 @@ async def test_a_leader_without_room_refuses_a_write_and_hands_over(
                 assert isinstance(answer, StorageFull), str(answer)
                 assert answer.outcome is Outcome.NOT_WRITTEN
                 assert f"on broker {leader}" in str(answer)
-            await load.progress(timeout=LAG_S + AGAIN_S)
+            await load.progress(timeout=LAG_SECONDS + AGAIN_SECONDS)
             assert (await client.admin.describe_topic(topic)).partitions
         finally:
             ballast.unlink()
-        await load.progress(timeout=LAG_S + AGAIN_S)
+        await load.progress(timeout=LAG_SECONDS + AGAIN_SECONDS)
         await healed(client)
         await load.progress()
     assert not load.failures
@@ -126,14 +126,14 @@ async def test_a_follower_without_room_is_done_without_until_there_is_some(
 ) -> None:
     """It leaves the ISRs for its lag (rule 9), and comes back by itself."""
     needs_a_small_disk(three)
-    load = Load(topic, range(3), value_bytes=VALUE_BYTES, pause_s=PAUSE_S)
+    load = Load(topic, range(3), value_bytes=VALUE_BYTES, pause_s=PAUSE_SECONDS)
     async with Reading(client, topic) as reading, load.running(client):
         await load.progress()
         follower = 1 + await controller_of(client) % 3
         await client.admin.drain(follower)
         ballast = fill(data_of(three, follower))
         try:
-            await load.progress(timeout=LAG_S + AGAIN_S)
+            await load.progress(timeout=LAG_SECONDS + AGAIN_SECONDS)
             await load.progress()
         finally:
             ballast.unlink()
@@ -152,7 +152,7 @@ async def test_a_flipped_bit_is_mended_from_the_others(
     """Rule 15, in a segment that nobody writes to any more: the replica gives up its seat once somebody reads
     there, and gets everything from the others. A reader from the beginning sees all of it, at most later.
     """
-    load = Load(topic, range(3), value_bytes=VALUE_BYTES, pause_s=PAUSE_S)
+    load = Load(topic, range(3), value_bytes=VALUE_BYTES, pause_s=PAUSE_SECONDS)
     async with load.running(client):
         await cold(load)
         victim = 1 + await controller_of(client) % 3
@@ -173,8 +173,8 @@ async def test_a_flipped_bit_is_mended_from_the_others(
             await client.admin.reassign(topic, {partition: _first(victim)}, wait=True)
         await client.admin.elect_leaders()
         async with Reading(client, topic) as reading:
-            await reading.reaches(load, timeout=AGAIN_S)
-        await load.progress(timeout=AGAIN_S)
+            await reading.reaches(load, timeout=AGAIN_SECONDS)
+        await load.progress(timeout=AGAIN_SECONDS)
         await healed(client)
         assert not is_flipped(damaged, position, before)
         await load.progress()
@@ -188,7 +188,7 @@ async def test_a_replica_that_catches_up_is_sent_nothing_that_is_damaged(
     """The leader finds the flipped bit when it reads for a replica that starts from nothing, and gives its
     place to one that has what it has not (rule 15).
     """
-    load = Load(topic, range(3), value_bytes=VALUE_BYTES, pause_s=PAUSE_S)
+    load = Load(topic, range(3), value_bytes=VALUE_BYTES, pause_s=PAUSE_SECONDS)
     async with load.running(client):
         await cold(load)
         leader = 1 + await controller_of(client) % 3
@@ -200,7 +200,7 @@ async def test_a_replica_that_catches_up_is_sent_nothing_that_is_damaged(
         before = damaged.read_bytes()
         position = flip_a_bit(damaged)
         await client.admin.reassign(topic, {partition: [leader, *others]}, wait=True)
-        await load.progress(timeout=AGAIN_S)
+        await load.progress(timeout=AGAIN_SECONDS)
         await healed(client)
         assert not is_flipped(damaged, position, before)
         await load.progress()
@@ -213,15 +213,15 @@ async def test_a_disk_that_fails_to_sync_is_led_elsewhere_and_followed_again(
     three: FaultyCluster, client: Client, topic: str, *, leads: bool
 ) -> None:
     """Rule 40: what was not confirmed counts as lost there, however the next sync turns out."""
-    load = Load(topic, range(3), value_bytes=VALUE_BYTES, pause_s=PAUSE_S)
+    load = Load(topic, range(3), value_bytes=VALUE_BYTES, pause_s=PAUSE_SECONDS)
     async with Reading(client, topic) as reading, load.running(client):
         await load.progress()
         victim = 1 + await controller_of(client) % 3
         if not leads:
             await client.admin.drain(victim)
         with three.failing(victim, "sync"):
-            await load.progress(timeout=LAG_S + AGAIN_S)
-            await load.progress(timeout=LAG_S + AGAIN_S)
+            await load.progress(timeout=LAG_SECONDS + AGAIN_SECONDS)
+            await load.progress(timeout=LAG_SECONDS + AGAIN_SECONDS)
             assert "log_failed" in [event["event"] for event in three.events(victim)]
         await healed(client)
         await load.progress()
@@ -235,19 +235,19 @@ async def test_a_voter_whose_journal_fails_to_sync_ends_and_starts_again(
     three: FaultyCluster, client: Client, topic: str, *, controls: bool
 ) -> None:
     """Rule 40: a process that goes on would count what may be lost."""
-    load = Load(topic, range(3), value_bytes=VALUE_BYTES, pause_s=PAUSE_S)
+    load = Load(topic, range(3), value_bytes=VALUE_BYTES, pause_s=PAUSE_SECONDS)
     async with Reading(client, topic) as reading, load.running(client):
         await load.progress()
         controller = await controller_of(client)
         victim = controller if controls else 1 + controller % 3
         with three.failing(victim, "sync", "/metadata/"):
             await client.admin.alter_topic(topic, config={"retention_ms": 10**9})  # an entry for the journal
-            async with asyncio.timeout(AGAIN_S):
+            async with asyncio.timeout(AGAIN_SECONDS):
                 while three._broker(victim - 1).pid is not None:
                     await asyncio.sleep(0.05)
             with pytest.raises(InternalError, match="status 1"):
                 await three.aio.stop(victim - 1)
-            await load.progress(timeout=AGAIN_S)
+            await load.progress(timeout=AGAIN_SECONDS)
         await three.aio.restart(victim - 1)
         await healed(client)
         await load.progress()

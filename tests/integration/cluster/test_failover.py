@@ -14,9 +14,9 @@ from tests.integration.cluster.conftest import controller_of, healed, leadership
 from tests.integration.cluster.load import IN_FLIGHT_MAX, Load, Reading
 from tests.integration.cluster.raw import RawProducer
 
-STALL_S = 0.5
+STALL_SECONDS = 0.5
 """Of the machine: the last attempt may have got its answer after its time."""
-FAIL_OVER_S = 20.0
+FAIL_OVER_SECONDS = 20.0
 """Most that a test waits for the next acknowledgement after a kill; `make failover` measures it."""
 
 
@@ -32,7 +32,7 @@ async def test_after_any_kill_the_next_leader_continues_from_the_acknowledged_re
         for victim in (leader, controller):
             partition = await led_by(client, topic, victim)
             three.kill(victim - 1)
-            await load.progress(partition, timeout=FAIL_OVER_S)
+            await load.progress(partition, timeout=FAIL_OVER_SECONDS)
             await load.progress()
             await three.aio.restart(victim - 1)
             await healed(client)
@@ -40,8 +40,8 @@ async def test_after_any_kill_the_next_leader_continues_from_the_acknowledged_re
         await client.admin.drain(follower)
         led, stalls = await leaderships(client, topic), Stalls()
         three.kill(follower - 1)
-        await load.progress(timeout=FAIL_OVER_S)
-        if stalls.seconds < STALL_S:
+        await load.progress(timeout=FAIL_OVER_SECONDS)
+        if stalls.seconds < STALL_SECONDS:
             assert await leaderships(client, topic) == led, "nobody had to be elected"
         await three.aio.restart(follower - 1)
         await healed(client)
@@ -72,7 +72,7 @@ async def test_a_broker_without_a_majority_refuses_records_until_the_others_retu
                 await producer.send(topic, b"%d/-3" % partition, partition=partition)
             if refused.value.outcome is Outcome.NOT_WRITTEN:
                 break
-        if stalls.seconds < STALL_S:
+        if stalls.seconds < STALL_SECONDS:
             assert isinstance(refused.value.__cause__, NotEnoughReplicas | NotLeader)
             assert refused.value.outcome is Outcome.NOT_WRITTEN, "its lease is over"
         assert load.acknowledged - acknowledged <= 3 * IN_FLIGHT_MAX, "but for what was on its way"

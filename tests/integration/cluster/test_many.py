@@ -16,9 +16,9 @@ from millpond.testing import LocalCluster
 from tests.bench.many import Many, Times, lose_one
 
 PARTITIONS = 150
-LED_S = 20.0
+LED_SECONDS = 20.0
 """From SIGKILL to leaders everywhere: one entry of the metadata for all of them."""
-WHOLE_S = 30.0
+WHOLE_SECONDS = 30.0
 
 
 @pytest_asyncio.fixture
@@ -41,4 +41,4 @@ async def test_many_partitions_are_led_again_after_one_broker_was_lost(
         await lose_one(three, client, many, times, controls=True)
     assert await many.missing() == 0
     for what, seconds in times.took.items():
-        assert seconds < (LED_S if "lost" in what else WHOLE_S), times.took
+        assert seconds < (LED_SECONDS if "lost" in what else WHOLE_SECONDS), times.took

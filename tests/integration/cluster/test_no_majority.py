@@ -18,9 +18,9 @@ from millpond.client import Client
 from millpond.errors import BrokerNotReady, MillpondError
 from millpond.testing import LocalCluster
 from millpond_broker.cluster.readiness import UNREADY_SECONDS
-from tests.integration.cluster.conftest import HEALED_S, controller_of, healed, led_by
+from tests.integration.cluster.conftest import HEALED_SECONDS, controller_of, healed, led_by
 
-SEEN_S = 15.0
+SEEN_SECONDS = 15.0
 """For a session to end and be missed, on a busy machine."""
 
 
@@ -79,7 +79,7 @@ async def test_a_broker_without_a_majority_reports_the_age_of_its_metadata_and_i
         await when(
             by_the_one.admin.status,
             lambda status: status.current and not harmful(status) and not status.silent,
-            HEALED_S,
+            HEALED_SECONDS,
         )
         assert await serving(address)
         for broker in others:
@@ -88,16 +88,16 @@ async def test_a_broker_without_a_majority_reports_the_age_of_its_metadata_and_i
         assert harmful(at_once), "before anybody's session is over"
         dead = {broker + 1 for broker in others}
         assert at_once.silent.keys() == dead
-        found = await when(by_the_one.admin.status, lambda status: not status.current, SEEN_S)
+        found = await when(by_the_one.admin.status, lambda status: not status.current, SEEN_SECONDS)
         assert found.told_by == left + 1
         assert found.silent == dict.fromkeys(sorted(dead), "connection refused")
         assert not any(broker.controller for broker in found.brokers)
         assert {broker.id for broker in found.brokers if broker.state == "unreachable"} == dead
         assert harmful(found)[:2] == ["out_of_touch", "not_running"]
-        async with asyncio.timeout(SEEN_S):
+        async with asyncio.timeout(SEEN_SECONDS):
             while (ready := await asyncio.to_thread(get, three, left, "/readyz"))[0] != 503:
                 await asyncio.sleep(0.1)
-        async with asyncio.timeout(SEEN_S):
+        async with asyncio.timeout(SEEN_SECONDS):
             while await serving(address):
                 await asyncio.sleep(0.1)
         with pytest.raises(MillpondError):  # also where there would be nothing to do: who knows, without one?
@@ -114,9 +114,9 @@ async def test_a_broker_without_a_majority_reports_the_age_of_its_metadata_and_i
         assert float(seconds) > 3.0
         await three.aio.restart(*others)
         await three.aio.wait_ready()
-        await when(by_the_one.admin.status, lambda status: not harmful(status), HEALED_S)
+        await when(by_the_one.admin.status, lambda status: not harmful(status), HEALED_SECONDS)
         assert '"event": "not_ready"' in three.logs(left)
-        async with asyncio.timeout(SEEN_S):
+        async with asyncio.timeout(SEEN_SECONDS):
             while three.logs(left).count('"event": "ready_again"') != three.logs(left).count(
                 '"event": "not_ready"'
             ):
@@ -141,7 +141,7 @@ async def test_a_broker_that_is_down_or_hangs_does_not_make_others_unready(
             assert status == 200 or (unheard and int(unheard[1]) >= UNREADY_SECONDS), text
         return [status for status, _ in answers]
 
-    async with asyncio.timeout(HEALED_S):
+    async with asyncio.timeout(HEALED_SECONDS):
         while True:
             await look()
             found = await client.admin.status()
@@ -153,4 +153,4 @@ async def test_a_broker_that_is_down_or_hangs_does_not_make_others_unready(
             await asyncio.sleep(0.1)
     three.resume(controller)
     await three.aio.wait_ready()
-    await when(client.admin.status, lambda status: not harmful(status), HEALED_S)
+    await when(client.admin.status, lambda status: not harmful(status), HEALED_SECONDS)

@@ -10,7 +10,7 @@ from millpond.producer import Producer
 from millpond.testing import LocalCluster
 
 MESSAGES = 1500
-WAIT_S = 90
+WAIT_SECONDS = 90
 
 
 async def test_no_death_of_a_broker_loses_or_repeats_a_scheduled_message(
@@ -30,7 +30,7 @@ async def test_no_death_of_a_broker_loses_or_repeats_a_scheduled_message(
         for number in range(worker, MESSAGES, 50):
             await producer.schedule(topic, b"%d" % number, delay=number % 6)
 
-    async with client.producer() as producer, asyncio.timeout(WAIT_S):
+    async with client.producer() as producer, asyncio.timeout(WAIT_SECONDS):
         reading = asyncio.create_task(read())
         writing = asyncio.gather(*(schedule(producer, worker) for worker in range(50)))
         for broker in range(2):

@@ -14,7 +14,7 @@ PARTITIONS = 24
 """Enough that a broker which is back takes a while until it is in sync in all of them."""
 STOP_TIMEOUT_MS = 60_000
 """What a broker may wait for, and would here if it waited for anybody."""
-STOPPED_S = 20.0
+STOPPED_SECONDS = 20.0
 """It takes less than 2 s; and more where several of these tests share two cores."""
 
 
@@ -31,12 +31,12 @@ async def test_brokers_stop_at_once_together_or_one_after_another_under_load() -
             began = awake()
             for broker in range(3):
                 await cluster.aio.stop(broker)
-            assert awake() - began < STOPPED_S
+            assert awake() - began < STOPPED_SECONDS
             await cluster.aio.restart(0, 1, 2)
             await load.progress()
             began = awake()
             await asyncio.gather(*[asyncio.to_thread(cluster.stop, broker) for broker in range(3)])
-            assert awake() - began < STOPPED_S
+            assert awake() - began < STOPPED_SECONDS
             await cluster.aio.restart(0, 1, 2)
             await load.progress()
         assert not [error for error in load.failures if isinstance(error, MillpondError)]

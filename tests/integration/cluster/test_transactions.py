@@ -26,7 +26,7 @@ from tests.integration.cluster.conftest import controller_of, healed, led_by
 PARTITIONS = range(3)
 PORTION = 300
 """Records that are copied between two kills, at least."""
-STANDSTILL_S = 60.0
+STANDSTILL_SECONDS = 60.0
 """For so long a copy may make no progress at all."""
 
 
@@ -160,7 +160,7 @@ class Copy:
                 before, moved_at = copied, awake()
             assert self._process is not None
             assert self._process.returncode is None, "the copier has ended by itself"
-            assert awake() - moved_at < STANDSTILL_S, f"the copy stands still at {copied} of {count}"
+            assert awake() - moved_at < STANDSTILL_SECONDS, f"the copy stands still at {copied} of {count}"
             await asyncio.sleep(0.05)
         return copied
 
@@ -186,7 +186,9 @@ async def test_a_copy_counts_everything_once_while_brokers_die(
             await three.aio.restart(victim)
             await healed(client, elect=False)
         await copy.reaches(copy.written)
-        async with asyncio.timeout(STANDSTILL_S):  # the group may hear of the last commit after the readers
+        async with asyncio.timeout(
+            STANDSTILL_SECONDS
+        ):  # the group may hear of the last commit after the readers
             while any(each.lag_records for each in (await client.admin.describe_group(name)).offsets):
                 await asyncio.sleep(0.05)
         kills = copy.kills

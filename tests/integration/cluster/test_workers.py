@@ -11,7 +11,7 @@ from millpond.client import Client
 from millpond.testing import LocalCluster
 
 MESSAGES = 1500
-WAIT_S = 90
+WAIT_SECONDS = 90
 
 
 @pytest.mark.parametrize("end", ["stop", "kill"])
@@ -30,7 +30,7 @@ async def test_no_message_in_work_is_repeated_while_brokers_come_and_go(
         await producer.send_many(topic, [b"%d" % number for number in range(MESSAGES)])
     workers = [await client.worker(topic, group="g", concurrency=2) for _ in range(2)]
     running = [asyncio.create_task(worker.run(handle)) for worker in workers]
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(WAIT_SECONDS):
         for broker in range(3):
             while len(done) < (broker + 1) * MESSAGES // 5:
                 await asyncio.sleep(0.01)

@@ -17,10 +17,10 @@ from millpond.errors import ClusterUnavailable
 from millpond.testing import LocalCluster
 from tests.awake import awake
 
-AT_ONCE_S = 10.0
+AT_ONCE_SECONDS = 10.0
 """A refusal takes milliseconds; a client that waits does so for its timeout."""
-TIMEOUT_S = 60.0
-REPLACED_S = 30.0
+TIMEOUT_SECONDS = 60.0
+REPLACED_SECONDS = 30.0
 """Brokers look at their files every two seconds."""
 
 
@@ -48,8 +48,8 @@ async def refusal(bootstrap: str, **options: object) -> str:
     """What a client is told that cannot connect, soon."""
     began = awake()
     with pytest.raises(ClusterUnavailable) as raised:
-        await millpond.connect(bootstrap, timeout=TIMEOUT_S, **options)
-    assert awake() - began < AT_ONCE_S
+        await millpond.connect(bootstrap, timeout=TIMEOUT_SECONDS, **options)
+    assert awake() - began < AT_ONCE_SECONDS
     return str(raised.value)
 
 
@@ -106,7 +106,7 @@ async def test_a_client_uses_its_new_certificate_when_it_connects_again(tmp_path
     }
     with LocalCluster(config=config) as cluster:
         files = {"ca": first.certificate, "certificate": own.certificate, "key": own.key}
-        async with cluster.client(**files, timeout=TIMEOUT_S) as client:
+        async with cluster.client(**files, timeout=TIMEOUT_SECONDS) as client:
             await client.admin.create_topic("orders", partitions=1)
             for old, path in ((trusted, second.certificate), (own.certificate, new.certificate)):
                 shutil.copy(path, old)
@@ -125,13 +125,13 @@ async def test_a_broker_uses_a_new_certificate_without_a_restart(tmp_path: Path)
         assert "its certificate has expired: renew it there" in await refusal(cluster.bootstrap, ca=ca)
         assert "has expired on" in cluster.logs(0), "the broker says it, too"
         authority.broker(["broker"])
-        async with asyncio.timeout(REPLACED_S):
+        async with asyncio.timeout(REPLACED_SECONDS):
             while "certificate_replaced" not in cluster.logs(0):
                 await asyncio.sleep(0.1)
         async with cluster.client(ca=ca) as client:
             assert await client.admin.list_topics() == []
             own.certificate.write_text("damaged")
-            async with asyncio.timeout(REPLACED_S):
+            async with asyncio.timeout(REPLACED_SECONDS):
                 while "certificate_not_replaced" not in cluster.logs(0):
                     await asyncio.sleep(0.1)
             async with cluster.client(ca=ca) as another:

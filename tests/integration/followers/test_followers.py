@@ -15,14 +15,14 @@ from millpond.client import Client
 from millpond.errors import NotEnoughBrokers
 from millpond.testing import LocalCluster
 from tests.awake import Stalls
-from tests.integration.cluster.conftest import HEALED_S, controller_of, healed, led_by
+from tests.integration.cluster.conftest import HEALED_SECONDS, controller_of, healed, led_by
 from tests.integration.cluster.load import Load, Reading
 from tests.integration.cluster.test_administration import millpond_command
 from tests.integration.followers.conftest import BROKERS
 
-FAIL_OVER_S = 20.0
+FAIL_OVER_SECONDS = 20.0
 """Most that a test waits for the next acknowledgement after what it did."""
-STALL_S = 0.5
+STALL_SECONDS = 0.5
 """A longer stall of the machine and an election may together outlast a session."""
 
 
@@ -33,7 +33,7 @@ async def state_of(client: Client, broker_id: int) -> str:
 
 async def move(client: Client, topic: str, to: int) -> None:
     """Begin to move the first partition. A broker that a stall has fenced is waited for."""
-    async with asyncio.timeout(HEALED_S):
+    async with asyncio.timeout(HEALED_SECONDS):
         while True:
             with suppress(NotEnoughBrokers):
                 await client.admin.reassign(topic, {0: [to]})
@@ -42,7 +42,7 @@ async def move(client: Client, topic: str, to: int) -> None:
 
 
 async def becomes(client: Client, broker_id: int, state: str) -> None:
-    async with asyncio.timeout(HEALED_S):
+    async with asyncio.timeout(HEALED_SECONDS):
         while await state_of(client, broker_id) != state:
             await asyncio.sleep(0.1)
 
@@ -93,7 +93,7 @@ async def test_followers_and_voters_are_killed_in_turn_and_nothing_acknowledged_
             for victim in victims:
                 five.kill(victim - 1)
             if len(victims) == 1:  # of two, a partition may have had two of its three replicas
-                await load.progress(partition, timeout=FAIL_OVER_S)
+                await load.progress(partition, timeout=FAIL_OVER_SECONDS)
                 await load.progress()
             await five.aio.restart(*(victim - 1 for victim in victims))
             await healed(client)
@@ -112,7 +112,7 @@ async def test_a_follower_that_is_paused_is_fenced_and_comes_back_with_the_metad
         await load.progress()
         partition = await led_by(client, topic, 4)
         five.pause(3)
-        await load.progress(partition, timeout=FAIL_OVER_S)
+        await load.progress(partition, timeout=FAIL_OVER_SECONDS)
         await becomes(client, 4, "fenced")
         await client.admin.create_topic(f"{topic}-m", partitions=3, replicas=1)
         for voter in range(3):
@@ -151,12 +151,12 @@ async def test_a_consumer_reads_in_its_rack_and_never_backwards(
         await load.progress()
         await reads_near()
         five.kill(0)
-        await load.progress(timeout=FAIL_OVER_S)
+        await load.progress(timeout=FAIL_OVER_SECONDS)
         await reads_near()
         await five.aio.restart(0)
         await healed(client)
         five.pause(3)
-        await load.progress(timeout=FAIL_OVER_S)
+        await load.progress(timeout=FAIL_OVER_SECONDS)
         await becomes(client, 4, "fenced")
         five.resume(3)
         await healed(client)
@@ -177,7 +177,7 @@ async def test_copies_of_a_partition_that_moves_are_throttled_and_a_move_is_canc
         for _ in range(8):
             await producer.send("big", os.urandom(1 << 19))
     await move(client, "big", to)
-    async with asyncio.timeout(HEALED_S):
+    async with asyncio.timeout(HEALED_SECONDS):
         while not copied(five, "big", to):
             await asyncio.sleep(0.05)
     (moving,) = (await client.admin.describe_topic("big")).partitions
@@ -209,12 +209,12 @@ async def test_followers_keep_their_leadership_while_any_voter_is_paused(
             epochs = {broker.id: broker.epoch for broker in await client.admin.brokers()}
             stalls = Stalls()
             five.pause(voter - 1)
-            await load.progress(timeout=FAIL_OVER_S)
+            await load.progress(timeout=FAIL_OVER_SECONDS)
             await becomes(client, voter, "fenced")
             await client.admin.create_topic(f"{topic}-{voter}", partitions=1, replicas=1)
             after = {broker.id: (broker.epoch, broker.state) for broker in await client.admin.brokers()}
             assert [after[key][0] for key in (4, 5)] == [epochs[key] for key in (4, 5)]
-            if stalls.seconds < STALL_S:
+            if stalls.seconds < STALL_SECONDS:
                 assert [after[key][1] for key in (4, 5)] == ["running", "running"]
             five.resume(voter - 1)
             await healed(client)

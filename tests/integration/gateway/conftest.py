@@ -15,7 +15,7 @@ import pytest
 
 from millpond.testing import LocalCluster
 
-END_S = 30
+END_SECONDS = 30
 
 
 class Answer(NamedTuple):
@@ -45,7 +45,7 @@ class Gateway:
         self.address: str = self.ready["http"]
 
     def connect(self) -> http.client.HTTPConnection:
-        return http.client.HTTPConnection(self.address, timeout=END_S)
+        return http.client.HTTPConnection(self.address, timeout=END_SECONDS)
 
     def call(self, method: str, path: str, body: object = None, **headers: str) -> Answer:
         """Send a request: bytes as they are, anything else as JSON."""
@@ -85,7 +85,7 @@ def running(bootstrap: str, *options: str) -> Iterator[Gateway]:
             yield Gateway(process)
             if process.poll() is None:
                 process.terminate()
-                assert process.wait(END_S) == 0
+                assert process.wait(END_SECONDS) == 0
         finally:
             process.kill()
 

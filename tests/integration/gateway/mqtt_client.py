@@ -30,7 +30,7 @@ from millpond_gateway.mqtt.packets import (
 from millpond_gateway.mqtt.packets.codec import Reader, encode
 
 P = TypeVar("P")
-WAIT_S = 20
+WAIT_SECONDS = 20
 
 
 class MqttClient:
@@ -50,7 +50,7 @@ class MqttClient:
         **properties: Any,
     ) -> None:
         host, _, port = address.rpartition(":")
-        self._socket = socket.create_connection((host, int(port)), timeout=WAIT_S)
+        self._socket = socket.create_connection((host, int(port)), timeout=WAIT_SECONDS)
         if tls is not None:
             self._socket = tls.wrap_socket(self._socket, server_hostname=host)
         self._version = version
@@ -90,7 +90,7 @@ class MqttClient:
     def send_bytes(self, data: bytes) -> None:
         self._socket.sendall(data)
 
-    def read(self, timeout: float = WAIT_S) -> Packet | None:
+    def read(self, timeout: float = WAIT_SECONDS) -> Packet | None:
         """The next packet, or None at the end of the connection. Raises TimeoutError."""
         self._socket.settimeout(timeout)
         while not self._packets:

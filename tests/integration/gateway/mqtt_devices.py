@@ -15,7 +15,7 @@ import paho.mqtt.client as paho
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
-END_S = 60
+END_SECONDS = 60
 
 
 class Gateway(NamedTuple):
@@ -37,7 +37,7 @@ def gateway(bootstrap: str, *options: str) -> Iterator[Gateway]:
             yield Gateway(process, host, int(port))
             if process.poll() is None:
                 process.terminate()
-                assert process.wait(END_S) == 0
+                assert process.wait(END_SECONDS) == 0
         finally:
             process.kill()
 
@@ -99,7 +99,7 @@ class Device:
             self._connecting = {"clean_start": not keeps, "properties": asked}
         self._connect()
         self.client.loop_start()
-        assert self._is_connected.wait(END_S)
+        assert self._is_connected.wait(END_SECONDS)
 
     def _connect(self) -> None:
         to = self._gateways[self._next % len(self._gateways)]
@@ -138,20 +138,20 @@ class Device:
         """The reason code that was answered."""
         options = {"properties": properties(PacketTypes.SUBSCRIBE, **users)} if users else {}
         self.client.subscribe(topic, qos, **options)
-        (answer,) = self._answers.get(timeout=END_S)
+        (answer,) = self._answers.get(timeout=END_SECONDS)
         return answer
 
     def unsubscribe(self, topic: str) -> None:
         self.client.unsubscribe(topic)
-        self._answers.get(timeout=END_S)
+        self._answers.get(timeout=END_SECONDS)
 
     def send(self, topic: str, payload: str = "", qos: int = 1, **users: object) -> None:
         """Publish, and wait until that is acknowledged."""
         options = {"properties": properties(**users)} if users else {}
-        self.client.publish(topic, payload, qos, **options).wait_for_publish(END_S)
+        self.client.publish(topic, payload, qos, **options).wait_for_publish(END_SECONDS)
 
     def next(self) -> paho.MQTTMessage:
-        return self.inbox.get(timeout=END_S)
+        return self.inbox.get(timeout=END_SECONDS)
 
     def settle(self, message: paho.MQTTMessage, outcome: str = "$ack", **users: object) -> None:
         self.send(f"{message.topic}/{outcome}", message_id=told(message)["message-id"], **users)

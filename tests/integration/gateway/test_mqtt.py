@@ -33,7 +33,7 @@ from millpond_gateway.mqtt.packets.codec import encode
 from tests.integration.gateway.conftest import running
 from tests.integration.gateway.mqtt_client import MqttClient
 
-WAIT_S = 30.0
+WAIT_SECONDS = 30.0
 
 V3, V5 = Version.V3_1_1, Version.V5_0
 
@@ -83,7 +83,7 @@ def test_retained_messages_come_with_a_subscription_until_they_are_removed(
             publisher.publish(f"{name}/{qos}", b"old", qos, retain=True)
             publisher.publish(f"{name}/{qos}", b"new", qos, retain=True)
         publisher.publish(f"{name}/0", b"", 1, retain=True)
-    deadline, found = time.monotonic() + WAIT_S, None
+    deadline, found = time.monotonic() + WAIT_SECONDS, None
     while found != [(f"{name}/1", b"new", True), (f"{name}/2", b"new", True)]:
         assert time.monotonic() < deadline, found
         with MqttClient(gateways[1]) as reader:  # it learns of changes a moment later

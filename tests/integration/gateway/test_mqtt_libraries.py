@@ -13,7 +13,7 @@ import pytest
 from paho.mqtt.packettypes import PacketTypes
 
 from millpond.testing import LocalCluster
-from tests.integration.gateway.mqtt_devices import END_S, Device, Gateway, gateway, properties
+from tests.integration.gateway.mqtt_devices import END_SECONDS, Device, Gateway, gateway, properties
 
 
 @pytest.fixture(scope="module")
@@ -65,7 +65,7 @@ def test_mosquitto(mqtt, name):
     def run(command: str, *words: str) -> str:
         where = ("-h", mqtt.host, "-p", str(mqtt.port), "-q", "1", "-t", f"$queue/{name}")
         done = subprocess.run(
-            [command, *where, *words], capture_output=True, text=True, timeout=END_S, check=True
+            [command, *where, *words], capture_output=True, text=True, timeout=END_SECONDS, check=True
         )
         assert not done.stderr
         return done.stdout

@@ -17,7 +17,7 @@ JOBS = 150
 SENDERS = 2
 WORKERS = 3
 UNDER_WAY = 20
-WAIT_S = 60
+WAIT_SECONDS = 60
 
 
 class Sender(Device):
@@ -123,7 +123,7 @@ def test_nothing_is_lost_when_a_gateway_and_a_broker_are_killed():
         for thread in threads:
             thread.start()
         client = stack.enter_context(cluster.sync_client())
-        ends_at = awake() + WAIT_S
+        ends_at = awake() + WAIT_SECONDS
 
         def until(holds):
             while not holds():

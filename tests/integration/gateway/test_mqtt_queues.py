@@ -17,14 +17,14 @@ from millpond_gateway.mqtt.packets import Properties, Publish, ReasonCode, Subsc
 from millpond_gateway.mqtt.port import Answer, Delivery, Gone, Unavailable
 from millpond_gateway.mqtt.queues import WorkQueues, reports, subscribers
 
-WAIT_S = 30.0
-QUIET_S = 0.3
+WAIT_SECONDS = 30.0
+QUIET_SECONDS = 0.3
 """A message that is on its way comes within this."""
 
 
 @pytest.fixture(scope="module")
 async def connection(cluster: LocalCluster) -> AsyncIterator[Cluster]:
-    async with Cluster(cluster.bootstrap, delivery_s=WAIT_S) as found:
+    async with Cluster(cluster.bootstrap, delivery_s=WAIT_SECONDS) as found:
         yield found
 
 
@@ -77,7 +77,7 @@ class Device:
         await self._queues.disconnected(self, is_clean=is_clean)
 
     async def next(self) -> Delivery:
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(WAIT_SECONDS):
             return await self.inbox.get()
 
     async def jobs(self, count: int) -> list[bytes]:
@@ -90,7 +90,7 @@ class Device:
         return found
 
     async def is_quiet(self) -> bool:
-        await asyncio.sleep(QUIET_S)
+        await asyncio.sleep(QUIET_SECONDS)
         return self.inbox.empty()
 
 
@@ -173,7 +173,7 @@ async def test_clients_share_a_queue_and_have_no_more_than_their_receive_maximum
 
 
 async def test_a_client_that_is_lost_has_a_moment_to_come_back(queues, queue, monkeypatch):
-    monkeypatch.setattr(subscribers, "RETURN_S", 1.0)
+    monkeypatch.setattr(subscribers, "RETURN_SECONDS", 1.0)
     lost, other = Device(queues, "w-1"), Device(queues, "w-2")
     await lost.subscribe(f"$queue/{queue}")
     await lost.ok(f"$queue/{queue}", b"done")
@@ -246,7 +246,7 @@ async def test_a_queue_made_over_mqtt_has_the_settings_that_are_documented(queue
 
 
 async def test_queues_are_administered_by_messages(queues, queue, monkeypatch):
-    monkeypatch.setattr(reports, "EVERY_S", 0.2)
+    monkeypatch.setattr(reports, "EVERY_SECONDS", 0.2)
     admin = Device(queues, "admin")
     wanted = {"name": queue, "partitions": 2, "binds": [f"{queue}/+"], "order": "none"}
     await admin.ok("$admin/queue/create", json.dumps(wanted))

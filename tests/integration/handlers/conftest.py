@@ -16,7 +16,7 @@ from millpond._transport.runner import tasks
 from tests.awake import awake
 from tests.integration.handlers import misbehaving
 
-WAIT_S = 100.0
+WAIT_SECONDS = 100.0
 WAYS = {
     "loop": (misbehaving.asynchronous, {}),
     "threads": (misbehaving.plain, {}),
@@ -27,7 +27,7 @@ WAYS = {
 
 
 def until(holds: Callable[[], object]) -> None:
-    deadline = awake() + WAIT_S
+    deadline = awake() + WAIT_SECONDS
     while not holds():
         assert awake() < deadline
         time.sleep(0.02)
@@ -94,7 +94,7 @@ class Place:
 
 @pytest.fixture(params=["cluster", "embedded"])
 def place(request, tmp_path: Path, monkeypatch) -> Iterator[Place]:
-    monkeypatch.setattr(tasks, "STUBBORN_S", 0.5)
+    monkeypatch.setattr(tasks, "STUBBORN_SECONDS", 0.5)
     misbehaving.LET_GO.clear()
     misbehaving.STARTED.clear()
     with ExitStack() as stack:

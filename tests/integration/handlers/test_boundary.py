@@ -15,7 +15,7 @@ from tests.integration.handlers.conftest import WAYS, Place, until
 
 SEEDS = range(int(os.environ.get("HANDLER_SEEDS", "1")))
 SLOTS = 4
-LIMIT_S = 4.0
+LIMIT_SECONDS = 4.0
 """Good jobs end within it, also on a busy machine."""
 
 
@@ -32,7 +32,7 @@ def test_good_jobs_are_done_and_bad_ones_are_dead_letters_with_their_reason(plac
     drawn = [*bad, *draw.choices(list(misbehaving.ANYWHERE), k=10), *["good"] * 30]
     draw.shuffle(drawn)
     jobs = {place.send(do): do for do in drawn}
-    with place.running(handler, options, concurrency=SLOTS, time_limit=LIMIT_S):
+    with place.running(handler, options, concurrency=SLOTS, time_limit=LIMIT_SECONDS):
         until(lambda: len(place.dead().keys() | place.done().keys()) == len(jobs))
         dead = place.dead()
         assert {jobs[job]: reason for job, reason in dead.items() if jobs[job] == "good"} == {}
@@ -55,7 +55,7 @@ def _has_all_slots(place: Place) -> bool:
 
 def test_a_decorated_asynchronous_handler_runs(place: Place) -> None:
     good, bad, hung = place.send("good"), place.send("exit"), place.send("hang")
-    with place.running(misbehaving.decorated, time_limit=LIMIT_S):
+    with place.running(misbehaving.decorated, time_limit=LIMIT_SECONDS):
         until(lambda: len(place.dead()) == 2)
     assert place.done().keys() == {good}
     assert "SystemExit" in place.dead()[bad]

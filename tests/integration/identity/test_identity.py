@@ -18,7 +18,7 @@ from millpond.receipts import Outcome
 from millpond.testing import LocalCluster
 from tests.awake import awake
 
-REVOKED_S_MAX = 3.0
+REVOKED_SECONDS_MAX = 3.0
 
 
 @pytest.fixture(scope="module")
@@ -126,7 +126,7 @@ async def test_what_a_revoked_token_had_opened_ends_within_three_seconds(cluster
             ):
                 with pytest.raises(Unauthenticated):
                     await until_refused(call)
-            assert awake() - begun < REVOKED_S_MAX
+            assert awake() - begun < REVOKED_SECONDS_MAX
             with pytest.raises(Unauthenticated):
                 await client.admin.list_topics()
         with pytest.raises(InvalidRequest, match="no token"):

@@ -18,7 +18,7 @@ from millpond.testing import LocalCluster
 from millpond.v1 import metadata_pb2
 from tests.awake import awake
 
-REVOKED_S_MAX = 3.0
+REVOKED_SECONDS_MAX = 3.0
 MESSAGES = 60
 
 
@@ -52,7 +52,7 @@ async def test_a_new_token_is_known_to_every_broker_and_a_revoked_one_to_none(cl
             begun = awake()
             await admin.admin.revoke_token(token)
             codes = await asyncio.gather(*map(ended, calls))
-            assert awake() - begun < REVOKED_S_MAX
+            assert awake() - begun < REVOKED_SECONDS_MAX
             assert codes == [grpc.StatusCode.UNAUTHENTICATED] * len(links)
             for link in links:
                 with pytest.raises(Unauthenticated):

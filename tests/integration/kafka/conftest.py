@@ -15,7 +15,7 @@ from millpond.testing import LocalCluster
 from tests.integration.gateway.conftest import running
 from tests.integration.kafka.raw import RawClient
 
-WAIT_S = 30.0
+WAIT_SECONDS = 30.0
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -25,7 +25,7 @@ def _no_client_is_left() -> Iterator[None]:
     """
     yield
     gc.collect()
-    until = time.monotonic() + WAIT_S
+    until = time.monotonic() + WAIT_SECONDS
     while left := [name for name in _thread_names() if name.startswith("rdk:")]:
         assert time.monotonic() < until, f"a client of librdkafka still runs: {left}"
         time.sleep(0.05)
@@ -58,7 +58,7 @@ def gateways(kafka_cluster: LocalCluster) -> Iterator[tuple[str, str]]:
 
 def wait_for_gateways(address: str, wanted: set[str], gone: frozenset[str] = frozenset()) -> None:
     """Wait until a gateway tells clients of these, and of none that is gone."""
-    until = time.monotonic() + WAIT_S
+    until = time.monotonic() + WAIT_SECONDS
     with RawClient(address) as client:
         while True:
             told = client.ask(3, 1, "Metadata", topics=()).brokers

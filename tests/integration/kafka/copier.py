@@ -11,7 +11,7 @@ import threading
 
 from confluent_kafka import Consumer, KafkaException, Producer
 
-CALL_S = 30
+CALL_SECONDS = 30
 BATCH = 20
 
 
@@ -33,7 +33,7 @@ def main(address: str, topic: str, copy: str, transactional_id: str) -> None:
         )
         producer = Producer(common | {"transactional.id": transactional_id})
         try:
-            producer.init_transactions(CALL_S)
+            producer.init_transactions(CALL_SECONDS)
             consumer.subscribe([topic])
             while not ended.is_set():
                 if messages := consumer.consume(BATCH, 0.2):
@@ -51,8 +51,8 @@ def copy_all(consumer: Consumer, producer: Producer, messages: list, copy: str) 
             raise KafkaException(message.error())
         producer.produce(copy, message.value())
     offsets = consumer.position(consumer.assignment())
-    producer.send_offsets_to_transaction(offsets, consumer.consumer_group_metadata(), CALL_S)
-    producer.commit_transaction(CALL_S)
+    producer.send_offsets_to_transaction(offsets, consumer.consumer_group_metadata(), CALL_SECONDS)
+    producer.commit_transaction(CALL_SECONDS)
     os.write(1, f"copied {len(messages)}\n".encode())
 
 

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-WITHIN_S = 90
+WITHIN_SECONDS = 90
 
 
 class Client:
@@ -41,13 +41,13 @@ class Client:
         """Let it finish."""
         assert self.process.stdin is not None
         self.process.stdin.close()
-        self.process.wait(WITHIN_S)
+        self.process.wait(WITHIN_SECONDS)
         self._reading.join()
 
 
 def until(holds: Callable[[], object], what: str) -> None:
     """Wait for a condition."""
-    end, pause = time.monotonic() + WITHIN_S, threading.Event()
+    end, pause = time.monotonic() + WITHIN_SECONDS, threading.Event()
     while not holds():
-        assert time.monotonic() < end, f"within {WITHIN_S} s: {what}"
+        assert time.monotonic() < end, f"within {WITHIN_SECONDS} s: {what}"
         pause.wait(0.05)

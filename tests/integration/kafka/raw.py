@@ -12,7 +12,7 @@ from kio.serial import entity_reader, entity_writer
 
 from millpond_gateway.kafka.messages import _modules
 
-ANSWER_S = 30
+ANSWER_SECONDS = 30
 
 
 class RawClient:
@@ -20,7 +20,7 @@ class RawClient:
 
     def __init__(self, address: str, client_id: str = "raw") -> None:
         host, _, port = address.rpartition(":")
-        self._socket = socket.create_connection((host, int(port)), timeout=ANSWER_S)
+        self._socket = socket.create_connection((host, int(port)), timeout=ANSWER_SECONDS)
         self._client_id = client_id.encode()
         self._sent = 0
 

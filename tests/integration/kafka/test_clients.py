@@ -12,7 +12,7 @@ from confluent_kafka import Consumer, Producer
 from confluent_kafka.admin import AdminClient
 from confluent_kafka.admin import NewTopic as ConfluentTopic
 
-WAIT_S = 60
+WAIT_SECONDS = 60
 RECORDS = 300
 
 
@@ -30,7 +30,7 @@ async def test_aiokafka_processes_exactly_once(gateways: tuple[str, str], name: 
     options = {"group_id": name, "auto_offset_reset": "earliest", "enable_auto_commit": False}
     seen = 0
     async with (
-        asyncio.timeout(WAIT_S),
+        asyncio.timeout(WAIT_SECONDS),
         AIOKafkaConsumer(name, bootstrap_servers=servers, **options) as consumer,
         AIOKafkaProducer(bootstrap_servers=servers, transactional_id=name) as producer,
     ):
@@ -55,7 +55,7 @@ async def test_aiokafka_processes_exactly_once(gateways: tuple[str, str], name: 
             seen += sum(map(len, batches.values()))
 
     async with (
-        asyncio.timeout(WAIT_S),
+        asyncio.timeout(WAIT_SECONDS),
         AIOKafkaConsumer(
             f"{name}-out",
             bootstrap_servers=servers,
@@ -73,7 +73,7 @@ async def test_aiokafka_processes_exactly_once(gateways: tuple[str, str], name: 
 def test_confluent_kafka_shares_partitions_among_members(gateways: tuple[str, str], name: str):
     """The second member gets its part while the first one works, and each record is read."""
     admin = AdminClient({"bootstrap.servers": gateways[0]})
-    admin.create_topics([ConfluentTopic(name, 4, 1)])[name].result(WAIT_S)
+    admin.create_topics([ConfluentTopic(name, 4, 1)])[name].result(WAIT_SECONDS)
     options = {"group.id": name, "auto.offset.reset": "earliest", "session.timeout.ms": 10_000}
     members = [Consumer({"bootstrap.servers": address, **options}) for address in gateways]
     producer = Producer({"bootstrap.servers": gateways[1], "compression.type": "zstd"})
@@ -83,8 +83,8 @@ def test_confluent_kafka_shares_partitions_among_members(gateways: tuple[str, st
         seen: set[bytes] = set()
         for number in range(RECORDS):
             producer.produce(name, b"%d" % number, key=b"%d" % number)
-        assert producer.flush(WAIT_S) == 0
-        for _ in range(WAIT_S * 10):
+        assert producer.flush(WAIT_SECONDS) == 0
+        for _ in range(WAIT_SECONDS * 10):
             for member in members:
                 for message in member.consume(100, timeout=0.05):
                     assert message.error() is None, message.error()
@@ -103,7 +103,7 @@ def test_kafka_python_goes_on_where_it_has_committed(gateways: tuple[str, str], 
     kafka = import_module("kafka")  # it warns as it loads
     producer = kafka.KafkaProducer(bootstrap_servers=gateways[0], compression_type="gzip")
     sent = [producer.send(name, b"%d" % number, partition=0) for number in range(20)]
-    assert [each.get(WAIT_S).offset for each in sent] == list(range(20))
+    assert [each.get(WAIT_SECONDS).offset for each in sent] == list(range(20))
     producer.close()
     found: list[int] = []
     for address in gateways:
@@ -114,7 +114,7 @@ def test_kafka_python_goes_on_where_it_has_committed(gateways: tuple[str, str], 
             auto_offset_reset="earliest",
             enable_auto_commit=False,
             max_poll_records=10,
-            consumer_timeout_ms=WAIT_S * 1000,
+            consumer_timeout_ms=WAIT_SECONDS * 1000,
         )
         found += [int(next(consumer).value) for _ in range(10)]
         consumer.commit()

@@ -11,7 +11,7 @@ from kio.schema.errors import ErrorCode
 import millpond.sync
 from millpond.testing import LocalCluster
 from tests.integration.gateway.conftest import running
-from tests.integration.kafka.conftest import WAIT_S
+from tests.integration.kafka.conftest import WAIT_SECONDS
 from tests.integration.kafka.raw import RawClient, part
 from tests.integration.kafka.test_requests import batch, begin_to_read, write
 
@@ -63,7 +63,7 @@ def test_an_idempotent_producer_writes_each_record_once_and_in_order_while_a_lea
                 leader = cluster.leader(name)
                 assert leader is not None
                 cluster.kill(leader)
-        assert producer.flush(2 * WAIT_S) == 0
+        assert producer.flush(2 * WAIT_SECONDS) == 0
         assert failed == []
         found: dict[int, list[int]] = {number: [] for number in range(PARTITIONS)}
         with client.consumer(name, stop="end") as consumer:

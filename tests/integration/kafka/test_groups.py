@@ -12,7 +12,7 @@ import millpond
 import millpond.sync
 from millpond.testing import LocalCluster
 from tests.integration.gateway.conftest import running
-from tests.integration.kafka.processes import WITHIN_S, Client, until
+from tests.integration.kafka.processes import WITHIN_SECONDS, Client, until
 
 PARTITIONS = 6
 
@@ -119,7 +119,7 @@ def test_our_consumers_go_on_where_those_of_kafka_have_stopped(gateways, setting
         record = next(iter(consumer))
     assert (record.partition, record.offset) == (2, ack.offset)
     after = Consumer({"bootstrap.servers": gateways[0], "group.id": setting.name})
-    (committed,) = after.committed([TopicPartition(setting.name, 2)], timeout=WITHIN_S)
+    (committed,) = after.committed([TopicPartition(setting.name, 2)], timeout=WITHIN_SECONDS)
     after.close()
     assert committed.offset == ack.offset + 1
 
@@ -157,7 +157,7 @@ def test_who_may_only_read_commits_with_and_without_a_group():
                     }
                 )
                 choose(consumer)
-                (record,) = consumer.consume(1, WITHIN_S)
+                (record,) = consumer.consume(1, WITHIN_SECONDS)
                 if record.error() is None:
                     consumer.commit(record, asynchronous=False)
                 consumer.close()

@@ -10,7 +10,7 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Message, Pro
 import millpond.sync
 from millpond.testing import LocalCluster
 
-WAIT_S = 30.0
+WAIT_SECONDS = 30.0
 NOON_MS = 1_700_000_000_000
 
 
@@ -21,7 +21,7 @@ def read(address: str, topic: str, count: int, **options: object) -> list[Messag
     )
     consumer.assign([TopicPartition(topic, 0, OFFSET_BEGINNING)])
     found: list[Message] = []
-    until = time.monotonic() + WAIT_S
+    until = time.monotonic() + WAIT_SECONDS
     try:
         while len(found) < count and time.monotonic() < until:
             found += consumer.consume(count - len(found), timeout=1.0)
@@ -42,7 +42,7 @@ def write(address: str, topic: str, messages: list[dict[str, object]], **options
     producer = Producer({"bootstrap.servers": address, "linger.ms": 20, **options})
     for message in messages:
         producer.produce(topic, partition=0, on_delivery=told, **message)
-    assert producer.flush(WAIT_S) == 0
+    assert producer.flush(WAIT_SECONDS) == 0
     return offsets
 
 

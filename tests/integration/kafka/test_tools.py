@@ -17,12 +17,12 @@ pytestmark = pytest.mark.skipif(JARS is None, reason="Kafka's tools are not inst
 
 JAVA: Final = ("java", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-Xshare:auto", "-cp", f"{JARS}/*")
 """These programs end before it would pay to compile them well."""
-TOOL_S: Final = 60
+TOOL_SECONDS: Final = 60
 
 
 def run(command: Sequence[str], text: str = "", **environment: str) -> str:
     """What a program prints, which has to end well."""
-    more = {"capture_output": True, "text": True, "timeout": TOOL_S, "env": os.environ | environment}
+    more = {"capture_output": True, "text": True, "timeout": TOOL_SECONDS, "env": os.environ | environment}
     done = subprocess.run(command, input=text, check=False, **more)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
@@ -94,7 +94,7 @@ def test_kafka_connect_copies_a_file_through_a_topic(gateways: tuple[str, str], 
     command = (*JAVA, "org.apache.kafka.connect.cli.ConnectStandalone", *map(str, files))
     with log.open("w") as output, subprocess.Popen(command, stdout=output, stderr=output) as connect:
         try:
-            until = time.monotonic() + TOOL_S
+            until = time.monotonic() + TOOL_SECONDS
             while not sink.exists() or len(sink.read_text()) < len(lines):
                 is_at_work = connect.poll() is None and time.monotonic() < until
                 assert is_at_work, log.read_text()[-5000:]

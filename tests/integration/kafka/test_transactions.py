@@ -14,7 +14,7 @@ from millpond.testing import LocalCluster
 from tests.integration.gateway.conftest import running
 from tests.integration.kafka.processes import Client, until
 
-CALL_S = 30
+CALL_SECONDS = 30
 
 
 @pytest.fixture
@@ -30,7 +30,7 @@ def values(client, topic, **options):
 
 def producer(address, transactional_id, **options):
     made = Producer({"bootstrap.servers": address, "transactional.id": transactional_id} | options)
-    made.init_transactions(CALL_S)
+    made.init_transactions(CALL_SECONDS)
     return made
 
 
@@ -45,10 +45,10 @@ def test_records_count_when_they_are_committed(gateways, client, name):
         writer.begin_transaction()
         for partition in (0, 1):
             writer.produce(name, value, partition=partition)
-        writer.flush(CALL_S)
+        writer.flush(CALL_SECONDS)
         assert value in values(client, name, isolation="uncommitted")
         assert value not in values(client, name)
-        end(CALL_S)
+        end(CALL_SECONDS)
     assert values(client, name) == [b"first", b"second"] * 2 or Counter(values(client, name)) == {
         b"first": 2,
         b"second": 2,
@@ -60,14 +60,14 @@ def test_a_producer_fences_the_one_before(gateways, client, name):
     old = producer(gateways[0], name)
     old.begin_transaction()
     old.produce(name, b"old")
-    old.flush(CALL_S)
+    old.flush(CALL_SECONDS)
     new = producer(gateways[0], name)
     with pytest.raises(KafkaException) as error:
-        old.commit_transaction(CALL_S)
+        old.commit_transaction(CALL_SECONDS)
     assert error.value.args[0].fatal()
     new.begin_transaction()
     new.produce(name, b"new")
-    new.commit_transaction(CALL_S)
+    new.commit_transaction(CALL_SECONDS)
     assert values(client, name) == [b"new"]
 
 
@@ -82,16 +82,16 @@ def test_a_producer_aborts_and_goes_on_after_its_gateway_was_replaced(name):
             writer = producer(address, name, **{"reconnect.backoff.max.ms": 500})
             writer.begin_transaction()
             writer.produce(name, b"lost")
-            writer.flush(CALL_S)
+            writer.flush(CALL_SECONDS)
         with running(cluster.bootstrap, "--kafka", address):
             writer.produce(name, b"lost, too")
             with pytest.raises(KafkaException) as error:
-                writer.commit_transaction(CALL_S)
+                writer.commit_transaction(CALL_SECONDS)
             assert error.value.args[0].txn_requires_abort()
-            writer.abort_transaction(CALL_S)
+            writer.abort_transaction(CALL_SECONDS)
             writer.begin_transaction()
             writer.produce(name, b"kept")
-            writer.commit_transaction(CALL_S)
+            writer.commit_transaction(CALL_SECONDS)
             assert values(client, name) == [b"kept"]
 
 

@@ -21,7 +21,7 @@ from millpond._local.ports import free_ports
 from millpond.testing import LocalCluster
 
 EXAMPLES = Path(__file__).parents[3] / "docs" / "examples"
-WAIT_S = 60
+WAIT_SECONDS = 60
 
 
 class Example:
@@ -41,7 +41,7 @@ class Example:
             env=self.environment | variables,
             stdout=subprocess.PIPE,
             text=True,
-            timeout=WAIT_S,
+            timeout=WAIT_SECONDS,
             check=True,
         )
         return done.stdout
@@ -57,7 +57,7 @@ class Example:
             yield
         finally:
             process.send_signal(signal.SIGTERM)
-            process.wait(WAIT_S)
+            process.wait(WAIT_SECONDS)
 
     def query(self, database: str, question: str) -> list[tuple[object, ...]]:
         with closing(sqlite3.connect(self.directory / database)) as connection:
@@ -76,7 +76,7 @@ def client(millpond_cluster: LocalCluster) -> Iterator[millpond.sync.Client]:
 
 
 def until(holds: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + WAIT_S
+    deadline = time.monotonic() + WAIT_SECONDS
     while not holds():
         assert time.monotonic() < deadline
         time.sleep(0.02)

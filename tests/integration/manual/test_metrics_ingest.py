@@ -25,7 +25,7 @@ from tests.integration.cluster.disks import fill, small_disk
 EXAMPLE = Path(__file__).parents[3] / "docs" / "examples" / "metrics-ingest"
 DISK_BYTES = 32 << 20
 COUNT = 600
-END_S = 90
+END_SECONDS = 90
 
 
 class Site:
@@ -42,7 +42,7 @@ class Site:
     def serve(self) -> subprocess.Popen[bytes]:
         port = self.address.rpartition(":")[2]
         process = self.start("-m", "uvicorn", "--port", port, "--log-level", "warning", "ingest:app")
-        until = time.monotonic() + END_S
+        until = time.monotonic() + END_SECONDS
         while self.post(b"{}")[0] != 400:
             assert time.monotonic() < until, "it does not serve"
             time.sleep(0.1)
@@ -53,7 +53,7 @@ class Site:
         headers = {"Authorization": "Bearer x", **headers}
         request = urllib.request.Request(f"http://{self.address}/metrics", body, headers)
         try:
-            with urllib.request.urlopen(request, timeout=END_S) as answer:
+            with urllib.request.urlopen(request, timeout=END_SECONDS) as answer:
                 return answer.status, answer.read(), dict(answer.headers)
         except urllib.error.HTTPError as error:
             return error.code, error.read(), dict(error.headers)
@@ -62,7 +62,7 @@ class Site:
 
     def stored(self) -> dict[tuple[int, int], tuple[str, float]]:
         """What is in the database, by partition and offset, once all has been read."""
-        assert self.start("store.py", "--once").wait(END_S) == 0
+        assert self.start("store.py", "--once").wait(END_SECONDS) == 0
         with closing(sqlite3.connect(self.directory / "metrics.db")) as database:
             rows = database.execute("SELECT partition, offset, device, value FROM metrics").fetchall()
         return {(partition, offset): (device, value) for partition, offset, device, value in rows}
@@ -91,7 +91,7 @@ def site(tmp_path_factory: pytest.TempPathFactory):
 def test_every_answered_measurement_is_stored_whatever_dies(site: Site) -> None:
     load = site.start("load.py", str(COUNT))
     with millpond.sync.connect(site.cluster.bootstrap) as client:
-        until = time.monotonic() + END_S
+        until = time.monotonic() + END_SECONDS
         while sum(client.admin.list_offsets("metrics", at="end").values()) < COUNT // 10:
             assert time.monotonic() < until, "nothing is sent"
     assert load.poll() is None
@@ -100,7 +100,7 @@ def test_every_answered_measurement_is_stored_whatever_dies(site: Site) -> None:
     site.service.send_signal(signal.SIGKILL)
     site.service.wait()
     site.service = site.serve()
-    assert load.wait(END_S) == 0
+    assert load.wait(END_SECONDS) == 0
     answers = [json.loads(line) for line in (site.directory / "answers.jsonl").read_text().splitlines()]
     assert len(answers) == COUNT
     stored = site.stored()
@@ -116,7 +116,7 @@ def test_a_full_disk_is_answered_with_503_until_there_is_space(site: Site) -> No
     status, _, headers = site.post(large)
     assert (status, headers.get("retry-after")) == (503, "2")
     ballast.unlink()
-    until = time.monotonic() + END_S
+    until = time.monotonic() + END_SECONDS
     while site.post(large)[0] != 201:
         assert time.monotonic() < until
     assert ("x", 21.5) in site.stored().values()

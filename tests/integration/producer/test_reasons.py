@@ -43,7 +43,7 @@ async def until(holds: Callable[[], bool]) -> None:
 async def test_a_full_disk_is_the_reason_of_every_send_that_waited_for_it(monkeypatch) -> None:
     # One attempt, and time for its answer: one that is unanswered at the time-out has an unknown outcome.
     monkeypatch.setattr(sender, "RETRY", Backoff(first_s=600.0, factor=2.0, max_s=600.0))
-    monkeypatch.setattr(sender.SenderOptions, "stall_s", sender.STALL_S)
+    monkeypatch.setattr(sender.SenderOptions, "stall_s", sender.STALL_SECONDS)
     disk = SimFiles(Random(8))
     async with serving(Path("/data"), files=disk) as served, millpond.connect(served.address) as client:
         await client.admin.create_topic("t", partitions=1)

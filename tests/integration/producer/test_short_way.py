@@ -10,7 +10,7 @@ import pytest
 
 import millpond
 from millpond._transport import process
-from millpond._transport.producer.pipeline import YIELD_S
+from millpond._transport.producer.pipeline import YIELD_SECONDS
 from millpond.errors import ClientClosed, ForkedClient, InvalidRequest
 from tests.integration.producer.test_sending import records_of
 
@@ -44,7 +44,7 @@ async def test_other_tasks_run_while_a_slow_program_enqueues(client, topic, key)
         await heat(producer, topic)
         other = asyncio.create_task(asyncio.sleep(0))
         for _ in range(3):
-            time.sleep(YIELD_S)  # noqa: ASYNC251 - the program's own work
+            time.sleep(YIELD_SECONDS)  # noqa: ASYNC251 - the program's own work
             await producer.enqueue(topic, b"x", key=key)
         assert other.done()
 

@@ -33,7 +33,7 @@ RULES = {
     "left a tenant": ("administer",),
 }
 """What each caller is allowed for `topic:*`. All but the first may also read `group:*`."""
-WAIT_S = 3.0
+WAIT_SECONDS = 3.0
 """How long it is watched whether a record arrives that may be refused without an answer."""
 
 
@@ -58,7 +58,7 @@ class Doors:
 
     def _has_records(self, topic: str) -> bool:
         with self._admin.consumer(pattern=topic) as consumer:
-            return bool(consumer.poll(max_records=1, timeout=WAIT_S))
+            return bool(consumer.poll(max_records=1, timeout=WAIT_SECONDS))
 
     def _client(self, token: str) -> Any:
         return millpond.sync.connect(self._cluster.bootstrap, token=token)
@@ -126,7 +126,7 @@ class Doors:
             witness.subscribe(topic)
             if client.connack.reason is ReasonCode.SUCCESS:
                 client.publish(topic, b"v")
-            return witness.read(WAIT_S) is not None
+            return witness.read(WAIT_SECONDS) is not None
 
     def mqtt_read(self, token: str) -> bool:
         topic = uuid.uuid4().hex
@@ -134,13 +134,13 @@ class Doors:
             if client.connack.reason is not ReasonCode.SUCCESS or client.subscribe(topic) != (2,):
                 return False
             sender.publish(topic, b"v")
-            return getattr(client.read(WAIT_S), "payload", None) == b"v"
+            return getattr(client.read(WAIT_SECONDS), "payload", None) == b"v"
 
     def kafka_write(self, token: str) -> bool:
         topic = self._topic(is_filled=False)
 
         async def send() -> None:
-            async with AIOKafkaProducer(**self._kafka(token)) as producer, asyncio.timeout(WAIT_S):
+            async with AIOKafkaProducer(**self._kafka(token)) as producer, asyncio.timeout(WAIT_SECONDS):
                 await producer.send_and_wait(topic, b"v")
 
         asyncio.run(send())
@@ -152,7 +152,7 @@ class Doors:
         async def read() -> bool:
             async with AIOKafkaConsumer(auto_offset_reset="earliest", **self._kafka(token)) as consumer:
                 consumer.assign([TopicPartition(topic, 0)])
-                return bool(await consumer.getmany(timeout_ms=int(1000 * WAIT_S)))
+                return bool(await consumer.getmany(timeout_ms=int(1000 * WAIT_SECONDS)))
 
         return asyncio.run(read())
 

@@ -112,7 +112,7 @@ READER = [("reader", "read", "topic", "orders"), ("reader", "read", "group", "jo
 @pytest.fixture
 async def reader(cluster: Secured, monkeypatch: pytest.MonkeyPatch) -> millpond.Client:
     """A principal that may only work on `orders`, whose one message has no retries."""
-    monkeypatch.setattr(outcomes, "WITHOUT_RIGHT_S", 0.0)
+    monkeypatch.setattr(outcomes, "WITHOUT_RIGHT_SECONDS", 0.0)
     await cluster.prepare("orders", "g", READER)
     await cluster.admin.admin.alter_queue("orders", "jobs", retries=[])
     return await cluster.client("reader")

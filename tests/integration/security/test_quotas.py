@@ -53,7 +53,7 @@ async def test_a_send_that_would_wait_too_long_is_told_why_and_writes_nothing(cl
         await producer.send("orders", bytes(SIZE))
     # One attempt, and time for its answer: one that is unanswered at the time-out has an unknown outcome.
     monkeypatch.setattr(sender, "RETRY", Backoff(first_s=600.0, factor=2.0, max_s=600.0))
-    monkeypatch.setattr(sender.SenderOptions, "stall_s", sender.STALL_S)
+    monkeypatch.setattr(sender.SenderOptions, "stall_s", sender.STALL_SECONDS)
     async with alice.producer(compression=None, delivery_timeout=3) as producer:
         with pytest.raises(DeliveryTimeout, match="quota write_rate of 'alice'") as late:
             await producer.send("orders", b"more")

@@ -45,7 +45,7 @@ async def revoke(cluster: Secured) -> None:
 async def test_open_streams_go_on_with_the_new_token(
     cluster: Secured, file: Path, monkeypatch: pytest.MonkeyPatch, read_s: float
 ) -> None:
-    monkeypatch.setattr(authorization, "READ_S", read_s)
+    monkeypatch.setattr(authorization, "READ_SECONDS", read_s)
     monkeypatch.setenv("MILLPOND_TOKEN_FILE", str(file))
     async with (
         asyncio.timeout(60),
@@ -81,7 +81,7 @@ async def test_a_revoked_token_without_a_successor_is_refused(cluster: Secured, 
 async def test_the_last_token_stays_while_the_file_is_missing(
     cluster: Secured, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(authorization, "READ_S", 0.0)
+    monkeypatch.setattr(authorization, "READ_SECONDS", 0.0)
     async with millpond.connect(cluster.served.address, token_file=file) as client:
         await asyncio.to_thread(file.unlink)
         await client.admin.create_topic("more", partitions=1)

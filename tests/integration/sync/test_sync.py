@@ -315,7 +315,7 @@ def test_an_interrupt_in_the_instant_of_the_answer_is_raised_at_once(
         done.acquire()
         raise Interrupt
 
-    monkeypatch.setattr(loop_thread, "CANCEL_S", 1000.0)
+    monkeypatch.setattr(loop_thread, "CANCEL_SECONDS", 1000.0)
     monkeypatch.setattr(loop_thread.LoopThread, "wait", wait)
     with pytest.raises(Interrupt):
         client.admin.list_topics()

@@ -154,7 +154,7 @@ async def test_a_producer_that_was_idle_takes_its_id_again_unless_another_has(
     client, names, monkeypatch
 ) -> None:
     """The cluster may have forgotten it: see `test_a_producer_whose_id_was_forgotten_is_not_fenced`."""
-    monkeypatch.setattr(transactional, "IDLE_S", 0.0)
+    monkeypatch.setattr(transactional, "IDLE_SECONDS", 0.0)
     async with client.producer(transactional_id=names.name) as producer:
         await client.admin.abort_transaction(names.name)  # its name is void, as that of a forgotten id
         async with producer.transaction():

@@ -127,7 +127,7 @@ async def test_a_transaction_over_a_rebalance_doubles_nothing(client, names, is_
 async def test_a_partition_does_not_wait_for_ever_for_a_transaction_to_begin(
     client, names, monkeypatch
 ) -> None:
-    monkeypatch.setattr(binding, "HOLD_S", 0.1)
+    monkeypatch.setattr(binding, "HOLD_SECONDS", 0.1)
     await client.admin.alter_topic(names.source, partitions=2)
     await fill(client, names.source, 2, partitions=2)
     async with (
@@ -410,7 +410,7 @@ async def test_a_consumer_that_is_dropped_with_its_last_records_has_not_finished
 async def test_what_on_revoke_writes_of_pending_records_does_not_count_twice(
     client, names, monkeypatch, adds_offsets
 ) -> None:
-    monkeypatch.setattr(binding, "HOLD_S", 0.0)
+    monkeypatch.setattr(binding, "HOLD_SECONDS", 0.0)
     source = f"{names.source}-wide"
     await client.admin.create_topic(source, partitions=2)
     inputs, records, has_flushed = await fill(client, source, 4, partitions=2), [], asyncio.Event()

@@ -12,7 +12,7 @@ import pytest
 from tests.awake import Stalls
 from tests.integration.voters.voters import Load, Voters
 
-STALL_S = 0.5
+STALL_SECONDS = 0.5
 """A machine that stands still for so long may need another leader."""
 
 
@@ -100,7 +100,7 @@ async def test_a_follower_is_stopped_and_catches_up(voters: Voters) -> None:
     follower.signal(signal.SIGCONT)
     await load.more(100)
     await check(voters, load)
-    if stalls.seconds < STALL_S:
+    if stalls.seconds < STALL_SECONDS:
         assert (await leader.ask("status"))["term"] == term, "it deposed nobody"
 
 
@@ -171,6 +171,6 @@ async def test_unknown_clients_on_the_voters_ports_do_not_disturb_the_cluster(vo
     finally:
         for writer in opened:
             writer.close()
-    if stalls.seconds < STALL_S:
+    if stalls.seconds < STALL_SECONDS:
         assert (await leader.ask("status"))["term"] == term
     await check(voters, load)

@@ -28,7 +28,7 @@ FULL_SECONDS: Final = 8.0
 HELD_UP_SECONDS: Final = 4.0
 """For which a replica without room may stay in the ISR. It would leave for its lag after ten."""
 CALM: Final = frozenset({STAYS_FULL, "client dies", *CHANGES})
-LOOK_SECONDS: Final = 0.25
+POLL_SECONDS: Final = 0.25
 AROUND_BYTES: Final = 32
 """So many bytes tell whether a file is still the one that was struck."""
 
@@ -157,7 +157,7 @@ class Disks:
         if world.loop.time() >= until or host.disk.capacity_bytes is None:
             host.disk.capacity_bytes = self._full = None
             return
-        world.loop.call_later(LOOK_SECONDS, self._look, host, until)
+        world.loop.call_later(POLL_SECONDS, self._look, host, until)
         if self._is_calm:
             self._judge(host)
 

@@ -18,7 +18,7 @@ from typing import Any, Final
 from millpond_broker.peers.port import PeerUnreachable, StreamClosed
 from tests.sim.loop import Owner, SimLoop
 
-LOOK_SECONDS: Final = 0.1
+POLL_SECONDS: Final = 0.1
 """How often silent connections are looked for."""
 PATIENCE_SECONDS: Final = (3.4, 4.2)
 """Of an end that hears nothing from the other: its keepalive's, which is longer than a session (rule 39)."""
@@ -181,7 +181,7 @@ class Network:
         self._hosts: dict[int, Host] = {}
         self._links: dict[tuple[int, int], Link] = {}
         self._ends: dict[End, None] = {}
-        loop.call_later(LOOK_SECONDS, self._look)
+        loop.call_later(POLL_SECONDS, self._look)
 
     # --- hosts ------------------------------------------------------------------------------------------
 
@@ -375,4 +375,4 @@ class Network:
             elif now >= end.gives_up_at and not end.owner.is_paused:
                 self.note(f"given up {end.peer_id}>{end.host_id} {end.kind}", None)
                 end.end(0 if self.link(end.peer_id, end.host_id).is_cut else self._some(end))
-        self.loop.call_later(LOOK_SECONDS, self._look)
+        self.loop.call_later(POLL_SECONDS, self._look)

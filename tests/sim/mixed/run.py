@@ -36,7 +36,7 @@ CALM_EVERY: Final = 10
 """In one run of so many, no faults strike brokers."""
 PATIENCE_SECONDS: Final = 45.0
 """For which teams may get nothing done once faults have ended. Clocks may be half a minute apart."""
-LOOK_SECONDS: Final = 0.25
+POLL_SECONDS: Final = 0.25
 LINGER_SECONDS: Final = 1.0
 """For what comes twice, or should not come."""
 
@@ -129,7 +129,7 @@ class Run:
                 fewest, since = len(left), loop.time()
             elif loop.time() - since > self._plan.patience_seconds:
                 raise Anomaly(left[0].name, f"{left[0].detail} ({len(left)} in all)")
-            self._world.run(LOOK_SECONDS + (loop.time() - since) / 4)
+            self._world.run(POLL_SECONDS + (loop.time() - since) / 4)
 
     def _judge(self) -> None:
         is_calm = not self._nemesis.mix.kinds and self._plan.story is None
@@ -208,7 +208,7 @@ def covering_plan(directory: Path, plan: Plan) -> MixedReport:
 def _small() -> Iterator[None]:
     """While it lasts, brokers clean small logs, and look often for what is due."""
     constants = (
-        (cleaner, "LOOK_SECONDS", 1.0),
+        (cleaner, "POLL_SECONDS", 1.0),
         (compaction, "DIRTY_BYTES_MIN", 2048),
         (log_cleaning, "DIRTY_BYTES_MIN", 2048),
         (transactions, "FORGET_SECONDS", 2.0),

@@ -13,7 +13,7 @@ import pytest
 import millpond
 from millpond._core.durations import waits_of
 from millpond.errors import InvalidConfig
-from millpond_broker.core.queues.leases import RETRIES_S
+from millpond_broker.core.queues.leases import RETRIES_SECONDS
 from millpond_gateway.mqtt.queues.settings import Settings
 
 ROOT = Path(millpond.__file__).parent
@@ -66,7 +66,7 @@ def test_no_public_signature_takes_a_duration_only_as_a_number() -> None:
 def test_a_count_of_retries_takes_that_many_of_the_default_waits() -> None:
     assert waits_of(0) == ()
     assert waits_of(3) == (5, 15, 60)
-    assert waits_of(len(RETRIES_S) + 1) == (*RETRIES_S, 3600)
+    assert waits_of(len(RETRIES_SECONDS) + 1) == (*RETRIES_SECONDS, 3600)
     assert waits_of([3, timedelta(minutes=1)]) == (3, 60)
 
 

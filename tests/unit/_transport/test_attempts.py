@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from millpond._core.retry import Deadline
-from millpond._transport.admin.offsets import ATTEMPT_S, Attempts
+from millpond._transport.admin.offsets import ATTEMPT_SECONDS, Attempts
 from millpond.wire.errors import NotLeader, OperationTimeout
 
 LATE = OperationTimeout(what="it", timeout=1.0)
@@ -21,8 +21,8 @@ class Clock:
 @pytest.mark.parametrize(
     ("left_s", "found"),
     [
-        (1000.0, [ATTEMPT_S, 2 * ATTEMPT_S, 4 * ATTEMPT_S]),
-        (ATTEMPT_S + 1, [ATTEMPT_S, ATTEMPT_S + 1, ATTEMPT_S + 1]),
+        (1000.0, [ATTEMPT_SECONDS, 2 * ATTEMPT_SECONDS, 4 * ATTEMPT_SECONDS]),
+        (ATTEMPT_SECONDS + 1, [ATTEMPT_SECONDS, ATTEMPT_SECONDS + 1, ATTEMPT_SECONDS + 1]),
     ],
 )
 def test_a_slow_broker_gets_more_time_with_each_attempt_but_not_more_than_is_left(
@@ -42,4 +42,4 @@ def test_after_quick_refusals_a_broker_that_hangs_costs_no_more_time_than_at_fir
     attempts = Attempts(Clock(), Deadline.after(0.0, 1000.0))
     for _ in range(5):
         attempts.failed(NotLeader(topic="t", partition=0))
-    assert attempts.seconds == ATTEMPT_S
+    assert attempts.seconds == ATTEMPT_SECONDS

@@ -202,7 +202,7 @@ def test_a_machine_with_many_addresses_is_one_place() -> None:
 async def test_an_open_call_ends_when_its_token_does(
     identity: Identity, broker: Broker, clock: Clock, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
-    monkeypatch.setattr(module, "LOOK_SECONDS", 0.01)
+    monkeypatch.setattr(module, "POLL_SECONDS", 0.01)
     credential = (await identity.caller(bearer(TOKEN))).credential
     assert credential is not None
     ended, failed = asyncio.Event(), []

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from millpond.backup.bucket_lock import LEASE_SECONDS, LOOK_SECONDS, RENEW_SECONDS, BucketLock
+from millpond.backup.bucket_lock import LEASE_SECONDS, POLL_SECONDS, RENEW_SECONDS, BucketLock
 from millpond.errors import DirectoryInUse
 from tests.sim.loop import SimLoop, simulated
 
@@ -63,10 +63,10 @@ def test_a_long_backup_keeps_others_out_and_lets_the_next_in_at_once() -> None:
             with pytest.raises(DirectoryInUse, match=r"another backup \(process \d+ on "):
                 async with BucketLock(Link(objects)).held():
                     pass
-            assert now() - began < RENEW_SECONDS + 2 * LOOK_SECONDS
+            assert now() - began < RENEW_SECONDS + 2 * POLL_SECONDS
         began = now()
         async with BucketLock(Link(objects)).held():
-            assert now() - began < LOOK_SECONDS
+            assert now() - began < POLL_SECONDS
 
     run(story())
 
@@ -80,7 +80,7 @@ def test_a_silent_holder_is_replaced_after_a_lease_and_changes_nothing_more() ->
         await holding.__aenter__()
         link.is_cut, began = True, now()
         async with second.held():
-            assert LEASE_SECONDS <= now() - began < LEASE_SECONDS + 2 * LOOK_SECONDS
+            assert LEASE_SECONDS <= now() - began < LEASE_SECONDS + 2 * POLL_SECONDS
             link.is_cut = False
             with pytest.raises(DirectoryInUse):
                 await silent.check()

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from millpond.cli.streams import READ_BYTES, Lines, Sink, Source
 
-DEADLINE_S = 20
+DEADLINE_SECONDS = 20
 
 
 @pytest.fixture
@@ -54,7 +54,7 @@ async def test_a_pipe_is_read_as_soon_as_it_has_data(pipe: tuple[int, int]) -> N
     source = Source(reading)
     os.write(writing, b"one\n")
     assert await source.read() == b"one\n"
-    async with asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as tasks:
+    async with asyncio.timeout(DEADLINE_SECONDS), asyncio.TaskGroup() as tasks:
         waiting = tasks.create_task(source.read())
         await asyncio.sleep(0)
         assert not waiting.done()
@@ -87,7 +87,7 @@ def piped(pipe: tuple[int, int], monkeypatch: pytest.MonkeyPatch) -> Iterator[tu
 async def test_a_full_pipe_blocks_only_its_writer(piped: tuple[Sink, int]) -> None:
     sink, reading = piped
     data = os.urandom(1 << 20)
-    async with asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as tasks:
+    async with asyncio.timeout(DEADLINE_SECONDS), asyncio.TaskGroup() as tasks:
         writing = tasks.create_task(sink.write(data))
         source = Source(reading)
         read = b""
@@ -105,7 +105,7 @@ async def test_writing_to_a_full_pipe_can_be_cancelled(piped: tuple[Sink, int]) 
 
 async def test_a_pipe_whose_reader_is_gone_is_noticed_without_writing(piped: tuple[Sink, int]) -> None:
     sink, reading = piped
-    async with asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as tasks:
+    async with asyncio.timeout(DEADLINE_SECONDS), asyncio.TaskGroup() as tasks:
         closed = tasks.create_task(_broken(sink))
         await asyncio.sleep(0)
         assert not closed.done()

@@ -198,7 +198,7 @@ def test_a_crash_at_any_operation_undoes_no_outcome_and_loses_no_message(
 
     An acknowledgement that was written and not yet synced at the crash may hold or not.
     """
-    monkeypatch.setattr(worker_module, "CLOSE_S", 1.0)  # the disk that it waits for does not come back
+    monkeypatch.setattr(worker_module, "CLOSE_SECONDS", 1.0)  # the disk that it waits for does not come back
 
     def run(queue: embedded.Queue, produced: set[bytes], done: set[bytes], settled: set[bytes]) -> None:
         for number in range(4):

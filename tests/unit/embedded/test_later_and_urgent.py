@@ -13,7 +13,7 @@ import pytest
 from millpond import embedded
 from millpond.embedded import scheduled, sending, upkeep
 from millpond.errors import InvalidConfig
-from tests.unit.embedded.taking import WAIT_S, taken
+from tests.unit.embedded.taking import WAIT_SECONDS, taken
 
 HOUR = timedelta(hours=1)
 
@@ -61,7 +61,7 @@ def test_a_waiting_consumer_gets_messages_in_the_order_of_their_times(directory:
         for hours in (3, 1, 2):
             queue.schedule(b"k", b"%d" % hours, delay=hours * HOUR)
         clock.ahead = 4 * HOUR
-        records = queue.consume("g", timeout=timedelta(seconds=WAIT_S))
+        records = queue.consume("g", timeout=timedelta(seconds=WAIT_SECONDS))
         found = [next(records) for _ in range(3)]
         assert [(each.value, dict(each.headers)) for each in found] == [(b"1", {}), (b"2", {}), (b"3", {})]
 
@@ -96,7 +96,7 @@ def test_a_distant_message_keeps_no_others_on_disk_and_backups_follow(
     with embedded.open(directory, partitions=1) as queue, embedded.producer(directory) as producer:
         queue.schedule(None, b"distant", delay=HOUR)
         queue.backup(copy)
-        records = queue.consume("g", timeout=WAIT_S)
+        records = queue.consume("g", timeout=WAIT_SECONDS)
         for _ in range(10):
             producer.schedule(None, b"soon", delay=0)
             assert next(records).value == b"soon"
@@ -136,9 +136,9 @@ def test_a_running_worker_gets_the_first_message_of_a_priority(directory: Path) 
         for attempt in (1, 2):
             (message,) = taken(worker, 1)
             assert (message.topic, message.attempt) == ("queue.critical", attempt)
-            message.nack().result(WAIT_S)
+            message.nack().result(WAIT_SECONDS)
         queue.produce(None, b"next")
-        taken(worker, 1)[0].ack().result(WAIT_S)
+        taken(worker, 1)[0].ack().result(WAIT_SECONDS)
         assert [letter.headers["millpond-dead-topic"] for letter in queue.dead_letters()] == [
             b"queue.critical"
         ]
@@ -152,7 +152,7 @@ def test_no_worker_gets_a_message_after_its_time_to_live(directory: Path, clock:
         queue.schedule(None, b"lives from its time on", delay=1.5 * HOUR, ttl=HOUR)
         clock.ahead = 2 * HOUR
         with queue.worker("g") as worker:
-            (message,) = worker.poll(timeout=WAIT_S)
+            (message,) = worker.poll(timeout=WAIT_SECONDS)
             assert message.value == b"lives from its time on"
             message.ack()
         assert not list(queue.dead_letters())
@@ -197,7 +197,7 @@ def test_retention_removes_jobs_only_once_they_are_finished(
             message.ack()
     with embedded.open(directory, config=config) as queue, queue.worker("new") as worker:
         queue.produce(None, b"last", priority=priority)
-        messages = worker.poll(timeout=WAIT_S)
+        messages = worker.poll(timeout=WAIT_SECONDS)
         assert messages[0].offset > 0
         for message in messages:
             message.ack()

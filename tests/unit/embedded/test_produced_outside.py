@@ -23,7 +23,7 @@ def test_they_are_taken_in_once_and_in_order_while_the_queue_is_open_and_later(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(producing, "FILE_BYTES_MAX", 1000)  # a new file now and then
-    monkeypatch.setattr(spool, "QUIET_S", 0.0)  # and files are removed as soon as they are read
+    monkeypatch.setattr(spool, "QUIET_SECONDS", 0.0)  # and files are removed as soon as they are read
     sent = []
     with embedded.producer(directory) as producer, embedded.producer(directory) as other:
         producer.produce(b"k", b"before")
@@ -79,7 +79,7 @@ def test_what_cannot_be_a_record_or_a_queue_is_refused(directory: Path, tmp_path
 def test_an_unfinished_write_is_cut_and_a_damaged_one_is_kept(
     directory: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(spool, "QUIET_S", 0.0)
+    monkeypatch.setattr(spool, "QUIET_SECONDS", 0.0)
     for number in range(3):
         with embedded.producer(directory) as producer:
             producer.produce_many([(b"%d" % number, b"a" * 100)])

@@ -17,11 +17,11 @@ from millpond import embedded
 from millpond.embedded import work, work_log
 from millpond.errors import ClientClosed, CorruptBatch, InvalidConfig, InvalidGroupName, OperationTimeout
 from tests.awake import awake
-from tests.unit.embedded.taking import WAIT_S, taken
+from tests.unit.embedded.taking import WAIT_SECONDS, taken
 
 
 def until(holds) -> None:
-    deadline = awake() + WAIT_S
+    deadline = awake() + WAIT_SECONDS
     while not holds():
         assert awake() < deadline, "it did not happen in time"
         time.sleep(0.005)
@@ -66,7 +66,7 @@ def test_each_verb_has_its_effect_and_outlasts_the_queue(directory: Path) -> Non
             messages[b"ack"].ack()
             messages[b"nack"].nack(delay=0.0, reason="no")
             messages[b"release"].release()
-            messages[b"reject"].reject("never").result(WAIT_S)
+            messages[b"reject"].reject("never").result(WAIT_SECONDS)
             messages[b"reject"].ack()  # it has its outcome
             assert {message.value: message.attempt for message in taken(worker, 2)} == {
                 b"nack": 2,
@@ -111,7 +111,7 @@ def test_a_handler_that_takes_too_long_loses_its_message(
     def handle(message) -> None:
         attempts.append(message.attempt)
         if message.attempt == 1:
-            hung.wait(WAIT_S)
+            hung.wait(WAIT_SECONDS)
 
     with embedded.open(directory) as queue:
         queue.produce(None, b"v")
@@ -133,14 +133,14 @@ def test_the_end_of_a_run_waits_for_handlers_and_gives_back_the_rest(
 
     def handle(_message) -> None:
         begun.set()
-        may_end.wait(WAIT_S)
+        may_end.wait(WAIT_SECONDS)
 
     with embedded.open(directory) as queue:
         queue.produce_many([(None, b"%d" % number) for number in range(10)])
         worker = queue.worker("g")
         thread = threading.Thread(target=worker.run, args=(handle,), kwargs={"grace": 0.05})
         thread.start()
-        assert begun.wait(WAIT_S)
+        assert begun.wait(WAIT_SECONDS)
         worker.close(timeout=0.05)
         thread.join()
         may_end.set()
@@ -155,11 +155,11 @@ def test_the_end_of_a_run_waits_for_handlers_and_gives_back_the_rest(
 def test_an_outcome_that_is_not_durable_yet_can_be_waited_for(directory: Path) -> None:
     with embedded.open(directory) as queue, queue.worker("g") as worker:
         queue.produce(None, b"v")
-        (message,) = worker.poll(timeout=WAIT_S)
+        (message,) = worker.poll(timeout=WAIT_SECONDS)
         settlement = message.ack()
         with pytest.raises(OperationTimeout, match="outcome of queue"):
             settlement.result(timeout=0)
-        settlement.result(timeout=WAIT_S)
+        settlement.result(timeout=WAIT_SECONDS)
 
 
 def test_options_that_no_worker_can_have_are_refused(directory: Path) -> None:
@@ -190,7 +190,7 @@ def test_a_damaged_partition_holds_up_no_other(directory: Path, caplog: pytest.L
 def test_messages_wait_for_a_disk_that_cannot_be_read(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(work, "TROUBLE_S", 0.01)
+    monkeypatch.setattr(work, "TROUBLE_SECONDS", 0.01)
     with embedded.open(directory, partitions=2) as queue:
         places = queue.produce_many([(b"%d" % number, b"v") for number in range(20)])
         partition, is_broken = queue._data[0], True
@@ -206,7 +206,7 @@ def test_messages_wait_for_a_disk_that_cannot_be_read(
             healthy = sum(number == 1 for number, _ in places)
             for message in taken(worker, healthy):
                 assert message.partition == 1
-                message.ack().result(WAIT_S)  # is stored all the same
+                message.ack().result(WAIT_SECONDS)  # is stored all the same
             is_broken = False
             assert len(taken(worker, 20 - healthy)) == 20 - healthy
 
@@ -215,7 +215,7 @@ def test_messages_wait_for_a_disk_that_cannot_be_read(
 def test_damaged_progress_is_told_and_can_be_moved_away(directory: Path, *, is_new: bool) -> None:
     with embedded.open(directory, partitions=1) as queue, queue.worker("g") as worker:
         queue.produce(None, b"v")
-        taken(worker, 1)[0].ack().result(WAIT_S)
+        taken(worker, 1)[0].ack().result(WAIT_SECONDS)
     (log,) = (directory / "partitions").glob("__queues-0-*")
     if is_new:
         shutil.rmtree(log)
@@ -240,7 +240,7 @@ def test_the_log_of_outcomes_stays_small(directory: Path, monkeypatch: pytest.Mo
         kept = taken(worker, 200)[::50]
         for message in worker._taker.begun.copy().values():
             if message[0] not in kept:
-                message[0].ack().result(WAIT_S)
+                message[0].ack().result(WAIT_SECONDS)
         stored = queue._work._stored
         assert stored is not None
         assert stored.log.log_start > 0

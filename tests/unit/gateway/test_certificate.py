@@ -27,7 +27,7 @@ async def shown_at(port: int) -> bytes | None:
 
 
 async def test_new_connections_get_a_certificate_that_was_replaced(tmp_path, monkeypatch):
-    monkeypatch.setattr(certificate, "RENEW_S", 0.01)
+    monkeypatch.setattr(certificate, "RENEW_SECONDS", 0.01)
     authority = Authority(tmp_path)
     issued, other = authority.broker(["a"]), authority.broker(["b"])
     files = [str(issued.certificate), str(issued.key)]

@@ -11,7 +11,13 @@ import pytest
 
 from millpond_gateway.kafka import gateway as module
 from millpond_gateway.kafka.gateway import Gateway, Options
-from millpond_gateway.kafka.server import ARRIVE_S, CROWDED_S, REQUEST_BYTES_MAX, STRANGER_BYTES_MAX, Link
+from millpond_gateway.kafka.server import (
+    ARRIVE_SECONDS,
+    CROWDED_SECONDS,
+    REQUEST_BYTES_MAX,
+    STRANGER_BYTES_MAX,
+    Link,
+)
 from millpond_gateway.tasks import Background
 
 NAME = b"x" * 586
@@ -116,7 +122,7 @@ async def test_who_does_not_read_answers_lets_others_go_first(server):
     assert one.is_read
 
 
-@pytest.mark.parametrize(("is_crowded", "seconds"), [(False, ARRIVE_S), (True, CROWDED_S)])
+@pytest.mark.parametrize(("is_crowded", "seconds"), [(False, ARRIVE_SECONDS), (True, CROWDED_SECONDS)])
 async def test_a_request_has_to_arrive_in_time(server, is_crowded: bool, seconds: float):
     client = await connected(server)
     begun = asyncio.get_running_loop().time()
@@ -130,13 +136,13 @@ async def test_a_request_has_to_arrive_in_time(server, is_crowded: bool, seconds
 
 async def test_who_waits_for_an_answer_has_time_for_the_next_request(server):
     client = await connected(server)
-    late = asyncio.get_running_loop().time() + 2 * ARRIVE_S
+    late = asyncio.get_running_loop().time() + 2 * ARRIVE_SECONDS
     client.sends(REQUEST + REQUEST[:100])
     client.link.check(late, is_crowded=True)
     await client.answered.wait()
-    client.link.check(late + CROWDED_S - 1, is_crowded=True)
+    client.link.check(late + CROWDED_SECONDS - 1, is_crowded=True)
     assert not client.is_closed
-    client.link.check(late + CROWDED_S + 1, is_crowded=True)
+    client.link.check(late + CROWDED_SECONDS + 1, is_crowded=True)
     assert client.is_closed
 
 

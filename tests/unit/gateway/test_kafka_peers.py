@@ -2,7 +2,15 @@
 
 from __future__ import annotations
 
-from millpond_gateway.kafka.peers import BEAT_S, FORGOTTEN_S, GONE_S, Peer, Peers, peer_at, peer_of
+from millpond_gateway.kafka.peers import (
+    BEAT_SECONDS,
+    FORGOTTEN_SECONDS,
+    GONE_SECONDS,
+    Peer,
+    Peers,
+    peer_at,
+    peer_of,
+)
 
 ONE, TWO, THREE = (peer_at("10.0.0.1", port) for port in (9092, 9093, 9094))
 PARTITIONS = range(300)
@@ -23,7 +31,7 @@ def beat(peers: Peers, seconds: float, *others: Peer, start: float = 0.0) -> flo
     """Let time pass in which this gateway and some others renew their values. Returns the time."""
     now = start
     while now < start + seconds:
-        now += BEAT_S
+        now += BEAT_SECONDS
         for peer in (peers.own, *others):
             peers.changed(key(peer), peer.value(), now)
     return now
@@ -51,7 +59,7 @@ def test_a_silent_gateway_is_gone_unless_this_one_was_cut_off_itself():
     peers = meet(ONE, TWO, THREE)
     peers.changed(key(ONE), ONE.value(), 1000.0)  # nothing was read for a long time
     assert len(peers.all) == 3
-    beat(peers, GONE_S + BEAT_S, TWO, start=1000.0)
+    beat(peers, GONE_SECONDS + BEAT_SECONDS, TWO, start=1000.0)
     assert peers.all == tuple(sorted((ONE, TWO)))
 
 
@@ -70,7 +78,7 @@ def test_a_new_gateway_gives_those_that_were_there_a_moment_to_show():
     assert not cannot_write.may_have_others
     others_are_gone = Peers(ONE)
     others_are_gone.read(key(TWO))
-    beat(others_are_gone, 2 * BEAT_S)
+    beat(others_are_gone, 2 * BEAT_SECONDS)
     assert others_are_gone.has_met
 
 
@@ -78,10 +86,10 @@ def test_values_of_gateways_that_never_come_back_are_deleted_once():
     peers = Peers(ONE)
     peers.read(key(TWO))
     peers.read(key(THREE))
-    now = beat(peers, GONE_S, THREE)
+    now = beat(peers, GONE_SECONDS, THREE)
     assert TWO not in peers.all
     assert peers.forgotten() == []
-    beat(peers, FORGOTTEN_S, THREE, start=now)
+    beat(peers, FORGOTTEN_SECONDS, THREE, start=now)
     assert peers.forgotten() == [key(TWO)]
     assert peers.forgotten() == []
 

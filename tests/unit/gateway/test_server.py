@@ -20,8 +20,8 @@ async def answer(scope, receive, send):
 
 @pytest.fixture
 async def port(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(module, "IDLE_S", 0.3)
-    monkeypatch.setattr(module, "HEAD_S", 0.3)
+    monkeypatch.setattr(module, "IDLE_SECONDS", 0.3)
+    monkeypatch.setattr(module, "HEAD_SECONDS", 0.3)
     server = Server(answer)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         serving = asyncio.create_task(server.serve(sockets=[listener]))

@@ -25,7 +25,7 @@ from millpond_broker.replication.partition import Bounds
 from millpond_broker.rpc import queues as rpc
 from millpond_broker.system import SystemClock
 
-WAIT_S = 60
+WAIT_SECONDS = 60
 TOPIC = b"t" * 16
 
 
@@ -88,7 +88,7 @@ class Taker:
 
 
 async def until(condition):
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(WAIT_SECONDS):
         while not condition():
             await asyncio.sleep(0.001)
 
@@ -149,7 +149,7 @@ async def test_an_outcome_is_stored_sooner_if_something_depends_on_it(broker, ve
     session.begin(WorkerOptions("g", "w"))
     session.start(1, TOPIC, 0)
     session.grant(10)
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(WAIT_SECONDS):
         (leased,) = (await session.take()).leased
         asked = set()
         broker.deliveries.of("g", TOPIC, 0).gathering.hurry = asked.add
@@ -231,7 +231,7 @@ async def test_a_batch_is_read_and_sent_once_however_few_messages_a_worker_takes
     session.begin(WorkerOptions("g", "w"))
     session.start(1, TOPIC, 0)
     found = []
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(WAIT_SECONDS):
         while len(found) < 10:
             session.grant(1)
             found += (await session.take()).leased
@@ -252,7 +252,7 @@ async def test_what_cannot_be_read_takes_no_credit_from_other_partitions(broker)
         raise CorruptBatch(reason="a test")
 
     partition.read = read
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(WAIT_SECONDS):
         message = await session.take()
     assert [handle for handle, _ in message.ended] == [1]
     assert session.credit == 5
@@ -276,7 +276,7 @@ async def test_outcomes_that_wait_for_a_state_have_a_bound(broker, monkeypatch):
     reading = session.room()
     assert reading.send(None) is not None, "it waits"
     reading.close()
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(WAIT_SECONDS):
         await asyncio.gather(session.room(), session.take())
     session.close()
 

@@ -26,7 +26,7 @@ from millpond_broker.queues.web_requests import post, target_of
 from millpond_broker.queues.webhooks import Webhooks
 from millpond_broker.system import SystemClock
 
-WAIT_S = 60
+WAIT_SECONDS = 60
 LOOPBACK = [ip_network("127.0.0.0/8")]
 TOPIC, PARTITION = b"t" * 16, SimpleNamespace(topic_id=b"t" * 16, name=TopicPartition("emails", 2))
 MANY_RETRIES = (0.001,) * 100
@@ -60,7 +60,7 @@ class Server:
         writer.close()
 
     async def until(self, count):
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(WAIT_SECONDS):
             while len(self.requests) < count:
                 self.arrived.clear()
                 await self.arrived.wait()
@@ -136,11 +136,11 @@ async def test_a_webhook_can_check_what_it_is_told_as_the_manual_says():
 )
 async def test_a_request_that_was_not_taken_is_sent_again(answer, monkeypatch):
     monkeypatch.setattr(module, "RETRIES_SECONDS", MANY_RETRIES)
-    monkeypatch.setattr(module, "REQUEST_SECONDS", 0.2 if answer is None else WAIT_S)
+    monkeypatch.setattr(module, "REQUEST_SECONDS", 0.2 if answer is None else WAIT_SECONDS)
     async with listening(answer, OK) as server, telling(server.url) as webhooks:
         webhooks.died(PARTITION, "mailer", dead(7))
         await server.until(1)
-        monkeypatch.setattr(module, "REQUEST_SECONDS", WAIT_S)
+        monkeypatch.setattr(module, "REQUEST_SECONDS", WAIT_SECONDS)
         await server.until(2)
     (_, first, body), (head, second, again) = server.requests
     assert (first["webhook-id"], body) == (second["webhook-id"], again)
@@ -154,7 +154,7 @@ async def test_what_dies_while_an_address_hangs_is_told_with_the_next_request(mo
     async with listening(None, OK) as server, telling(server.url) as webhooks:
         webhooks.died(PARTITION, "mailer", dead(0))
         await server.until(1)
-        monkeypatch.setattr(module, "REQUEST_SECONDS", WAIT_S)
+        monkeypatch.setattr(module, "REQUEST_SECONDS", WAIT_SECONDS)
         for offset in range(1, 1001):
             webhooks.died(PARTITION, "mailer", dead(offset))
         await server.until(3)
@@ -166,7 +166,7 @@ async def test_an_address_that_never_answers_well_is_given_up(caplog):
     async with listening(b"HTTP/1.1 500 Oh\r\n\r\n") as server, telling(server.url) as webhooks:
         webhooks.died(PARTITION, "mailer", dead(7))
         await server.until(3)
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(WAIT_SECONDS):
             while webhooks._telling:
                 await asyncio.sleep(0.001)
     assert len(server.requests) == 3
@@ -175,7 +175,7 @@ async def test_an_address_that_never_answers_well_is_given_up(caplog):
 
 async def test_a_corrected_address_is_tried_at_once(monkeypatch):
     monkeypatch.setattr(module, "RETRIES_SECONDS", (3600.0,))
-    monkeypatch.setattr(module, "LOOK_SECONDS", 0.001)
+    monkeypatch.setattr(module, "POLL_SECONDS", 0.001)
     bad = b"HTTP/1.1 500 Oh\r\n\r\n"
     async with listening(bad) as wrong, listening(OK) as right, telling(wrong.url) as webhooks:
         webhooks.died(PARTITION, "mailer", dead(7))
@@ -187,7 +187,7 @@ async def test_a_corrected_address_is_tried_at_once(monkeypatch):
 async def test_without_a_secret_nothing_is_told_and_nothing_breaks(caplog):
     async with listening(OK) as server, telling(server.url, secret="") as webhooks:
         webhooks.died(PARTITION, "mailer", dead(7))
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(WAIT_SECONDS):
             while webhooks._telling:
                 await asyncio.sleep(0.001)
         webhooks.queues["mailer"] = replace(webhooks.queues["mailer"], webhook_secret=new_webhook_secret())

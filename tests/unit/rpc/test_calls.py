@@ -10,7 +10,7 @@ from millpond.v1 import queues_pb2 as pb
 from millpond.wire.errors import BrokerNotReady
 from millpond_broker.rpc.calls import Exchange
 
-WAIT_S = 60
+WAIT_SECONDS = 60
 
 
 class Context:
@@ -37,7 +37,7 @@ async def test_a_stream_that_has_to_end_answers_the_request_in_hand_first(is_bus
         await may_answer.wait()
         return pb.DescribeWorkResponse()
 
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(WAIT_SECONDS):
         running = asyncio.create_task(exchange.run(context, pb.DescribeWorkRequest, answer))
         await begun.wait()
         if not is_busy:

@@ -356,7 +356,7 @@ async def test_a_schedule_that_is_declared_again_keeps_a_run_that_is_due(monkeyp
 @pytest.mark.usefixtures("own_clock")
 async def test_a_clock_that_was_days_ahead_leaves_no_schedule_behind(monkeypatch):
     """Whichever broker leads when it is right again. Runs that were posted early do not come again."""
-    monkeypatch.setattr(coordinators, "CLOCK_LOOK_SECONDS", 0.01)
+    monkeypatch.setattr(coordinators, "CLOCK_POLL_SECONDS", 0.01)
     day_ms = 24 * 3_600_000
     async with schedules() as made:
         for hour, name in ((3, "tick"), (15, "two")):

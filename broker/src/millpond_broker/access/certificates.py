@@ -26,7 +26,7 @@ from millpond_broker.observe.logs import event
 
 _log: Final = logging.getLogger(__name__)
 
-LOOK_SECONDS: Final = 2.0
+POLL_SECONDS: Final = 2.0
 """How soon a changed file is noticed."""
 WARN_SECONDS: Final = 14 * 86_400.0
 """How long before its end a certificate is reported."""
@@ -175,7 +175,7 @@ async def watch_certificates(watched: Sequence[CertificateFiles], tell: Callable
 
     while True:
         tell(await asyncio.to_thread(first_problem))
-        await asyncio.sleep(LOOK_SECONDS)
+        await asyncio.sleep(POLL_SECONDS)
 
 
 def read(files: TlsFiles) -> Certificate:

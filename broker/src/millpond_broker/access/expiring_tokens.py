@@ -20,14 +20,14 @@ _log: Final = logging.getLogger(__name__)
 
 SOON_MS: Final = 7 * 24 * 3_600_000
 AGAIN_SECONDS: Final = 24 * 3600.0
-LOOK_SECONDS: Final = 600.0
+POLL_SECONDS: Final = 600.0
 
 
 async def tell_of_expiring_tokens(metadata: Metadata, clock: Clock, controller: Controller) -> None:
     """Log each of them once a day, on the controller, until cancelled."""
     told: dict[str, float] = {}
     while True:
-        await asyncio.sleep(LOOK_SECONDS)
+        await asyncio.sleep(POLL_SECONDS)
         if controller.is_controller:
             now = clock.monotonic()
             told = {token_id: at for token_id, at in told.items() if now - at < AGAIN_SECONDS}

@@ -43,13 +43,13 @@ from millpond_broker.system import Clock
 
 _log: Final = logging.getLogger(__name__)
 
-LOOK_SECONDS: Final = 0.5
+POLL_SECONDS: Final = 0.5
 """How often it is checked whether the callers of open calls are still welcome."""
 GRACE_SECONDS: Final = 1.0
 """How long a stream may take to answer what is in progress, once its caller is not."""
 BEHIND_SECONDS: Final = 1.0
 """How long an unknown token waits, because it may be so new that this broker has not heard of it."""
-BEHIND_LOOK_SECONDS: Final = 0.1
+BEHIND_POLL_SECONDS: Final = 0.1
 WAITING_MAX: Final = 64
 """How many calls may wait for such a token."""
 CHECKS_OF_USER_MAX: Final = 8
@@ -216,8 +216,8 @@ class Identity:
             raise BrokerNotReady(reason="too many unknown tokens are being looked up")
         self._unknown += 1
         try:
-            for _ in range(round(BEHIND_SECONDS / BEHIND_LOOK_SECONDS)):
-                await asyncio.sleep(BEHIND_LOOK_SECONDS)
+            for _ in range(round(BEHIND_SECONDS / BEHIND_POLL_SECONDS)):
+                await asyncio.sleep(BEHIND_POLL_SECONDS)
                 if token_id in self._broker.metadata().access.tokens:
                     break
         finally:
@@ -318,7 +318,7 @@ class Identity:
         stay = Stay(credential, end)
         self._stays[stay] = None
         if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(LOOK_SECONDS, self._look)
+            self._timer = asyncio.get_running_loop().call_later(POLL_SECONDS, self._look)
         previous = open_call.set(stay)
         try:
             yield
@@ -330,7 +330,7 @@ class Identity:
         if not self._stays:  # not stopped earlier, because most calls are short
             self._timer = None
             return
-        self._timer = asyncio.get_running_loop().call_later(LOOK_SECONDS, self._look)
+        self._timer = asyncio.get_running_loop().call_later(POLL_SECONDS, self._look)
         now = self._clock.monotonic()
         try:
             access = self._broker.metadata().access

@@ -40,7 +40,7 @@ _log: Final = logging.getLogger(__name__)
 RETRY_SECONDS: Final = 0.5
 """The pause after a command that failed: short for clients that wait for a leader, and long enough for the
 log."""
-LOOK_SECONDS: Final = 1.0
+POLL_SECONDS: Final = 1.0
 """How often the planner runs without an event. It waits for things that take seconds."""
 PLAN_SHARE: Final = 4
 """Planning pauses for three times as long as it took, so it takes at most a quarter of the event loop's
@@ -262,7 +262,7 @@ class _ControllerTerm:
                 return  # `Controller.run` ends the other tasks
             await asyncio.sleep(took * (PLAN_SHARE - 1) if all(results) else RETRY_SECONDS)
             with suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_SECONDS):
+                async with asyncio.timeout(POLL_SECONDS):
                     await self._wake.wait()
 
     async def _try(self, command: Command) -> bool:

@@ -19,7 +19,7 @@ from millpond_broker.replication.replica_manager import Partitions
 
 _log: Final = logging.getLogger(__name__)
 
-LOOK_SECONDS_MAX: Final = 1.0
+POLL_SECONDS_MAX: Final = 1.0
 """Between two looks at which partitions this broker leads. It also looks when all replicas here have followed
 newer metadata.
 """
@@ -72,7 +72,7 @@ class Coordinators(Generic[H]):
             version = 0
             while True:
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(LOOK_SECONDS_MAX):
+                    async with asyncio.timeout(POLL_SECONDS_MAX):
                         await self._partitions.reached(version)
                 version = self._metadata.image.version + 1
                 for number, partition in self._led():

@@ -12,7 +12,7 @@ from typing import Final
 from millpond_broker.core.transactions.requests import Inquiry, Outcome
 from millpond_broker.system import Clock
 
-LOOK_SECONDS = 0.5
+POLL_SECONDS = 0.5
 """Between two calls of `find_aborted`."""
 ASK_SECONDS_MIN: Final = 1.0
 """A transaction that is open for less is not asked about. Most of them have ended by then."""

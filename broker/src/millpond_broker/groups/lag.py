@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 _log: Final = logging.getLogger(__name__)
 
-LOOK_SECONDS_MIN: Final = 5.0
+POLL_SECONDS_MIN: Final = 5.0
 """Between two looks."""
 POSITIONS_PER_SECOND_MAX: Final = 500
 """With many groups the looks are rarer. Where a group is behind, a leader reads a batch to learn its time."""
@@ -104,7 +104,7 @@ class LagMonitor:
                 except Exception as error:  # a fault in a measurement must not end the broker
                     event(_log, logging.ERROR, "lag_not_measured", error=repr(error), trace=error)
                 positions = sum(len(each.positions) for each in self._measured)
-                await asyncio.sleep(max(LOOK_SECONDS_MIN, positions / POSITIONS_PER_SECOND_MAX))
+                await asyncio.sleep(max(POLL_SECONDS_MIN, positions / POSITIONS_PER_SECOND_MAX))
         finally:
             for client in self._clients.values():
                 await client.close()

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 
 from millpond.wire.errors import MillpondError
-from millpond_broker.coordinators.transaction_inquiry import LOOK_SECONDS, Ask, Undecided
+from millpond_broker.coordinators.transaction_inquiry import POLL_SECONDS, Ask, Undecided
 from millpond_broker.core.groups.requests import EndStaged
 from millpond_broker.core.groups.state import Group
 from millpond_broker.core.transactions.requests import Inquiry
@@ -38,7 +38,7 @@ class StagedOffsets:
     async def run(self) -> None:
         """Until cancelled."""
         while True:
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
             found = [
                 Inquiry(transaction, 0, group=name, is_abandoned=(name, each.member) in self._lost)
                 for name, group in self._groups.items()

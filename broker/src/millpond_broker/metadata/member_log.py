@@ -54,7 +54,7 @@ _log: Final = logging.getLogger(__name__)
 
 GRACE_SECONDS: Final = 1.0
 """How long a voter may be without a leader before it becomes an observer as well. An election takes less."""
-LOOK_SECONDS: Final = 0.25
+POLL_SECONDS: Final = 0.25
 """The interval at which the voter checks whether there is a leader."""
 DOUBT_SECONDS: Final = 5.0
 """How long a voter whose metadata are outdated also observes another one."""
@@ -398,7 +398,7 @@ class MemberLog:
                 except (StorageFull, StorageFailed) as error:  # the next round tries again
                     event(_log, logging.WARNING, "not_retired", error=str(error))
             with suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_SECONDS):
+                async with asyncio.timeout(POLL_SECONDS):
                     await self._wake.wait()
 
     def _votes(self, image: MetadataImage) -> bool:

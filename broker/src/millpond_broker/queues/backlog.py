@@ -33,7 +33,7 @@ _log: Final = logging.getLogger(__name__)
 
 READ_SECONDS: Final = 10.0
 """The time for which a state that was read counts as current."""
-LOOK_SECONDS: Final = 1.0
+POLL_SECONDS: Final = 1.0
 """Between two attempts to read what is wanted."""
 SEEN_SECONDS: Final = 60.0
 """Between two looks at which groups have workers."""
@@ -88,7 +88,7 @@ class Backlogs:
         seen_at = self._clock.monotonic()
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_SECONDS):
+                async with asyncio.timeout(POLL_SECONDS):
                     await self._is_missing.wait()
             self._is_missing.clear()
             wanted, self._wanted = self._wanted, {}

@@ -37,7 +37,7 @@ _log: Final = logging.getLogger(__name__)
 
 RETRY_SECONDS: Final = 0.1
 """After the coordinator did not answer."""
-LEASE_LOOK_SECONDS: Final = 0.05
+LEASE_POLL_SECONDS: Final = 0.05
 """Between two looks whether a controller answers this broker again."""
 LATE_SECONDS: Final = 0.2
 """If a wait overruns by this much, the process or the machine was stalled."""
@@ -315,7 +315,7 @@ class PartitionDelivery:
             taker.end(BrokerNotReady(reason="no controller answers this broker"))
             self.leave(taker)
         while self._is_leading and not self._has_lease():
-            await self._sleep(LEASE_LOOK_SECONDS)
+            await self._sleep(LEASE_POLL_SECONDS)
         delivery.stood_still(self._clock.monotonic() - began)
 
     async def _sleep(self, seconds: float) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from millpond.wire.errors import MillpondError
-from millpond_broker.coordinators.transaction_inquiry import LOOK_SECONDS, Ask, Undecided
+from millpond_broker.coordinators.transaction_inquiry import POLL_SECONDS, Ask, Undecided
 from millpond_broker.core.queues import joining
 from millpond_broker.core.queues.leases import Settled
 from millpond_broker.core.queues.offsets import Range
@@ -57,7 +57,7 @@ class JoinedMessages:
     async def run(self) -> None:
         """Until cancelled."""
         while True:
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
             found = [
                 Inquiry(transaction, 0, each.key[1], each.key[2], each.key[0])
                 for each in self._deliveries

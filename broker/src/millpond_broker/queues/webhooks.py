@@ -32,7 +32,7 @@ REQUEST_SECONDS: Final = 10.0
 """For one attempt, from the look-up of the name to the status of the answer."""
 RETRIES_SECONDS: Final = (1.0, 5.0, 30.0, 120.0, 600.0, 1800.0)
 """Before each further attempt."""
-LOOK_SECONDS: Final = 1.0
+POLL_SECONDS: Final = 1.0
 """Between two looks whether the queue has another webhook by now."""
 REQUESTS_MAX: Final = 8
 """At the same time, of all queues."""
@@ -131,7 +131,7 @@ class Webhooks:
         """Wait for `seconds`, or until the address or secret changes."""
         ends_at = self._clock.monotonic() + seconds
         while (left := ends_at - self._clock.monotonic()) > 0:
-            await asyncio.sleep(min(left, LOOK_SECONDS))
+            await asyncio.sleep(min(left, POLL_SECONDS))
             found = self._find(place)
             if found is None or _target(found[1]) != _target(settings):
                 return True

@@ -31,7 +31,7 @@ from millpond_broker.system import Blocking, ClusterClock
 
 _log: Final = logging.getLogger(__name__)
 
-LOOK_SECONDS: Final = 10.0
+POLL_SECONDS: Final = 10.0
 """How often it is checked which logs are due. That reads nothing from disk."""
 SOON_SECONDS: Final = 0.5
 """The same for logs that have to be cleaned within some time. They also go first."""
@@ -109,14 +109,14 @@ class Cleaner:
 
     async def run(self, partitions: Callable[[], Iterable[Partition]]) -> None:
         """Clean what is due until cancelled."""
-        look_at = self._clock.monotonic() + LOOK_SECONDS
+        look_at = self._clock.monotonic() + POLL_SECONDS
         while True:
-            await asyncio.sleep(min(SOON_SECONDS, LOOK_SECONDS))
+            await asyncio.sleep(min(SOON_SECONDS, POLL_SECONDS))
             now = self._clock.monotonic()
             self._retry_at = {at: retry for at, retry in self._retry_at.items() if retry > now}
             due = [partition for partition in partitions() if _lag_seconds_max(partition) < math.inf]
             if now >= look_at:
-                look_at = now + LOOK_SECONDS
+                look_at = now + POLL_SECONDS
                 due += filter(_is_compacted, partitions())
             for partition in due:
                 # Lags and the life of tombstones go by the time of day (rule 45).

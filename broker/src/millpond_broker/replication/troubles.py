@@ -26,7 +26,7 @@ from millpond_broker.system import ClusterClock
 
 _log: Final = logging.getLogger(__name__)
 
-LOOK_SECONDS: Final = 1.0
+POLL_SECONDS: Final = 1.0
 """How often states are checked, so what is shown is at most this old."""
 FEW_LOOKS_MIN: Final = 3
 """How many checks in a row must find too few in-sync replicas before that is reported: it happens for a

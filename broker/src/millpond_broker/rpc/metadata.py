@@ -40,7 +40,7 @@ IDLE_SECONDS_MAX: Final = 10.0
 TURNS: Final = 4
 """Watches take turns with these updates, so that not all of them write at the same moment."""
 
-LOOK_SECONDS: Final = IDLE_SECONDS / TURNS
+POLL_SECONDS: Final = IDLE_SECONDS / TURNS
 """How often it is checked whether this broker is still in contact with the controller."""
 
 LOST_SECONDS: Final = 0.5
@@ -88,7 +88,7 @@ class _Watches:
         self._turns[wake] = self._opened % TURNS
         feed.wakes[wake] = None
         if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(LOOK_SECONDS, self._tick)
+            self._timer = asyncio.get_running_loop().call_later(POLL_SECONDS, self._tick)
         try:
             yield wake
         finally:
@@ -99,7 +99,7 @@ class _Watches:
                 self._timer = None
 
     def _tick(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(LOOK_SECONDS, self._tick)
+        self._timer = asyncio.get_running_loop().call_later(POLL_SECONDS, self._tick)
         self._turn = (self._turn + 1) % TURNS
         is_lost = not self._is_in_touch()
         for wake, turn in self._turns.items():

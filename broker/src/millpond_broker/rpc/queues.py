@@ -70,11 +70,11 @@ _STATES: Final = {
 
 RECEIVED_MAX: Final = 10_000
 """Messages in one response."""
-WAIT_S_MAX: Final = 30.0
+WAIT_SECONDS_MAX: Final = 30.0
 """For the first message: less than the limit of all calls."""
-GATED_WAIT_S_MAX: Final = 2.0
+GATED_WAIT_SECONDS_MAX: Final = 2.0
 """The same for callers who may lose the right to it meanwhile. Clients ask again."""
-LEASE_S_MAX: Final = 7 * 24 * 3600.0
+LEASE_SECONDS_MAX: Final = 7 * 24 * 3600.0
 
 
 class QueueService:
@@ -161,8 +161,8 @@ class QueueService:
     async def _receive(self, request: pb.ReceiveRequest) -> pb.ReceiveResponse:
         wanted = Wanted(
             min(request.messages_max, RECEIVED_MAX),
-            min(request.lease_ms / 1000, LEASE_S_MAX),
-            min(request.wait_ms / 1000, WAIT_S_MAX if gate() is None else GATED_WAIT_S_MAX),
+            min(request.lease_ms / 1000, LEASE_SECONDS_MAX),
+            min(request.wait_ms / 1000, WAIT_SECONDS_MAX if gate() is None else GATED_WAIT_SECONDS_MAX),
             request.redriven_only,
             may_bury(request.topic_id, False),
         )
@@ -183,7 +183,7 @@ class QueueService:
 
     async def _extend(self, request: pb.ExtendRequest) -> pb.ExtendResponse:
         held = [(each.ticket, Range(each.start, each.end)) for each in request.held]
-        lease_s = min(request.lease_ms / 1000, LEASE_S_MAX)
+        lease_s = min(request.lease_ms / 1000, LEASE_SECONDS_MAX)
         lost = await self._broker.queues().extend(_queue(request), held, lease_s)
         return pb.ExtendResponse(lost=[pb.OffsetRange(start=start, end=end) for start, end in lost])
 

@@ -13,7 +13,7 @@ from millpond_broker.access.identity import Identity
 from millpond_broker.rpc.calls import Context, bidi, parse
 
 SERVICE: Final = pb.DESCRIPTOR.services_by_name["SignInService"].full_name
-SIGN_IN_S: Final = 10.0
+SIGN_IN_SECONDS: Final = 10.0
 """How long a client may take for its two messages."""
 SIGN_IN_MAX: Final = 1000
 """How many may sign in at the same time."""
@@ -45,11 +45,11 @@ class SignInService:
             raise BrokerNotReady(reason="too many clients are signing in")
         self._open += 1
         try:
-            async with asyncio.timeout(SIGN_IN_S):
+            async with asyncio.timeout(SIGN_IN_SECONDS):
                 await self._identity.sign_in(context.peer(), read, answer)
         except TimeoutError as error:
             if isinstance(error, MillpondError):
                 raise
-            raise OperationTimeout(what="signing in", timeout=SIGN_IN_S) from None
+            raise OperationTimeout(what="signing in", timeout=SIGN_IN_SECONDS) from None
         finally:
             self._open -= 1

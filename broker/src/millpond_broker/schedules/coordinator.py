@@ -46,7 +46,7 @@ LIST_MAX: Final = 10_000
 
 CLOCKS_DIFFER_MS: Final = 3_600_000
 """What clocks may differ by. A clock was wrong if it chose a later run than even such a one would have."""
-CLOCK_LOOK_SECONDS: Final = 1.0
+CLOCK_POLL_SECONDS: Final = 1.0
 
 
 Guard = Callable[[Message], None] | None
@@ -175,7 +175,7 @@ class ScheduleCoordinator:
                     latest_ms = now_ms
             else:
                 latest_ms = max(latest_ms, now_ms)
-            await asyncio.sleep(CLOCK_LOOK_SECONDS)
+            await asyncio.sleep(CLOCK_POLL_SECONDS)
 
     def _correct(self, entry: Entry, now_ms: int) -> None:
         """Schedule the next run again if it is too late. It never goes back behind the last one: maybe it is

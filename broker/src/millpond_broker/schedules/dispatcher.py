@@ -21,7 +21,7 @@ from millpond_broker.system import Clock
 
 TICK_MS: Final = 100
 """Messages are posted at multiples of this, so that those of all coordinators travel together."""
-LOOK_SECONDS_MAX: Final = 1.0
+POLL_SECONDS_MAX: Final = 1.0
 """Between two looks at the clock, which may jump."""
 RIPEN_MESSAGES: Final = 2000
 """That become due in one go: some milliseconds' work."""
@@ -77,7 +77,7 @@ class Posting:
         async with asyncio.TaskGroup() as tasks:
             while True:
                 await self._ripen()
-                is_idle = self._clock.monotonic() - tidied_at >= LOOK_SECONDS_MAX
+                is_idle = self._clock.monotonic() - tidied_at >= POLL_SECONDS_MAX
                 tidied_at = self._clock.monotonic() if is_idle else tidied_at
                 open_to = [messages.target_number(place) for place in messages.batches] if is_idle else ()
                 for target in dict.fromkeys((*open_to, *messages.pending.targets())):
@@ -115,7 +115,7 @@ class Posting:
         """Wait for the next tick at which a message is due, or for a second."""
         while True:
             now_ms, first = self._clock.now_ms(), self._log.messages.pending.later.first()
-            latest_ms = now_ms + int(LOOK_SECONDS_MAX * 1000)
+            latest_ms = now_ms + int(POLL_SECONDS_MAX * 1000)
             due_ms = latest_ms if first is None else min(latest_ms, max(now_ms + 1, due_ms_of(first)))
             self._next_look_ms = -(-due_ms // TICK_MS) * TICK_MS
             self._is_sooner.clear()

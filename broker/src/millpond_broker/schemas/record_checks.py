@@ -24,7 +24,7 @@ FRESH_SECONDS: Final = 5.0
 asked for."""
 LEARNT_SECONDS: Final = 60.0
 """The time after which schemas are asked for again: one may have been deleted."""
-LOOK_SECONDS_MAX: Final = 3.0
+POLL_SECONDS_MAX: Final = 3.0
 POSITIONS_CHARACTERS_MAX: Final = 500
 """An error has little room. Clients send the records that it does not name again."""
 SCHEMAS_MAX: Final = 100
@@ -121,7 +121,7 @@ class RecordChecks:
         not written: raises BrokerNotReady.
         """
         try:
-            async with asyncio.timeout(LOOK_SECONDS_MAX):
+            async with asyncio.timeout(POLL_SECONDS_MAX):
                 return await self._registry.look(SchemaQuery(subject, schema_id))
         except (MillpondError, TimeoutError) as error:
             reason = f"the schema registry does not answer: {str(error) or 'it takes too long'}"

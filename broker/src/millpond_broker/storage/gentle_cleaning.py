@@ -23,7 +23,7 @@ HELD_BYTES_MIN: Final = 1 << 20
 """A smaller segment is removed in no time."""
 HELD_SECONDS_MAX: Final = 5.0
 """A replacement takes a few syncs. After this long, the broker may as well free the files itself."""
-LOOK_SECONDS: Final = 0.02
+POLL_SECONDS: Final = 0.02
 """About as long as these syncs take."""
 
 
@@ -70,4 +70,4 @@ def _holding(files: Files, job: CleaningJob, cleaned: CleanedSegment) -> Iterato
         new, deadline = segment_path(job.output, cleaned.base_offset), time.monotonic() + HELD_SECONDS_MAX
         # The last step of a replacement moves the new segment's indexes.
         while held and files.exists(new.with_suffix(TIME_INDEX_SUFFIX)) and time.monotonic() < deadline:
-            time.sleep(LOOK_SECONDS)
+            time.sleep(POLL_SECONDS)

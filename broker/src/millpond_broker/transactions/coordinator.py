@@ -42,7 +42,7 @@ TELL_SECONDS_MAX: Final = 3.0
 """How long a commit waits for all partitions to know of it, after it was decided. One without a leader does
 not hold it up for longer: it hears of it later.
 """
-LOOK_SECONDS_MAX: Final = 1.0
+POLL_SECONDS_MAX: Final = 1.0
 """How long a producer that takes an id waits until nothing of the one before holds up consumers."""
 RETRY_SECONDS: Final = (0.02, 0.05, 0.1, 0.2, 0.5, 1.0)
 """Before partitions are told again; the last one after all further attempts."""
@@ -160,10 +160,10 @@ class TransactionCoordinator:
         await self._ask_and_look(request)
 
     async def _ask_and_look(self, request: r.Take | r.Abort) -> Transaction:
-        """Return once consumers go on behind what was open, or LOOK_SECONDS_MAX later."""
+        """Return once consumers go on behind what was open, or POLL_SECONDS_MAX later."""
         following: Transaction = await self._ask(request)
         if (looking := self._looking.get(following.producer_id)) is not None:
-            await asyncio.wait([looking], timeout=LOOK_SECONDS_MAX)
+            await asyncio.wait([looking], timeout=POLL_SECONDS_MAX)
         return following
 
     async def end(self, request: r.End) -> Transaction | None:

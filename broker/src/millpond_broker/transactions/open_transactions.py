@@ -31,7 +31,7 @@ from millpond_broker.system import Clock, is_idle
 
 _log: Final = logging.getLogger(__name__)
 
-LOOK_SECONDS: Final = 0.5
+POLL_SECONDS: Final = 0.5
 """Between two looks for open transactions."""
 
 
@@ -81,7 +81,7 @@ class OpenTransactions:
         """Until cancelled."""
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_SECONDS):
+                async with asyncio.timeout(POLL_SECONDS):
                     await self._wake.wait()
             self._wake.clear()
             looked, self._looked = self._looked, asyncio.get_running_loop().create_future()

@@ -31,7 +31,7 @@ from millpond_gateway.http import (
     work,
 )
 from millpond_gateway.http.callers import Callers
-from millpond_gateway.http.errors import RETRY_AFTER_S, Refusal, encode, object_of, status_of
+from millpond_gateway.http.errors import RETRY_AFTER_SECONDS, Refusal, encode, object_of, status_of
 from millpond_gateway.http.gateways import Gateways
 from millpond_gateway.http.headers import header_of
 from millpond_gateway.http.openapi import describe
@@ -216,7 +216,7 @@ def failure(error: MillpondError | Refusal) -> Response:
     status = status_of(error)
     headers = {}
     if status in (429, 503):
-        headers["Retry-After"] = RETRY_AFTER_S
+        headers["Retry-After"] = RETRY_AFTER_SECONDS
     if status == 401:
         headers["WWW-Authenticate"] = "Bearer"
     if status in (408, 413):

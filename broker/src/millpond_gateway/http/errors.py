@@ -10,7 +10,7 @@ import msgspec
 
 from millpond.errors import MillpondError, OffsetOutOfRange, PartialDelivery, RecordTooLarge
 
-RETRY_AFTER_S: Final = "2"
+RETRY_AFTER_SECONDS: Final = "2"
 """What callers are asked to wait. The gateway itself has tried for some seconds already."""
 
 _STATUSES: Final[Mapping[str, int]] = MappingProxyType(

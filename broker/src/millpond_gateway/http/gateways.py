@@ -19,12 +19,12 @@ GATEWAYS_MAX: Final = 100
 nobody can displace a caller."""
 OPENING_MAX: Final = 16
 """How many new tokens are checked with the cluster at once. This also limits a client that guesses tokens."""
-IDLE_S: Final = 300.0
+IDLE_SECONDS: Final = 300.0
 """The connections of a token are closed after this long without a request."""
 REFUSED_MAX: Final = 1000
-REFUSED_S: Final = 5.0
+REFUSED_SECONDS: Final = 5.0
 """How long a token stays refused without asking again. It may be new, and known a moment later."""
-LOOK_S: Final = 10.0
+POLL_SECONDS: Final = 10.0
 
 
 class _Place(AbstractContextManager[Gateway]):
@@ -117,7 +117,7 @@ class Gateways:
         if not is_known:
             if len(self._refused) >= REFUSED_MAX:
                 del self._refused[next(iter(self._refused))]
-            place.refused_until = asyncio.get_running_loop().time() + REFUSED_S
+            place.refused_until = asyncio.get_running_loop().time() + REFUSED_SECONDS
             self._refused[token] = place
 
     async def _keep(self, place: _Place) -> None:
@@ -141,6 +141,6 @@ class Gateways:
     async def _watch(self) -> None:
         while not self._stopping.is_set():
             with suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_S):
+                async with asyncio.timeout(POLL_SECONDS):
                     await self._stopping.wait()
-            self._end_idle(IDLE_S, GATEWAYS_MAX)
+            self._end_idle(IDLE_SECONDS, GATEWAYS_MAX)

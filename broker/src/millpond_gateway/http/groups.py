@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from millpond_gateway.http.gateway import Gateway
-from millpond_gateway.http.members import SILENCE_S, Member
+from millpond_gateway.http.members import SILENCE_SECONDS, Member
 from millpond_gateway.http.operations import Call, Count, Offset, Operation, Timestamp, TopicName, Wait
 from millpond_gateway.http.pages import Next, Page, page_of
 from millpond_gateway.http.values import Message, message_of
@@ -39,7 +39,7 @@ class Subscribe(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
         Literal["beginning", "end"],
         msgspec.Meta(description="Where the group begins if it has committed nothing."),
     ] = "beginning"
-    timeout: Silence = SILENCE_S
+    timeout: Silence = SILENCE_SECONDS
 
 
 class Membership(msgspec.Struct, kw_only=True):

@@ -26,13 +26,13 @@ from millpond_gateway.http.pages import Offsets, partitions_of, text_of, value_o
 from millpond_gateway.http.readers import AnyRecord, IsGone
 
 MEMBERS_MAX: Final = 1000
-SESSION_S: Final = 10.0
+SESSION_SECONDS: Final = 10.0
 """The partitions of a gateway that is gone are reassigned after this long."""
-SILENCE_S: Final = 60.0
+SILENCE_SECONDS: Final = 60.0
 """A member leaves its group after this long without a request."""
-LOOK_S: Final = 0.5
+POLL_SECONDS: Final = 0.5
 """How often a waiting request looks whether the gateway stops."""
-ASSIGNED_S: Final = 15.0
+ASSIGNED_SECONDS: Final = 15.0
 """How long a commit waits until the partitions are assigned again, after another gateway was lost."""
 BUFFER_BYTES: Final = 4 << 20
 
@@ -95,7 +95,7 @@ class Members:
             *subscription.topics,
             group=subscription.group,
             commit="manual",
-            session_timeout=min(subscription.silence_s, SESSION_S),
+            session_timeout=min(subscription.silence_s, SESSION_SECONDS),
             start="end" if subscription.start == "end" else "beginning",
             buffer_bytes=BUFFER_BYTES,
         )
@@ -132,7 +132,7 @@ class Members:
         until = loop.time() + wait
         while not member.in_hand and not self._cluster.stopping.is_set():
             left = max(until - loop.time(), 0.0)
-            member.in_hand = await member.consumer.poll(limit, timeout=min(left, LOOK_S))
+            member.in_hand = await member.consumer.poll(limit, timeout=min(left, POLL_SECONDS))
             if not left or (not member.in_hand and await is_gone()):
                 break
         return member.in_hand
@@ -166,7 +166,7 @@ class Members:
         if member.in_hand:
             return
         loop = asyncio.get_running_loop()
-        until = loop.time() + ASSIGNED_S
+        until = loop.time() + ASSIGNED_SECONDS
         while not offsets.keys() <= set(member.consumer.assignment) and loop.time() < until:
             if self._cluster.stopping.is_set():
                 return
@@ -192,7 +192,7 @@ class Members:
                 if not member.lock.locked() and loop.time() - member.heard_at > member.silence_s:
                     await self._end(member)
             try:
-                async with asyncio.timeout(LOOK_S):
+                async with asyncio.timeout(POLL_SECONDS):
                     await self._cluster.stopping.wait()
             except TimeoutError:
                 pass

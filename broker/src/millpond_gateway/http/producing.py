@@ -9,7 +9,7 @@ import msgspec
 from starlette.responses import Response
 
 from millpond.errors import InvalidRequest
-from millpond_gateway.http.errors import RETRY_AFTER_S, encode, object_of, status_of
+from millpond_gateway.http.errors import RETRY_AFTER_SECONDS, encode, object_of, status_of
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.headers import header_of
 from millpond_gateway.http.operations import (
@@ -133,7 +133,7 @@ async def produce_many(gateway: Gateway, call: Call) -> Results | Response:
     error = next((each for each in sending.errors if not each.retriable), sending.errors[0])
     status = status_of(error)
     body = encode({"error": object_of(error), "results": sending.results})
-    headers = {"Retry-After": RETRY_AFTER_S} if status in (429, 503) else None
+    headers = {"Retry-After": RETRY_AFTER_SECONDS} if status in (429, 503) else None
     return Response(body, status, headers, "application/json")
 
 

@@ -22,11 +22,11 @@ IDLE_MAX: Final = 32
 OPEN_MAX: Final = 512
 """How many requests may read at the same time."""
 BUFFER_BYTES: Final = 1 << 20
-READ_S: Final = 5.0
+READ_SECONDS: Final = 5.0
 """How long records may take that are there."""
 PIECE_BYTES_MAX: Final = 8 << 20
 """No further records are added to an answer of this size."""
-LOOK_S: Final = 0.5
+POLL_SECONDS: Final = 0.5
 """How often a waiting request looks whether the gateway stops, or its caller is gone."""
 
 IsGone = Callable[[], Awaitable[bool]]
@@ -90,12 +90,12 @@ class Readers:
         loop = asyncio.get_running_loop()
         began = loop.time()
         # An offset that is out of range is refused with the first answer.
-        wait = wait if reader.position < end else max(wait, LOOK_S)
+        wait = wait if reader.position < end else max(wait, POLL_SECONDS)
         records: list[AnyRecord] = []
         size = 0
         while not self._cluster.stopping.is_set():
-            until = began + (READ_S if reader.position < end else wait)
-            left = min(max(until - loop.time(), 0.0), LOOK_S)
+            until = began + (READ_SECONDS if reader.position < end else wait)
+            left = min(max(until - loop.time(), 0.0), POLL_SECONDS)
             found = await reader.consumer.poll(limit - len(records), timeout=left)
             records += found
             size += sum(len(record.value or b"") + len(record.key or b"") for record in found)
@@ -104,9 +104,9 @@ class Readers:
             if reader.position >= end:  # compaction may have removed whatever was there
                 if records or loop.time() >= began + wait:
                     break
-            elif loop.time() >= began + READ_S:
+            elif loop.time() >= began + READ_SECONDS:
                 if not records:
-                    raise OperationTimeout(what=f"reading {reader.key.topic}", timeout=READ_S)
+                    raise OperationTimeout(what=f"reading {reader.key.topic}", timeout=READ_SECONDS)
                 break
             if not found and await is_gone():
                 break
@@ -148,6 +148,6 @@ class Readers:
             start=start,
             on_gap="raise",
             buffer_bytes=BUFFER_BYTES,
-            trouble_timeout=READ_S - 1,
+            trouble_timeout=READ_SECONDS - 1,
         )
         return _Reader(key, await consumer)

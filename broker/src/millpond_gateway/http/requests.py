@@ -23,7 +23,7 @@ from millpond_gateway.server import WHOLE
 T = TypeVar("T")
 
 BODY_BYTES_MAX: Final = 16 << 20
-BODY_S: Final = 30.0
+BODY_SECONDS: Final = 30.0
 """How long a body may take to arrive."""
 BODIES_BYTES_MAX: Final = 256 << 20
 """What the bodies of all requests that are not answered yet may take together."""
@@ -70,12 +70,12 @@ class Body(AbstractContextManager["Body"]):
             return whole
         pieces: list[bytes] = []
         try:
-            async with asyncio.timeout(BODY_S):
+            async with asyncio.timeout(BODY_SECONDS):
                 async for piece in request.stream():
                     self._add(piece)
                     pieces.append(piece)
         except TimeoutError:
-            raise Refusal(408, "BODY_TIMEOUT", f"the body did not arrive within {BODY_S:g} s") from None
+            raise Refusal(408, "BODY_TIMEOUT", f"the body did not arrive within {BODY_SECONDS:g} s") from None
         return b"".join(pieces)
 
     def _add(self, piece: bytes) -> None:

@@ -24,7 +24,7 @@ from millpond.errors import (
     UnknownSchema,
 )
 from millpond_gateway.http.callers import Callers
-from millpond_gateway.http.errors import RETRY_AFTER_S, Refusal, encode, status_of
+from millpond_gateway.http.errors import RETRY_AFTER_SECONDS, Refusal, encode, status_of
 from millpond_gateway.http.gateways import Gateways
 from millpond_gateway.http.requests import Bodies, Body
 
@@ -375,7 +375,7 @@ def _failure(error: MillpondError | Refusal | Refused) -> Response:
     code, headers = _code_of(error), {}
     status = int(str(code)[:3])
     if status in (429, 503):
-        headers["Retry-After"] = RETRY_AFTER_S
+        headers["Retry-After"] = RETRY_AFTER_SECONDS
     if status == 401:
         headers["WWW-Authenticate"] = "Bearer"
     text = error.reason if isinstance(error, InvalidSchema) else str(error)

@@ -23,7 +23,7 @@ from millpond_gateway.http.operations import Call, Operation, Partition
 from millpond_gateway.http.readers import BUFFER_BYTES
 from millpond_gateway.http.values import message_of
 
-LOOK_S: Final = 0.5
+POLL_SECONDS: Final = 0.5
 """How often a stream without messages looks whether the gateway stops."""
 KEEP_ALIVE_LOOKS: Final = 30
 """After this many looks without a message a comment is sent, so that no proxy takes the stream for dead."""
@@ -87,7 +87,7 @@ async def _events(
     looks = 0
     try:
         while not gateway.cluster.stopping.is_set():
-            records = await consumer.poll(PIECE, timeout=LOOK_S)
+            records = await consumer.poll(PIECE, timeout=POLL_SECONDS)
             looks = 0 if records else looks + 1
             if looks >= KEEP_ALIVE_LOOKS:
                 looks = 0

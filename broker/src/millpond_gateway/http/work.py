@@ -11,13 +11,13 @@ from starlette.responses import Response
 
 from millpond.errors import InvalidRequest, MillpondError
 from millpond.receipts import Outcome, is_receipt
-from millpond_gateway.http.errors import RETRY_AFTER_S, encode, object_of, status_of
+from millpond_gateway.http.errors import RETRY_AFTER_SECONDS, encode, object_of, status_of
 from millpond_gateway.http.gateway import Gateway
 from millpond_gateway.http.operations import Call, Count, GroupName, Operation, Seconds, Wait
 from millpond_gateway.http.sending import Result
 from millpond_gateway.http.values import Message, message_of
 
-LOOK_S: Final = 1.0
+POLL_SECONDS: Final = 1.0
 """How often a waiting request looks whether the gateway stops, or its caller is gone."""
 
 Lease = Annotated[
@@ -82,7 +82,7 @@ async def receive(gateway: Gateway, call: Call) -> Work:
     while True:
         left = max(0.0, until - loop.time())
         found = await receipts.receive(
-            call.path.topic, wanted.group, wanted.max, wait=min(left, LOOK_S), lease=wanted.lease
+            call.path.topic, wanted.group, wanted.max, wait=min(left, POLL_SECONDS), lease=wanted.lease
         )
         is_gone = await call.request.is_disconnected()
         if found and is_gone:  # others get them at once, and not when the leases end
@@ -146,7 +146,7 @@ def _settled(errors: list[MillpondError | None]) -> Settled | Response:
         return Settled(results=results)
     error = next((each for each in failed if not each.retriable), failed[0])
     status = status_of(error)
-    headers = {"Retry-After": RETRY_AFTER_S} if status in (429, 503) else None
+    headers = {"Retry-After": RETRY_AFTER_SECONDS} if status in (429, 503) else None
     body = encode({"error": object_of(error), "results": results})
     return Response(body, status, headers, "application/json")
 

@@ -15,7 +15,7 @@ from millpond_gateway.kafka.peers import Peers, peer_at
 from millpond_gateway.kafka.server import Server
 from millpond_gateway.tasks import Background
 
-LEAVE_S: Final = 3.0
+LEAVE_SECONDS: Final = 3.0
 """How long telling the other gateways may take at the end."""
 
 
@@ -69,7 +69,7 @@ class KafkaGateway:
             await self._server.run_on(listener, self._stopping)
             meeting.stop()
             self.gateway.visited.set()
-            await asyncio.wait((following,), timeout=LEAVE_S)
+            await asyncio.wait((following,), timeout=LEAVE_SECONDS)
             following.cancel()  # the cluster is away, and nobody can be told
 
     def stop(self) -> None:

@@ -16,7 +16,7 @@ CLUSTERS_MAX: Final = 100
 """Each has connections to all brokers."""
 OPENING_MAX: Final = 16
 """How many new credentials are tried at once. This also limits a client that guesses credentials."""
-IDLE_S: Final = 300.0
+IDLE_SECONDS: Final = 300.0
 """The connections of a credential are closed after this long without a client."""
 
 
@@ -120,8 +120,8 @@ class Clusters:
     async def _watch(self) -> None:
         """End connections that nobody uses."""
         while True:
-            await asyncio.sleep(IDLE_S / 10)
-            oldest = asyncio.get_running_loop().time() - IDLE_S
+            await asyncio.sleep(IDLE_SECONDS / 10)
+            oldest = asyncio.get_running_loop().time() - IDLE_SECONDS
             for credential, place in list(self._places.items()):
                 if credential != Credential() and not place.users and place.used_at < oldest:
                     del self._places[credential]

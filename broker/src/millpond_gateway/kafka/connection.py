@@ -24,7 +24,7 @@ UNANSWERED_MAX: Final = 64
 """With this many requests under way, no more are begun."""
 UNANSWERED_BYTES_MAX: Final = 16 << 20
 """The same for their bytes."""
-LEFT_S: Final = 5.0
+LEFT_SECONDS: Final = 5.0
 """How long requests are dealt with after their client has left, if it has asked for no answers to them."""
 
 _log: Final = logging.getLogger("millpond")
@@ -100,7 +100,7 @@ class Connection:
         if self._caller.wants_answers or self.is_idle:
             self._end()
         else:
-            self._ending = self._loop.call_later(LEFT_S, self._end)
+            self._ending = self._loop.call_later(LEFT_SECONDS, self._end)
             self.stalled(is_stalled=False)
 
     def _end(self) -> None:

@@ -24,7 +24,7 @@ from millpond_gateway.kafka.records import to_kafka
 
 BUFFER_BYTES: Final = 4 << 20
 """What is read ahead for one client."""
-WAIT_S_MAX: Final = 30.0
+WAIT_SECONDS_MAX: Final = 30.0
 """The longest time that a client can ask to wait for."""
 ANSWER_BYTES_MAX: Final = 16 << 20
 """The largest answer, whatever a client asks for, but for one batch."""
@@ -84,7 +84,7 @@ async def fetch(call: Call) -> Any:
             },
             bytes_min=request.min_bytes,
             bytes_max=min(request.max_bytes, ANSWER_BYTES_MAX),
-            wait_s=min(max(request.max_wait.total_seconds(), 0.0), WAIT_S_MAX),
+            wait_s=min(max(request.max_wait.total_seconds(), 0.0), WAIT_SECONDS_MAX),
         )
     )
     topics: dict[Any, list[Any]] = {}

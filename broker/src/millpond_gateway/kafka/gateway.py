@@ -16,7 +16,7 @@ from millpond_gateway.tasks import Background
 T = TypeVar("T")
 
 BACKLOG_BYTES_MAX: Final = 256 << 20
-TELL_S: Final = 5.0
+TELL_SECONDS: Final = 5.0
 """How often the log tells of connections that were closed."""
 
 _log: Final = logging.getLogger("millpond")
@@ -101,7 +101,7 @@ class Gateway:
         """Tell why a client's connection is closed. Clients may come back at once, and again."""
         self._closed += 1
         now = asyncio.get_running_loop().time()
-        if now >= self._closed_at + TELL_S:
+        if now >= self._closed_at + TELL_SECONDS:
             others = f" (and {self._closed - 1} others before)" if self._closed > 1 else ""
             _log.warning("the connection of a Kafka client at %s was closed: %s%s", host, reason, others)
             self._closed, self._closed_at = 0, now

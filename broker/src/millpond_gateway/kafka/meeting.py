@@ -10,15 +10,15 @@ from typing import Any, Final
 import millpond
 from millpond.errors import MillpondError
 from millpond_gateway.kafka.clusters import Clusters, Credential
-from millpond_gateway.kafka.peers import BEAT_S, Peers
+from millpond_gateway.kafka.peers import BEAT_SECONDS, Peers
 
 GATEWAYS: Final = "kafka.gateways"
 CONFIG: Final = {"cleanup_policy": "compact", "segment_bytes": 1 << 20}
-AGAIN_S: Final = 2.0
-WRITE_S: Final = 5.0
-SETTLE_S: Final = 5.0
+AGAIN_SECONDS: Final = 2.0
+WRITE_SECONDS: Final = 5.0
+SETTLE_SECONDS: Final = 5.0
 """Gateways that have not been heard from after this long are considered gone."""
-END_S: Final = 2.0
+END_SECONDS: Final = 2.0
 """How long saying good-bye may take."""
 
 _log: Final = logging.getLogger("millpond")
@@ -52,7 +52,7 @@ class Meeting:
                 if not self._is_told and not self._is_stopping:
                     self._is_told = True
                     _log.warning("Kafka gateways do not know of each other for now: %s", error)
-                await self._pause(AGAIN_S)
+                await self._pause(AGAIN_SECONDS)
 
     async def _pause(self, seconds: float) -> None:
         with suppress(TimeoutError):
@@ -69,17 +69,17 @@ class Meeting:
             for key in table:
                 self._peers.read(key)
             self._is_told = False
-            self._loop.call_later(SETTLE_S, self._peers.settle)
+            self._loop.call_later(SETTLE_SECONDS, self._peers.settle)
             while not self._is_stopping:
-                await table.set(self._key, self._peers.own.value(), timeout=WRITE_S)
+                await table.set(self._key, self._peers.own.value(), timeout=WRITE_SECONDS)
                 for key in self._peers.forgotten():
-                    await table.delete(key, timeout=WRITE_S)
-                await self._pause(BEAT_S)
+                    await table.delete(key, timeout=WRITE_SECONDS)
+                await self._pause(BEAT_SECONDS)
             with suppress(MillpondError):  # the others notice by themselves
-                await table.delete(self._key, timeout=END_S)
+                await table.delete(self._key, timeout=END_SECONDS)
         finally:
             with suppress(MillpondError):
-                await table.close(END_S)
+                await table.close(END_SECONDS)
 
     def _changed(self, key: bytes, value: bytes | None) -> None:
         before = self._peers.all

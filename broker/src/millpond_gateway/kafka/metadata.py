@@ -22,7 +22,7 @@ from millpond_gateway.kafka.messages import NO_TIME
 from millpond_gateway.kafka.peers import Peer
 from millpond_gateway.kafka.transactions.shared import Shared
 
-FIND_S: Final = 5.0
+FIND_SECONDS: Final = 5.0
 """How long to ask for topics that are not known yet."""
 TOPICS_MAX: Final = 100
 """This many of them are asked for at the same time."""
@@ -155,13 +155,13 @@ async def _wanted(
 async def _find(call: Call, client: millpond.Client, name: str, *, may_create: bool) -> TopicView:
     """A topic that was not known a moment ago, or that is made now."""
     try:
-        return await find_topic(client, name, FIND_S)
+        return await find_topic(client, name, FIND_SECONDS)
     except UnknownTopic:
         if not (may_create and call.gateway.options.creates_topics):
             raise
-    await client.admin.create_topic(name, exist_ok=True, timeout=FIND_S)
+    await client.admin.create_topic(name, exist_ok=True, timeout=FIND_SECONDS)
     _log.info("topic %s was created because a Kafka client asked for it", name)
-    return await find_topic(client, name, FIND_S)
+    return await find_topic(client, name, FIND_SECONDS)
 
 
 def _topic(call: Call, topic: TopicView) -> Any:

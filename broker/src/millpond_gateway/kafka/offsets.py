@@ -30,14 +30,14 @@ from millpond_gateway.kafka.messages import NO_TIME
 
 LATEST, EARLIEST, NEWEST = -1, -2, -3
 """In place of a time. The last one asks for the record with the greatest timestamp."""
-FIND_S: Final = 2.0
+FIND_SECONDS: Final = 2.0
 """How long to ask for a topic that is not known yet."""
-ASK_S: Final = 3.0
+ASK_SECONDS: Final = 3.0
 """How long a leader may take. Clients ask again."""
-READ_S: Final = 2.0
+READ_SECONDS: Final = 2.0
 """How long reading one record may take, to know its exact time."""
 READ_BYTES: Final = 1 << 20
-NEWEST_S: Final = 20.0
+NEWEST_SECONDS: Final = 20.0
 """How long looking for the greatest timestamps may take: dozens of questions. Clients wait 30 s."""
 TIME_MAX: Final = (1 << 63) - 1
 UNCOMMITTED: Final = 0
@@ -50,7 +50,7 @@ async def _times(
     found: dict[TopicPartition, int] = {}
     left = set(offsets)
     loop = asyncio.get_running_loop()
-    until = loop.time() + READ_S
+    until = loop.time() + READ_SECONDS
     reader = batch_reader(client, buffer_bytes=READ_BYTES, is_uncommitted=is_uncommitted)
     try:
         while left and (left_s := until - loop.time()) > 0:
@@ -79,7 +79,7 @@ async def _newest(
     """
     by_key = {TopicPartition(each.topic.name, each.partition): each for each in questions}
     found: dict[TopicPartition, tuple[int, int] | MillpondError | None] = {}
-    until = asyncio.get_running_loop().time() + NEWEST_S
+    until = asyncio.get_running_loop().time() + NEWEST_SECONDS
 
     async def ask(times: Mapping[TopicPartition, int]) -> dict[TopicPartition, OffsetAnswer]:
         left_s = until - asyncio.get_running_loop().time()
@@ -134,7 +134,7 @@ async def _offsets(call: Call) -> Any:
     )
     for wanted in request.topics:
         try:
-            topic = await find_topic(client, wanted.name, FIND_S)
+            topic = await find_topic(client, wanted.name, FIND_SECONDS)
         except MillpondError as error:
             unknown[wanted.name] = code_of(error)
             continue
@@ -143,7 +143,7 @@ async def _offsets(call: Call) -> Any:
                 timestamp = part.timestamp if part.timestamp >= 0 else None
                 question = Question(topic, part.partition_index, timestamp, is_uncommitted)
                 (newest if part.timestamp == NEWEST else questions).append(question)
-    answers = await ask_offsets(client, questions, ASK_S)
+    answers = await ask_offsets(client, questions, ASK_SECONDS)
     by_time = {
         key: answer.offset
         for key, answer in answers.items()
@@ -222,7 +222,7 @@ async def offset_for_leader_epoch(call: Call) -> Any:
         for part in topic.partitions
         if 0 <= part.partition < len(known[topic.topic].partitions)
     ]
-    ends = await epoch_ends(client, questions, ASK_S)
+    ends = await epoch_ends(client, questions, ASK_SECONDS)
 
     def answer(topic: str, part: Any) -> Any:
         end = ends.get(TopicPartition(topic, part.partition))

@@ -17,12 +17,12 @@ from typing import Final, NamedTuple
 
 ID_MAX: Final = 1 << 30
 """Java's client adds connections of its own at the other end of the ids."""
-BEAT_S: Final = 2.0
+BEAT_SECONDS: Final = 2.0
 """How often a gateway renews its value."""
-GAP_S: Final = 3.0
+GAP_SECONDS: Final = 3.0
 """What two of its own values count for at most, however far they are apart."""
-GONE_S: Final = 8.0
-FORGOTTEN_S: Final = 300.0
+GONE_SECONDS: Final = 8.0
+FORGOTTEN_SECONDS: Final = 300.0
 """When the value of a gateway that is gone is deleted."""
 
 
@@ -87,11 +87,11 @@ class Peers:
             self._heard.pop(key, None)
         elif peer.id == self.own.id:
             if self._beat_at is not None:
-                self._age += min(now - self._beat_at, GAP_S)
+                self._age += min(now - self._beat_at, GAP_SECONDS)
             self._beat_at = now
         else:
             self._heard[key] = peer, self._age
-        alive = {peer.id: peer for peer, at in self._heard.values() if at + GONE_S > self._age}
+        alive = {peer.id: peer for peer, at in self._heard.values() if at + GONE_SECONDS > self._age}
         self.all = tuple(sorted((alive | {self.own.id: self.own}).values()))
 
     @property
@@ -104,7 +104,7 @@ class Peers:
         """Whether some whose values were there when it began may be there still: they need a moment to renew
         them.
         """
-        return bool(self._silent) and self._age < BEAT_S and not self._is_settled
+        return bool(self._silent) and self._age < BEAT_SECONDS and not self._is_settled
 
     def settle(self) -> None:
         """They have had their moment, also if this gateway could not renew its own value meanwhile."""
@@ -112,7 +112,7 @@ class Peers:
 
     def forgotten(self) -> list[bytes]:
         """The keys of those that are gone for good, each once."""
-        since = self._age - FORGOTTEN_S
+        since = self._age - FORGOTTEN_SECONDS
         gone = [key for key, at in self._silent.items() if at < since]
         gone += [key for key, (_, at) in self._heard.items() if at < since]
         for key in gone:

@@ -36,14 +36,14 @@ from millpond_gateway.kafka.transactions.handlers import name_of_batch
 from millpond_gateway.kafka.transactions.producer import Identity, Refused
 
 ACKS: Final[Mapping[int, Acks]] = MappingProxyType({0: "none", 1: "leader", -1: "all"})
-ANSWER_S_MAX: Final = 60.0
+ANSWER_SECONDS_MAX: Final = 60.0
 """The longest time that a client can ask to wait for."""
 NOBODY: Final = BatchProducer(-1, -1, -1)
 """The name of producers that are not idempotent."""
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 LARGE_BYTES: Final = 100_000
 """After a batch of this size others get their turn."""
-FIND_S: Final = 2.0
+FIND_SECONDS: Final = 2.0
 """How long to ask for a topic that is not known yet."""
 
 
@@ -99,7 +99,7 @@ async def produce(call: Call) -> Any:
             if isinstance(outcome, _Outcome):
                 raise Malformed(f"records that it sent with acks=0 were refused: {outcome.text}")
         return Later(_sent(chain.from_iterable(topics)))
-    timeout_s = min(max(request.timeout.total_seconds(), 0.1), ANSWER_S_MAX)
+    timeout_s = min(max(request.timeout.total_seconds(), 0.1), ANSWER_SECONDS_MAX)
     return Later(_answered(call, topics, timeout_s))
 
 
@@ -118,7 +118,7 @@ async def _topic(client: millpond.Client, wanted: Any, names: Mapping[UUID, str]
     if known is not None:
         return known
     try:
-        return await find_topic(client, name, FIND_S)
+        return await find_topic(client, name, FIND_SECONDS)
     except MillpondError as error:
         return _refused(error)
 

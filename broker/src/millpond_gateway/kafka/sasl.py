@@ -21,7 +21,7 @@ from millpond_gateway.kafka.messages import NO_TIME
 TOKENS: Final = "mpt_"
 """What the tokens of all clusters begin with."""
 MESSAGE_BYTES_MAX: Final = 8192
-ANSWER_S: Final = 5.0
+ANSWER_SECONDS: Final = 5.0
 """How long the cluster may take to say whether it knows a client."""
 
 
@@ -84,7 +84,9 @@ async def advance(caller: Caller, sign_in: SignIn, data: bytes) -> bytes:
         if step.credential is not None:
             caller.become(step.credential)
             client = await caller.cluster.client()
-            await client.admin.identify(timeout=ANSWER_S)  # others may have been let in before it was revoked
+            await client.admin.identify(
+                timeout=ANSWER_SECONDS
+            )  # others may have been let in before it was revoked
             caller.sign_in = None
     except MillpondError:
         caller.is_refused = True

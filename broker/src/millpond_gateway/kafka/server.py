@@ -17,18 +17,18 @@ from millpond_gateway.kafka.connection import Connection
 if TYPE_CHECKING:
     from millpond_gateway.kafka.gateway import Gateway
 
-CLOSE_S: Final = 2.0
+CLOSE_SECONDS: Final = 2.0
 """How long a client may take to read the last answer."""
-HANDSHAKE_S: Final = 10.0
-ARRIVE_S: Final = 60.0
+HANDSHAKE_SECONDS: Final = 10.0
+ARRIVE_SECONDS: Final = 60.0
 """How long a request may take to arrive once those before it are answered. Clients wait no longer, either."""
-CROWDED_S: Final = 20.0
+CROWDED_SECONDS: Final = 20.0
 """The same limit while the backlog is full and other connections have to wait."""
-IDLE_S: Final = 600.0
+IDLE_SECONDS: Final = 600.0
 """A connection is closed after this long without a request. Kafka does the same, so clients reconnect."""
-STALLED_S: Final = 60.0
+STALLED_SECONDS: Final = 60.0
 """How long a client may leave unread what was sent."""
-LOOK_S: Final = 5.0
+POLL_SECONDS: Final = 5.0
 REQUEST_BYTES_MAX: Final = 16 << 20
 """The largest request that is read."""
 STRANGER_BYTES_MAX: Final = 512 << 10
@@ -152,7 +152,7 @@ class Link(asyncio.Protocol):
         if transport.can_write_eof():
             transport.write_eof()
         self.read(is_wanted=True)
-        self._loop.call_later(CLOSE_S, transport.abort)
+        self._loop.call_later(CLOSE_SECONDS, transport.abort)
 
     def abort(self) -> None:
         """Close it at once."""
@@ -175,14 +175,14 @@ class Link(asyncio.Protocol):
         """
         if self._stalled_at is not None:
             self._begun_at = now  # it is not read meanwhile
-            if now > self._stalled_at + STALLED_S:
+            if now > self._stalled_at + STALLED_SECONDS:
                 self.abort()
         elif self._connection is not None and not self._connection.is_idle:
             self._heard_at = self._begun_at = now  # it waits for answers, and would have to ask again
-        elif self._part and now > self._begun_at + (CROWDED_S if is_crowded else ARRIVE_S):
+        elif self._part and now > self._begun_at + (CROWDED_SECONDS if is_crowded else ARRIVE_SECONDS):
             self._server.gateway.closed(self._host, "its request did not arrive in time")
             self.close()
-        elif now > self._heard_at + IDLE_S:
+        elif now > self._heard_at + IDLE_SECONDS:
             self.close()
 
 
@@ -204,7 +204,7 @@ class Server:
             lambda: Link(self),
             sock=listener,
             ssl=self._tls,
-            ssl_handshake_timeout=None if self._tls is None else HANDSHAKE_S,
+            ssl_handshake_timeout=None if self._tls is None else HANDSHAKE_SECONDS,
             backlog=2048,
         )
         async with renewing(self._tls, self._files), asyncio.TaskGroup() as tasks:
@@ -219,7 +219,7 @@ class Server:
 
     async def _watch(self) -> None:
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_SECONDS)
             now = asyncio.get_running_loop().time()
             is_crowded = self.gateway.backlog.is_full  # before the first one makes room
             for link in list(self.links):

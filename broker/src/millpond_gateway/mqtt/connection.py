@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from millpond_gateway.mqtt.hub import Hub
     from millpond_gateway.mqtt.hubs import Hubs
 
-CONNECT_S: Final = 10.0
+CONNECT_SECONDS: Final = 10.0
 """How long a client may take to send its CONNECT, and then the cluster to let it in."""
 BACKLOG_MAX: Final = 100
 """After this many packets that wait, no more are read."""
@@ -63,7 +63,7 @@ STORING_BYTES_MAX: Final = 4 << 20
 PUBACK: Final = b"\x40\x02"
 PUBREC: Final = b"\x50\x02"
 """How these begin if they tell of a success. The packet id follows."""
-STALLED_S: Final = 60.0
+STALLED_SECONDS: Final = 60.0
 """How long a client may leave unread what was sent."""
 TOGETHER: Final = 100
 """After this many packets of one client others get their turn: each may be a message for many."""
@@ -113,7 +113,7 @@ class Connection:
         self._is_read = True
         self._unsent: list[bytes] = []
         self._room: list[asyncio.Future[None]] = []
-        self._late = self._loop.call_later(CONNECT_S, self._too_late)
+        self._late = self._loop.call_later(CONNECT_SECONDS, self._too_late)
 
     # --- what others see ----------------------------------------------------------------------------------
 
@@ -251,7 +251,7 @@ class Connection:
     def check(self, now: float) -> None:
         """End it if the client has gone without a word."""
         if self._is_stalled:
-            if now > self._stalled_at + STALLED_S:
+            if now > self._stalled_at + STALLED_SECONDS:
                 self._link.abort()
                 self.lost()
         elif not self._is_read:
@@ -357,7 +357,7 @@ class Connection:
         client_id = connect.client_id or f"mqtt-{secrets.token_hex(10)}"  # [MQTT-3.1.3-6]
         will = connect.will
         try:
-            async with asyncio.timeout(CONNECT_S):
+            async with asyncio.timeout(CONNECT_SECONDS):
                 hub = await self._hubs.of(connect)
                 self.will = None if will is None else Message.of(will, client_id, now_ms())
                 is_present = await hub.sessions.open(self, client_id, connect)

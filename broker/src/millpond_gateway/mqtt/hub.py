@@ -35,7 +35,7 @@ from millpond_gateway.mqtt.packets import (
     Subscription,
 )
 from millpond_gateway.mqtt.packets.fields import Malformed
-from millpond_gateway.mqtt.peers import BEAT_S, BEATS_MAX, Peers, value_of
+from millpond_gateway.mqtt.peers import BEAT_SECONDS, BEATS_MAX, Peers, value_of
 from millpond_gateway.mqtt.port import Answer, Delivery, Gone, Queues, Unavailable
 from millpond_gateway.mqtt.retained import RETAINED, Retained
 from millpond_gateway.mqtt.routes import Routes, Wanted
@@ -44,8 +44,8 @@ from millpond_gateway.mqtt.shares import Share, Shares, needle_of
 from millpond_gateway.mqtt.stored import Held
 from millpond_gateway.tasks import Background, result_of
 
-CHECK_S: Final = 0.5
-CLOSE_S: Final = 3.0
+CHECK_SECONDS: Final = 0.5
+CLOSE_SECONDS: Final = 3.0
 """How long each step may take at the end, if the cluster is not there."""
 TABLE: Final = {"cleanup_policy": "compact", "segment_bytes": 4 << 20}
 TOPICS: Final[dict[str, tuple[int, dict[str, Any]]]] = {
@@ -118,7 +118,7 @@ class Hub:
         finally:
             for each in (table, retained):
                 with suppress(MillpondError):  # it is for good
-                    await each.close(CLOSE_S)
+                    await each.close(CLOSE_SECONDS)
 
     async def _serve(self, opened: Callable[[], None]) -> None:
         async with asyncio.TaskGroup() as tasks:
@@ -155,10 +155,10 @@ class Hub:
             client.session.is_apart = True
             client.end(Answer(ReasonCode.SERVER_SHUTTING_DOWN))
         with suppress(MillpondError, TimeoutError):
-            async with asyncio.timeout(CLOSE_S):
+            async with asyncio.timeout(CLOSE_SECONDS):
                 await self._shares.close()
         with suppress(MillpondError, ExceptionGroup, TimeoutError):
-            async with asyncio.timeout(CLOSE_S):
+            async with asyncio.timeout(CLOSE_SECONDS):
                 async with asyncio.TaskGroup() as tasks:
                     for client in left:
                         tasks.create_task(self.sessions.save(client), name="mqtt-save")
@@ -201,7 +201,7 @@ class Hub:
     async def _look_for_silent(self) -> None:
         """End the connections of clients that have gone without a word."""
         while True:
-            await asyncio.sleep(CHECK_S)
+            await asyncio.sleep(CHECK_SECONDS)
             now = self._loop.time()
             for client in list(self.sessions.connected.values()):
                 client.check(now)
@@ -209,7 +209,7 @@ class Hub:
     async def _beats_on(self) -> None:
         """Say regularly that this hub is alive and what its clients have, and look for those that are not."""
         while True:
-            await asyncio.sleep(BEAT_S)
+            await asyncio.sleep(BEAT_SECONDS)
             self._has_others = any(self._peers.alive())
             try:
                 await self._beat()

@@ -22,14 +22,14 @@ HUBS_MAX: Final = 100
 """Each has connections to all brokers."""
 OPENING_MAX: Final = 16
 """How many new credentials are tried at once. This also limits a client that guesses credentials."""
-IDLE_S: Final = 300.0
+IDLE_SECONDS: Final = 300.0
 """The connections of a credential are closed after this long without a client."""
-FIRST_S: Final = 5.0
-OPEN_S: Final = 8.0
+FIRST_SECONDS: Final = 5.0
+OPEN_SECONDS: Final = 8.0
 """How long a client waits for its hub."""
-AGAIN_S: Final = 1.0
+AGAIN_SECONDS: Final = 1.0
 REFUSED_MAX: Final = 1000
-REFUSED_S: Final = 5.0
+REFUSED_SECONDS: Final = 5.0
 """How long a credential stays refused without asking again."""
 PACKET_BYTES_MAX: Final = 1 << 20
 TOKENS: Final = "mpt_"
@@ -143,7 +143,7 @@ class Hubs:
         if not self.options.is_on_demand:
             # So that it is open when the first client comes, unless the cluster is not there.
             with suppress(MillpondError, TimeoutError):
-                async with asyncio.timeout(FIRST_S):
+                async with asyncio.timeout(FIRST_SECONDS):
                     await asyncio.shield(self._place(Credential()).opened)
         return self
 
@@ -165,7 +165,7 @@ class Hubs:
         place = self._place(credential_of(connect))
         place.used_at = asyncio.get_running_loop().time()
         try:
-            async with asyncio.timeout(OPEN_S):
+            async with asyncio.timeout(OPEN_SECONDS):
                 return await asyncio.shield(place.opened)
         except TimeoutError:
             raise BrokerNotReady(reason="the gateway has no connection to the cluster") from None
@@ -202,13 +202,16 @@ class Hubs:
                         place.refuse(reason)
                         if len(self._refused) >= REFUSED_MAX:
                             del self._refused[next(iter(self._refused))]
-                        self._refused[credential] = asyncio.get_running_loop().time() + REFUSED_S, reason
+                        self._refused[credential] = (
+                            asyncio.get_running_loop().time() + REFUSED_SECONDS,
+                            reason,
+                        )
                         return
                     elif place.is_open or not place.is_waiting:
                         _log.warning("MQTT clients are waiting for the cluster: %s", reason)
                         place.is_waiting = True
                     place.close()
-                    await asyncio.sleep(AGAIN_S)
+                    await asyncio.sleep(AGAIN_SECONDS)
         finally:
             self._places.pop(credential, None)
 
@@ -226,12 +229,12 @@ class Hubs:
     async def _watch(self) -> None:
         """End hubs that nobody uses."""
         while True:
-            await asyncio.sleep(IDLE_S / 10)
+            await asyncio.sleep(IDLE_SECONDS / 10)
             now = asyncio.get_running_loop().time()
             for credential, place in self._places.items():
                 if place.hub is not None and place.hub.is_busy:
                     place.used_at = now
-                elif credential != Credential() and now > place.used_at + IDLE_S:
+                elif credential != Credential() and now > place.used_at + IDLE_SECONDS:
                     place.stop()
 
 

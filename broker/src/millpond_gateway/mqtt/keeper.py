@@ -16,7 +16,7 @@ from millpond_gateway.mqtt.peers import Peers
 from millpond_gateway.mqtt.sessions import CLIENT, HUB, TOGETHER, WITH_HUB, Sessions, now_ms
 from millpond_gateway.mqtt.stored import StoredSession
 
-LOOK_S: Final = 0.25
+POLL_SECONDS: Final = 0.25
 """How late a will may be."""
 TURN_MS: Final = 2000
 """How long each hub waits for the one before it, which may have died a moment ago."""
@@ -63,7 +63,7 @@ class Keeper:
             except* MillpondError as errors:
                 what = "the upkeep of MQTT sessions failed, and will be retried: %s"
                 _log.warning(what, errors.exceptions[0])
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_SECONDS)
 
     async def _look(self, now: float) -> None:
         turn = self._peers.turn(now)

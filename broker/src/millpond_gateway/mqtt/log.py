@@ -19,7 +19,7 @@ PARTITIONS: Final = 8
 RECENT_BYTES_MAX: Final = 32 << 20
 """How much of what was read stays in memory, for clients that were away for a moment."""
 PART_RECORDS: Final = 200
-PASSED_S: Final = 2.0
+PASSED_SECONDS: Final = 2.0
 RECORD_BYTES: Final = 200
 """What a record takes in memory beside its value, roughly."""
 
@@ -148,6 +148,6 @@ async def passed(log: Log, partition: int, offset: int) -> None:
     unless the last offsets have no messages.
     """
     with suppress(TimeoutError):
-        async with asyncio.timeout(PASSED_S):
+        async with asyncio.timeout(PASSED_SECONDS):
             while log.ends[partition] < offset:  # noqa: ASYNC110 - a rare case, and a matter of milliseconds
                 await asyncio.sleep(0.005)

@@ -14,15 +14,15 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-BEAT_S: Final = 1.0
+BEAT_SECONDS: Final = 1.0
 """How often a hub stores what its clients have, if that has changed."""
 BEATS_MAX: Final = 2
 """After this many beats it does so in any case."""
-GAP_S: Final = 3.0
+GAP_SECONDS: Final = 3.0
 """What two of its own values count for at most, however far they are apart."""
-DEAD_S: Final = 8.0
+DEAD_SECONDS: Final = 8.0
 """A hub that has been silent for this long is considered dead."""
-HELLO_S: Final = 1.0
+HELLO_SECONDS: Final = 1.0
 """Every hub answers a new one within this time. So it knows early which values are those of dead ones."""
 
 
@@ -46,7 +46,7 @@ class Peers:
         self._age = 0.0
         """The time that this hub was in touch with the others. All other times are in it."""
         self._peers: dict[str, _Peer] = {}
-        self._look_at = DEAD_S
+        self._look_at = DEAD_SECONDS
         """When to look for sessions that a dead hub has left."""
 
     def read(self, hub: str, value: bytes) -> None:
@@ -59,12 +59,12 @@ class Peers:
             if self._beat_at is None:
                 self._hello_at = now
             else:
-                self._age += min(now - self._beat_at, GAP_S)
+                self._age += min(now - self._beat_at, GAP_SECONDS)
             self._beat_at = now
             return False
         if value is None:
             if self._peers.pop(hub, None) is not None:
-                self._look_at = min(self._look_at, self._age + DEAD_S)
+                self._look_at = min(self._look_at, self._age + DEAD_SECONDS)
             return False
         is_new = hub not in self._peers
         self._peers[hub] = peer = _peer(value)
@@ -73,13 +73,13 @@ class Peers:
 
     def is_undecided(self, now: float) -> bool:
         """Whether a hub that is alive may not have answered yet."""
-        return now < self._hello_at + HELLO_S
+        return now < self._hello_at + HELLO_SECONDS
 
     def is_alive(self, hub: str) -> bool:
         """Whether it was heard of lately."""
         peer = self._peers.get(hub)
         return hub == self.own or (
-            peer is not None and peer.heard_at is not None and self._age < peer.heard_at + DEAD_S
+            peer is not None and peer.heard_at is not None and self._age < peer.heard_at + DEAD_SECONDS
         )
 
     def alive(self) -> Iterator[str]:
@@ -100,7 +100,9 @@ class Peers:
 
     def lost(self) -> list[str]:
         """Hubs that have died, until they are forgotten."""
-        dead = [hub for hub, peer in self._peers.items() if self._age >= (peer.heard_at or 0.0) + DEAD_S]
+        dead = [
+            hub for hub, peer in self._peers.items() if self._age >= (peer.heard_at or 0.0) + DEAD_SECONDS
+        ]
         if dead:
             self._look_at = min(self._look_at, self._age)
         return dead

@@ -18,9 +18,9 @@ from millpond_gateway.mqtt.connection import Connection
 from millpond_gateway.mqtt.hubs import Hubs
 from millpond_gateway.mqtt.websocket import WebSocket
 
-CLOSE_S: Final = 2.0
+CLOSE_SECONDS: Final = 2.0
 """How long a client may take to read the last packet."""
-HANDSHAKE_S: Final = 10.0
+HANDSHAKE_SECONDS: Final = 10.0
 SMALL_BYTES: Final = 1024
 """After less than this, the system is told to acknowledge at once. Many clients send a packet only when the
 one before is acknowledged, and Linux would take 40 ms for that."""
@@ -103,7 +103,7 @@ class TcpLink(asyncio.Protocol):
             with suppress(OSError):  # the client has gone, which the transport has not noticed yet
                 transport.write_eof()
         self.read(is_wanted=True)
-        asyncio.get_running_loop().call_later(CLOSE_S, transport.abort)
+        asyncio.get_running_loop().call_later(CLOSE_SECONDS, transport.abort)
 
     def abort(self) -> None:
         """Close it at once."""
@@ -152,7 +152,7 @@ class Server:
             lambda: TcpLink(self),
             sock=listener,
             ssl=self._tls,
-            ssl_handshake_timeout=None if self._tls is None else HANDSHAKE_S,
+            ssl_handshake_timeout=None if self._tls is None else HANDSHAKE_SECONDS,
             backlog=2048,
         )
         async with renewing(self._tls, self._files):

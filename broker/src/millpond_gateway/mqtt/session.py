@@ -31,7 +31,7 @@ from millpond_gateway.mqtt.routes import Wanted
 from millpond_gateway.mqtt.stored import Held, Sent, StoredSession
 from millpond_gateway.mqtt.writer import Writer
 
-V3_EXPIRY_S: Final = 30 * 24 * 3600
+V3_EXPIRY_SECONDS: Final = 30 * 24 * 3600
 """How long the session of a client of version 3.1.1 is kept, which cannot say it."""
 KEEP_ALIVE_FACTOR: Final = 1.5
 STUCK_TICKS: Final = 5
@@ -49,7 +49,7 @@ def expiry_of(connect: Connect) -> int:
     """For how many seconds the session outlives its connection ([MQTT-3.1.2-23])."""
     if connect.version is Version.V5_0:
         return connect.properties.session_expiry_s or 0
-    return 0 if connect.clean_start else V3_EXPIRY_S
+    return 0 if connect.clean_start else V3_EXPIRY_SECONDS
 
 
 class Session:

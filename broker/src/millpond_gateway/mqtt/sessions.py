@@ -21,7 +21,7 @@ from millpond_gateway.mqtt.answers import may_pass, refused_by_cluster
 from millpond_gateway.mqtt.log import Log, passed
 from millpond_gateway.mqtt.messages import Message
 from millpond_gateway.mqtt.packets import Connect
-from millpond_gateway.mqtt.peers import HELLO_S, Peers
+from millpond_gateway.mqtt.peers import HELLO_SECONDS, Peers
 from millpond_gateway.mqtt.port import Answer
 from millpond_gateway.mqtt.session import Session
 from millpond_gateway.mqtt.stored import StoredSession
@@ -32,9 +32,9 @@ CLIENT: Final = b"c/"
 HUB: Final = b"g/"
 TAKE: Final = b"t/"
 LOOK: Final = b"l/"
-TAKE_S: Final = 2.0
+TAKE_SECONDS: Final = 2.0
 """How long another hub may take to hand over a session. Then it is taken as the cluster knows it."""
-AGAIN_S: Final = 1.0
+AGAIN_SECONDS: Final = 1.0
 OBJECT_MS: Final = 4000
 """How long a hub that was wrongly taken for dead has to claim a client, before its will is sent."""
 SESSION_BYTES_MAX: Final = 900_000
@@ -232,10 +232,10 @@ class Sessions:
         loop = asyncio.get_running_loop()
         if before.hub != self._peers.own:
             if self._peers.is_undecided(loop.time()) and not self._peers.is_alive(before.hub):
-                await asyncio.sleep(HELLO_S)
+                await asyncio.sleep(HELLO_SECONDS)
             if self._peers.is_alive(before.hub):
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(TAKE_S):
+                    async with asyncio.timeout(TAKE_SECONDS):
                         return await self._ask_for(client_id, before.hub)
         return self.orphaned(before)
 
@@ -288,7 +288,7 @@ class Sessions:
                 if not may_pass(error):
                     _log.warning("the session of MQTT client %r could not be stored: %s", session.id, error)
                     return
-                await asyncio.sleep(AGAIN_S)
+                await asyncio.sleep(AGAIN_SECONDS)
             else:
                 return
 

@@ -34,10 +34,10 @@ from millpond_gateway.mqtt.stored import Held
 from millpond_gateway.mqtt.trees import FilterTree
 from millpond_gateway.tasks import Background, result_of
 
-COMMIT_S: Final = 1.0
-BUSY_S: Final = 0.05
+COMMIT_SECONDS: Final = 1.0
+BUSY_SECONDS: Final = 0.05
 """How long to wait before looking again for a client with room."""
-REVOKE_S: Final = 3.0
+REVOKE_SECONDS: Final = 3.0
 """How long clients may finish with the messages of a partition that goes to another hub."""
 SHARES_MAX: Final = 500
 """How many a hub has at the same time. Each reads the log by itself."""
@@ -121,7 +121,7 @@ class Share:
         while self.members:
             client = next((each for each in self.members if each.has_room), None)
             if client is None:
-                await asyncio.sleep(BUSY_S)
+                await asyncio.sleep(BUSY_SECONDS)
                 continue
             held = self.members.pop(client)
             self.members[client] = held  # it is the last one now
@@ -182,7 +182,7 @@ class Share:
 
     async def _commit_regularly(self) -> None:
         while True:
-            await asyncio.sleep(COMMIT_S)
+            await asyncio.sleep(COMMIT_SECONDS)
             with suppress(MillpondError):  # the next one says the same and more
                 await self._commit()
 
@@ -203,9 +203,9 @@ class Share:
         """Another hub goes on with these."""
         gone = {partition for _, partition in partitions}
         with suppress(TimeoutError):
-            async with asyncio.timeout(REVOKE_S):
+            async with asyncio.timeout(REVOKE_SECONDS):
                 while gone & self._progress.firsts.keys():  # noqa: ASYNC110 - a rare case, and a short one
-                    await asyncio.sleep(BUSY_S)
+                    await asyncio.sleep(BUSY_SECONDS)
         with suppress(MillpondError):
             await self._commit()
         for partition in gone:

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 from millpond_gateway.mqtt.messages import Message, restored, stored
 from millpond_gateway.mqtt.packets import NO_PROPERTIES, Properties, Subscription
 
-FOREVER_S: Final = 0xFFFF_FFFF
+FOREVER_SECONDS: Final = 0xFFFF_FFFF
 """The expiry interval of a session that does not expire."""
 
 
@@ -75,7 +75,7 @@ class StoredSession:
     @property
     def ends_ms(self) -> int | None:
         """When the session of a client that is away ends. None: never."""
-        return None if self.expiry_s == FOREVER_S else self.away_since_ms + 1000 * self.expiry_s
+        return None if self.expiry_s == FOREVER_SECONDS else self.away_since_ms + 1000 * self.expiry_s
 
     def to_bytes(self) -> bytes:
         """Its JSON, without what is empty."""

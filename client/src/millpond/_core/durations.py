@@ -20,7 +20,7 @@ RETRIES_MAX: Final = 200
 """Of one message, as brokers allow."""
 TTL_SECONDS_MAX: Final = 100 * 366 * 24 * 3600.0
 """A hundred years. More is a mistake, such as a point in time."""
-_WAITS_S: Final = (5.0, 15.0, 60.0, 300.0, 900.0, 3600.0)
+_WAITS_SECONDS: Final = (5.0, 15.0, 60.0, 300.0, 900.0, 3600.0)
 """Those of a queue without settings. The last one repeats."""
 
 
@@ -40,7 +40,7 @@ def waits_of(retries: Retries | None) -> tuple[float, ...] | None:
     if isinstance(retries, int) and not isinstance(retries, bool):
         if not 0 <= retries <= RETRIES_MAX:
             raise InvalidConfig(key="retries", reason=f"{retries} is not between 0 and {RETRIES_MAX}")
-        return (*_WAITS_S, *_WAITS_S[-1:] * retries)[:retries]
+        return (*_WAITS_SECONDS, *_WAITS_SECONDS[-1:] * retries)[:retries]
     if isinstance(retries, str | bytes) or not isinstance(retries, Iterable):
         raise InvalidConfig(key="retries", reason=f"{retries!r} is not a list of seconds, nor a count")
     waits = tuple(in_seconds(wait) for wait in retries)

@@ -10,10 +10,10 @@ and each message costs it more than a tenth of a millisecond.
 """
 SILENCES: Final = 3
 """How many of these updates a broker may miss before the client tries the next address,"""
-LATE_S: Final = 2.0
+LATE_SECONDS: Final = 2.0
 """and how late one of them may be."""
 
 
 def patience_s(idle_s: float) -> float | None:
     """The silence after which a broker is considered hung. `idle_s`: how often it sends; 0 means never."""
-    return min(SILENCES * idle_s, idle_s + LATE_S) if idle_s else None
+    return min(SILENCES * idle_s, idle_s + LATE_SECONDS) if idle_s else None

@@ -37,7 +37,7 @@ END_SECONDS_MAX: Final = 10.0
 """How long a process may take to exit after its stdout is closed."""
 KILLED_SECONDS_MAX: Final = 10.0
 """How long a process may take to exit after SIGKILL, on a busy machine."""
-ENDS_LOOK_SECONDS: Final = 3600.0
+ENDS_POLL_SECONDS: Final = 3600.0
 """The longest single wait for the exit of a process, which may run for days."""
 
 COMMAND: Final = (sys.executable, "-P", "-m", "millpond_broker")
@@ -183,7 +183,7 @@ class BrokerProcess:
         """
         if self._process is None:
             return None
-        while not (yield Wait(self._descriptor, time.monotonic() + ENDS_LOOK_SECONDS)) or os.read(
+        while not (yield Wait(self._descriptor, time.monotonic() + ENDS_POLL_SECONDS)) or os.read(
             self._descriptor, OUTPUT_BYTES_MAX
         ):
             pass

@@ -14,7 +14,7 @@ START_SECONDS_MAX: Final = 60.0
 """How long a broker may take to become ready. It usually takes a second, and longer under load or for
 recovery.
 """
-LOOK_SECONDS: Final = 0.02
+POLL_SECONDS: Final = 0.02
 """How long to wait for one of several starting brokers before checking the next, to notice an exit soon."""
 PORT_TRIES_MAX: Final = 5
 """Attempts with other ports if another process takes one first."""
@@ -46,7 +46,7 @@ def start_all(
             for broker in list(starting):
                 if is_stopping():
                     return False
-                look = time.monotonic() + LOOK_SECONDS
+                look = time.monotonic() + POLL_SECONDS
                 if (yield from broker.comes_up(min(look, until))):
                     starting.remove(broker)
                 elif time.monotonic() >= until:

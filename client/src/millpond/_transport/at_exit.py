@@ -20,9 +20,9 @@ from millpond._transport import process
 from millpond.wire.errors import ClientClosed, DeliveryFailed
 
 LOST_STATUS: Final = 120
-INTERRUPTED_S: Final = 1.0
+INTERRUPTED_SECONDS: Final = 1.0
 """The time for delivering records in a program that was interrupted or cancelled."""
-GRACE_S: Final = 2.0
+GRACE_SECONDS: Final = 2.0
 """How long a client may exceed the time it was given."""
 LAST: Final = -100
 """Priority that makes an exit handler run last in a process of `multiprocessing`."""
@@ -85,7 +85,7 @@ def _deliver(left_open: list[OpenConnection]) -> bool:
     hurried = getattr(sys, "last_type", None) is KeyboardInterrupt
     ends_at = process.monotonic() + max((each.timeout for each in left_open), default=0.0)
     for connection in left_open:
-        left_s = INTERRUPTED_S if hurried else max(0.0, ends_at - process.monotonic())
+        left_s = INTERRUPTED_SECONDS if hurried else max(0.0, ends_at - process.monotonic())
         try:
             _run(connection, left_s)
         except DeliveryFailed as failed:
@@ -106,7 +106,7 @@ def _run(connection: OpenConnection, timeout: float) -> None:
         raise ClientClosed(what="event loop")
     if connection.loop.is_running():
         work = asyncio.run_coroutine_threadsafe(connection.deliver(timeout), connection.loop)
-        work.result(timeout + GRACE_S)
+        work.result(timeout + GRACE_SECONDS)
     elif connection.undelivered:
         connection.loop.run_until_complete(connection.deliver(timeout))
 

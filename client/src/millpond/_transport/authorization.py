@@ -22,9 +22,9 @@ AUTHORIZATION_KEY: Final = "authorization"
 """Key in the metadata of every call. The value is that of the HTTP header of this name."""
 TOKEN_BYTES_MAX: Final = 4096
 """How much of a token's file is read."""
-READ_S: Final = 1.0
+READ_SECONDS: Final = 1.0
 """How often a token's file is read again, at most, while the token is accepted."""
-OUTDATED_S: Final = 2.0
+OUTDATED_SECONDS: Final = 2.0
 """For this long after a call with an earlier token has ended, a refusal may be about that token."""
 
 
@@ -56,7 +56,7 @@ class TokenFile:
 
     def current(self) -> str:
         """Return the value to send."""
-        if time.monotonic() - self._read_at >= READ_S:
+        if time.monotonic() - self._read_at >= READ_SECONDS:
             self._refresh()
         return self._value
 
@@ -70,7 +70,7 @@ class TokenFile:
         before = self._value
         self._refresh()
         self.ended(before)
-        return time.monotonic() - self._outdated_at < OUTDATED_S
+        return time.monotonic() - self._outdated_at < OUTDATED_SECONDS
 
     def _refresh(self) -> None:
         self._read_at = time.monotonic()

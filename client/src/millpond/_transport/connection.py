@@ -52,32 +52,32 @@ T = TypeVar("T")
 
 METADATA: Final = metadata_pb2.DESCRIPTOR.services_by_name["MetadataService"]
 
-WATCH_FIRST_S: Final = 3.0
+WATCH_FIRST_SECONDS: Final = 3.0
 """How long a broker may take for the first message of a watch before the client tries the next address."""
-WATCH_BEHIND_S: Final = 3.0
+WATCH_BEHIND_SECONDS: Final = 3.0
 """How long a broker's metadata may be older than the client's before the client tries the next address."""
-TOO_LATE_S: Final = 0.05
+TOO_LATE_SECONDS: Final = 0.05
 """With less time left there is no further attempt, which would only hide why the previous one failed."""
-ATTEMPT_S: Final = 10.0
+ATTEMPT_SECONDS: Final = 10.0
 """How long one broker may take for a call before the next is tried, if the call has time left."""
-SILENT_S: Final = 2.0
+SILENT_SECONDS: Final = 2.0
 """How long a call may stay unanswered before the client checks whether the broker answers at all."""
-SIGN_OF_LIFE_S: Final = 1.5
+SIGN_OF_LIFE_SECONDS: Final = 1.5
 """How long a broker may take to answer that check, which needs no work and no other broker. If there is no
 answer, the broker hangs, and the next is tried. Otherwise it is only slow, and repeating the call elsewhere
 would add load.
 """
-DESCRIBE_S: Final = 5.0
+DESCRIBE_SECONDS: Final = 5.0
 """How long one broker may take to describe its metadata before the next is tried."""
 OTHER_LOOP: Final = (
     "a client can only be used in the event loop in which it was opened; open one in each loop (with "
     "pytest-asyncio, give fixtures and tests the same loop_scope)"
 )
-WARN_AFTER_S: Final = 1.0
+WARN_AFTER_SECONDS: Final = 1.0
 """How long brokers are unreachable, while calls wait for them, before a warning is logged."""
 RETRY: Final = Backoff(first_s=0.05, factor=2.0, max_s=1.0)
 """Pauses between rounds over all addresses. A restarted broker is found within a second."""
-REFUSED_AGAIN_S: Final = 5.0
+REFUSED_AGAIN_SECONDS: Final = 5.0
 """The pause before a client asks again for metadata after a broker did not know it."""
 
 NOTHING: Final = metadata_pb2.DescribeRequest(topics=["."])
@@ -366,7 +366,7 @@ class Connection:
         if (known := self.view.topics.get(name)) is not None:
             return known
         request = metadata_pb2.DescribeRequest(topics=[name])
-        answer = await self.call_any(METADATA, "Describe", request, deadline, attempt_s=DESCRIBE_S)
+        answer = await self.call_any(METADATA, "Describe", request, deadline, attempt_s=DESCRIBE_SECONDS)
         if not answer.topics and answer.controller_id:
             answer = await self._describe_at(answer.controller_id, request, deadline) or answer
         if not answer.topics:
@@ -389,7 +389,7 @@ class Connection:
             link = self.link(broker)
             if link.address == self._watched:
                 return None
-            seconds = min(DESCRIBE_S, self.left_s(deadline))
+            seconds = min(DESCRIBE_SECONDS, self.left_s(deadline))
             return await link.call(METADATA, "Describe", request, seconds)
         except MillpondError:
             self.check()
@@ -407,8 +407,8 @@ class Connection:
         return {address: self._tried.get(address, "no answer") for address in self._candidates()}
 
     def _warn_unreachable(self, tried: dict[str, str], since: float) -> None:
-        """Log once that callers wait for unreachable brokers, WARN_AFTER_S after that began."""
-        if not self._is_warned and self._loop.time() - since >= WARN_AFTER_S:
+        """Log once that callers wait for unreachable brokers, WARN_AFTER_SECONDS after that began."""
+        if not self._is_warned and self._loop.time() - since >= WARN_AFTER_SECONDS:
             self._is_warned = True
             _log.warning("%s; trying again", ClusterUnavailable(tried=tried))
 
@@ -434,7 +434,7 @@ class Connection:
         request: Any,
         deadline: Deadline,
         *,
-        attempt_s: float = ATTEMPT_S,
+        attempt_s: float = ATTEMPT_SECONDS,
         unanswered: list[str] | None = None,
         accept: Callable[[Any], bool] | None = None,
         enough: Callable[[], bool] | None = None,
@@ -463,7 +463,7 @@ class Connection:
                 except NotController as error:
                     tried[address] = str(error)
                 except OperationTimeout as error:
-                    if self.left_s(deadline) > TOO_LATE_S:
+                    if self.left_s(deadline) > TOO_LATE_SECONDS:
                         # The broker hangs, or it reported itself that the outcome is unknown.
                         tried[address] = str(error)
                         if unanswered is not None:
@@ -502,14 +502,14 @@ class Connection:
         except TimeoutError as error:
             if isinstance(error, MillpondError):
                 raise
-            raise OperationTimeout(what=f"{method} at {address}", timeout=SILENT_S) from None
+            raise OperationTimeout(what=f"{method} at {address}", timeout=SILENT_SECONDS) from None
 
     async def _probe(self, link: Link, limit: asyncio.Timeout) -> None:
         """Check at intervals that the broker answers at all, and end the call's time limit if it does not."""
         while True:
-            await asyncio.sleep(SILENT_S)
+            await asyncio.sleep(SILENT_SECONDS)
             try:
-                await link.call(METADATA, "Describe", NOTHING, SIGN_OF_LIFE_S)
+                await link.call(METADATA, "Describe", NOTHING, SIGN_OF_LIFE_SECONDS)
             except (OperationTimeout, ClusterUnavailable):
                 limit.reschedule(self._loop.time())
                 return
@@ -546,12 +546,12 @@ class Connection:
                     self._warn_unreachable(self.tried(), began)
                 jitter = random.random()  # noqa: S311 - jitter needs no secure randomness
                 delay_s = RETRY.delay_s(failures // len(candidates), jitter)
-                await asyncio.sleep(delay_s if self._refusal is None else REFUSED_AGAIN_S)
+                await asyncio.sleep(delay_s if self._refusal is None else REFUSED_AGAIN_SECONDS)
 
     async def _watch(self, address: str) -> bool:
         """Watch one broker until the stream ends. Returns whether it sent anything."""
         heard = False
-        patience: float | None = WATCH_FIRST_S
+        patience: float | None = WATCH_FIRST_SECONDS
         version, current_at = -1, self._loop.time()
         call = self.link(address).watch(METADATA, "Watch", metadata_pb2.WatchRequest(idle_ms=IDLE_MS))
         try:
@@ -564,7 +564,7 @@ class Connection:
                 heard, self._watched = True, address
                 if version >= self.view.version:
                     current_at = self._loop.time()
-                elif self._loop.time() - current_at >= WATCH_BEHIND_S:
+                elif self._loop.time() - current_at >= WATCH_BEHIND_SECONDS:
                     self._tried[address] = "its metadata is behind"
                     break
             else:

@@ -22,7 +22,7 @@ PORTS_APART: Final = 10
 """How far apart the brokers of `millpond up` are."""
 OTHERS: Final = 2
 """How many other brokers are tried. By default `millpond up` starts three in all."""
-LOOK_SECONDS: Final = 1.0
+POLL_SECONDS: Final = 1.0
 """How long looking for the other brokers may take. Brokers on this machine answer in milliseconds."""
 _THIS_MACHINE: Final = frozenset({"localhost", "127.0.0.1", "[::1]"})
 
@@ -37,7 +37,7 @@ async def default_bootstrap(
     """Return the default address, followed by another broker of its cluster if nothing listens there."""
     default = f"localhost:{port}"
     with suppress(TimeoutError):
-        async with asyncio.timeout(LOOK_SECONDS):
+        async with asyncio.timeout(POLL_SECONDS):
             if await _is_refused(port):
                 for number in range(1, OTHERS + 1):
                     other = f"localhost:{port + number * PORTS_APART}"
@@ -61,7 +61,7 @@ async def _knows_broker_at(
     """Whether a broker at `address` belongs to a cluster with a broker on this machine at `port`."""
     link = Link(address, client_id, lambda: None, tls, authorization)
     try:
-        answer = await link.call(METADATA, "Describe", NOTHING, LOOK_SECONDS)
+        answer = await link.call(METADATA, "Describe", NOTHING, POLL_SECONDS)
     except MillpondError:
         return False
     finally:

@@ -24,7 +24,7 @@ class Delivering(Openable):
         # normal ends.
         hurried = isinstance(error, KeyboardInterrupt | asyncio.CancelledError)
         try:
-            await self.close(at_exit.INTERRUPTED_S if hurried else None)
+            await self.close(at_exit.INTERRUPTED_SECONDS if hurried else None)
         except DeliveryFailed as failed:
             if error is None:
                 raise

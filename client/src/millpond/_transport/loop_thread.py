@@ -23,11 +23,11 @@ from millpond.wire.errors import ClientClosed, ForkedClient, InvalidRequest, Out
 
 T = TypeVar("T")
 
-LOOK_S: Final = 1.0
+POLL_SECONDS: Final = 1.0
 """How often a waiting caller checks that the thread is still running."""
-CANCEL_S: Final = 5.0
+CANCEL_SECONDS: Final = 5.0
 """How long an interrupted call may take to end in the loop's thread."""
-CALLS_END_S: Final = 1.0
+CALLS_END_SECONDS: Final = 1.0
 """How long gRPC's own tasks may take to learn that their calls were cancelled. If the loop is closed before
 that, gRPC prints an error and keeps every later loop of the process alive.
 """
@@ -90,7 +90,7 @@ class LoopThread:
             _shared = None
         with suppress(ClientClosed):
             self._call_soon(self._loop.stop)
-        self._thread.join(CANCEL_S)
+        self._thread.join(CANCEL_SECONDS)
 
     def check(self) -> None:
         """Raise ForkedClient in a forked child process, and ClientClosed after the end of the thread.
@@ -115,7 +115,7 @@ class LoopThread:
             self._loop.run_until_complete(self._tasks.stop())
             self._loop.run_until_complete(self._loop.shutdown_asyncgens())
             if left := asyncio.all_tasks(self._loop):
-                self._loop.run_until_complete(asyncio.wait(left, timeout=CALLS_END_S))
+                self._loop.run_until_complete(asyncio.wait(left, timeout=CALLS_END_SECONDS))
             self._logs.stop()
             self._loop.close()
 
@@ -140,7 +140,7 @@ class LoopThread:
             with suppress(ClientClosed):  # a signal handler may have closed the client
                 self._call_soon(_cancel, call)
                 if not call.is_over:  # otherwise the interrupted wait may have taken the lock already
-                    call.done.acquire(timeout=CANCEL_S)
+                    call.done.acquire(timeout=CANCEL_SECONDS)
             raise
         if call.error is not None:
             raise call.error
@@ -176,11 +176,11 @@ class LoopThread:
             return True
         self.refuse_itself()
         left = timeout
-        while left is None or left > LOOK_S:
-            if done.acquire(timeout=LOOK_S):
+        while left is None or left > POLL_SECONDS:
+            if done.acquire(timeout=POLL_SECONDS):
                 return True
             self.check()
-            left = None if left is None else left - LOOK_S
+            left = None if left is None else left - POLL_SECONDS
         return done.acquire(timeout=max(0.0, left))
 
     def refuse_itself(self, outcome: Outcome = Outcome.NOT_WRITTEN) -> None:

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from millpond._transport import process
 
-LEFT_S: Final = 1.0
+LEFT_SECONDS: Final = 1.0
 """For cancelled tasks to end, before their loop is closed."""
 
 
@@ -40,7 +40,7 @@ def clock_of(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:
 def run_to_end(work: Callable[[], Coroutine[Any, Any, None]]) -> None:
     """As `asyncio.run`, for a loop that no signal interrupts and that runs other people's code: SystemExit in
     one of their tasks is the result of that task, and does not end the loop. Tasks that are left are
-    cancelled, and have LEFT_S to end.
+    cancelled, and have LEFT_SECONDS to end.
     """
     loop = OwnLoop()
     try:
@@ -49,7 +49,7 @@ def run_to_end(work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         for task in (left := asyncio.all_tasks(loop)):
             task.cancel()
         if left:
-            _run_until(loop, asyncio.Task(asyncio.wait(left, timeout=LEFT_S), loop=loop))
+            _run_until(loop, asyncio.Task(asyncio.wait(left, timeout=LEFT_SECONDS), loop=loop))
         main.result()
     finally:
         loop.close()

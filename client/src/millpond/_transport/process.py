@@ -14,7 +14,7 @@ from weakref import WeakSet
 
 from millpond.wire.errors import InvalidRequest
 
-CLOCK_SET_S: Final = 1.0
+CLOCK_SET_SECONDS: Final = 1.0
 """If `time.time()` differs by more than this from the system's clock, a test library has changed it."""
 _WALL_CLOCK: Final = 5 if sys.platform == "linux" else time.CLOCK_REALTIME
 """CLOCK_REALTIME_COARSE, which time-machine does not replace."""
@@ -36,7 +36,7 @@ def monotonic() -> float:
 def wall_clock_ahead_s() -> float:
     """Seconds by which the system's clock is ahead of `time.time()`. 0 unless a test library changed it."""
     ahead = time.clock_gettime(_WALL_CLOCK) - time.time()
-    return ahead if abs(ahead) > CLOCK_SET_S else 0.0
+    return ahead if abs(ahead) > CLOCK_SET_SECONDS else 0.0
 
 
 def check() -> None:
@@ -65,7 +65,7 @@ def check_clock(loop_time: float) -> None:
     """Raise InvalidRequest if the event loop's clock has stopped, since timeouts would never end."""
     if isinstance(time.monotonic, _CLOCK_TYPE):
         return
-    if abs(loop_time - time.monotonic()) < CLOCK_SET_S < abs(loop_time - monotonic()):
+    if abs(loop_time - time.monotonic()) < CLOCK_SET_SECONDS < abs(loop_time - monotonic()):
         raise InvalidRequest(
             reason="a test library has stopped the clock of this event loop, so timeouts never end; with "
             "freezegun, use freeze_time(…, real_asyncio=True)"

@@ -27,9 +27,9 @@ from millpond.wire.record import NO_HEADERS, Record, TopicPartition
 
 QUEUES: Final = pb.DESCRIPTOR.services_by_name["QueueService"]
 
-ATTEMPT_S: Final = 5.0
+ATTEMPT_SECONDS: Final = 5.0
 """For a leader to store something and to answer. By then the view has the new one if it hangs."""
-LOOK_S: Final = 20.0
+POLL_SECONDS: Final = 20.0
 """The time for which a leader is asked to wait for messages, at most."""
 
 VERDICTS: Final = {
@@ -131,7 +131,7 @@ async def look(connection: Connection, places: Sequence[Place], deadline: Deadli
 
     async def look_at(place: Place) -> None:
         while (left_s := connection.left_s(deadline)) > 0:
-            wait_ms = round(1000 * min(left_s, LOOK_S))
+            wait_ms = round(1000 * min(left_s, POLL_SECONDS))
             request = pb.ReceiveRequest(**place.fields(), wait_ms=wait_ms, redriven_only=place.redriven_only)
             answer = await _ask(
                 connection, place.partition, "Receive", request, deadline, wait_s=wait_ms / 1000
@@ -248,7 +248,7 @@ async def _ask(
         try:
             if leader is None:
                 raise NotLeader(topic=partition.topic, partition=partition.partition)
-            seconds = min(ATTEMPT_S, connection.left_s(deadline)) + wait_s
+            seconds = min(ATTEMPT_SECONDS, connection.left_s(deadline)) + wait_s
             return await connection.link(leader.id).call(QUEUES, method, request, seconds)
         except MillpondError as error:
             is_there = partition.topic in connection.view.topics

@@ -25,7 +25,7 @@ from millpond.v1 import sign_in_pb2 as pb
 from millpond.wire.errors import ClusterUnavailable, MillpondError, OperationTimeout
 
 SIGN_IN: Final = pb.DESCRIPTOR.services_by_name["SignInService"]
-ANSWER_S: Final = 5.0
+ANSWER_SECONDS: Final = 5.0
 """How long a broker may take for each of its two messages."""
 
 
@@ -85,9 +85,9 @@ class ScramExchange:
         with suppress(*WRITE_ERRORS):  # reading tells why
             await self._call.write(pb.ScramMessage(text=text))
         try:
-            answer = await read_within(self._call, ANSWER_S)
+            answer = await read_within(self._call, ANSWER_SECONDS)
         except TimeoutError:
-            raise OperationTimeout(what="signing in", timeout=ANSWER_S) from None
+            raise OperationTimeout(what="signing in", timeout=ANSWER_SECONDS) from None
         except grpc.aio.AioRpcError as error:
             raise await self._link.explained(error, "signing in with SCRAM") from None
         if answer is grpc.aio.EOF:

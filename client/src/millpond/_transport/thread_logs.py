@@ -20,7 +20,7 @@ NAMES: Final = ("millpond", "asyncio", "grpc._cython.cygrpc")
 """The loggers that the thread uses."""
 KEPT_MAX: Final = 1000
 """The limit of kept records. The oldest are dropped first."""
-AGAIN_S: Final = 0.05
+AGAIN_SECONDS: Final = 0.05
 """How long to wait before busy handlers are tried again."""
 
 
@@ -63,7 +63,7 @@ class ThreadLogs:
                 logger.callHandlers(record)
         if self._kept and not self._loop.is_closed():
             self._waits = True
-            self._loop.call_later(AGAIN_S, self._hand_over)
+            self._loop.call_later(AGAIN_SECONDS, self._hand_over)
 
 
 class _Filter(logging.Filter):

@@ -37,13 +37,13 @@ from millpond.schedules import ScheduleAdmin
 from millpond.wire.errors import Forbidden, InvalidConfig, MillpondError, TopicExists, UnknownTopic
 from millpond.wire.record import TopicPartition
 
-OFFSETS_WAIT_S: Final = 5.0
+OFFSETS_WAIT_SECONDS: Final = 5.0
 """How long `describe_topic` waits for the log ends of a partition whose leader does not answer. After that it
 leaves them out.
 """
 
 
-COMPACTION_S_MAX: Final = 3600.0
+COMPACTION_SECONDS_MAX: Final = 3600.0
 """The default time for `compact_topic`, which reads whole partitions."""
 
 
@@ -302,7 +302,7 @@ class Admin(
         *,
         dry_run: bool = False,
         partition: int | None = None,
-        timeout: Duration = COMPACTION_S_MAX,
+        timeout: Duration = COMPACTION_SECONDS_MAX,
     ) -> dict[int, CompactedPartition]:
         """Compact a topic now, in one partition or in all, and return what was removed from each.
 
@@ -475,7 +475,7 @@ class Admin(
             if partition.leader is not None:
                 question = OffsetQuestion(topic, partition.partition, uncommitted=True)
                 by_leader.setdefault(partition.leader, []).append(question)
-        wait = self._connection.deadline(min(OFFSETS_WAIT_S, self._connection.left_s(deadline)))
+        wait = self._connection.deadline(min(OFFSETS_WAIT_SECONDS, self._connection.left_s(deadline)))
         # One request per leader, so that a leader that does not answer does not delay the others.
         try:
             async with asyncio.TaskGroup() as group:

@@ -21,7 +21,7 @@ from millpond.wire.credentials import (
 )
 from millpond.wire.errors import InvalidRequest
 
-LIFETIME_S_MAX: Final = 100 * 365 * 86_400
+LIFETIME_SECONDS_MAX: Final = 100 * 365 * 86_400
 SOON: Final = timedelta(days=7)
 """How long before its end a token expires soon."""
 
@@ -84,9 +84,9 @@ class AccessAdmin:
         -.
         """
         expires_in = in_seconds(expires_in)
-        if expires_in is not None and not 0 < expires_in <= LIFETIME_S_MAX:
+        if expires_in is not None and not 0 < expires_in <= LIFETIME_SECONDS_MAX:
             raise InvalidRequest(
-                reason=f"expires_in must be more than 0 and at most {LIFETIME_S_MAX} seconds"
+                reason=f"expires_in must be more than 0 and at most {LIFETIME_SECONDS_MAX} seconds"
             )
         token_id = secrets.token_hex(TOKEN_ID_BYTES)
         token = make_token(token_id, secrets.token_bytes(SECRET_BYTES))

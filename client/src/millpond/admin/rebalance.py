@@ -28,9 +28,9 @@ from millpond.wire.errors import (
 )
 from millpond.wire.record import TopicPartition
 
-LOOK_S: Final = 1.0
+POLL_SECONDS: Final = 1.0
 """Between two looks at how far replicas are."""
-STUCK_S: Final = 60.0
+STUCK_SECONDS: Final = 60.0
 INTERNAL: Final = "__"
 
 
@@ -189,12 +189,12 @@ class RebalanceAdmin:
                         moving=len(moving),
                         total=len(moves),
                         copied=copied,
-                        is_stuck=time.monotonic() - since > STUCK_S,
+                        is_stuck=time.monotonic() - since > STUCK_SECONDS,
                         waiting=self._waiting(moving),
                     )
                 )
             with suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_S):
+                async with asyncio.timeout(POLL_SECONDS):
                     while all(map(self._is_moving, moving)):
                         await self._connection.changed()
                         self._connection.check()
@@ -226,7 +226,7 @@ class RebalanceAdmin:
         ]
         wanted = there = 0
         try:
-            answers = await list_offsets(self._connection, questions, self._connection.deadline(LOOK_S))
+            answers = await list_offsets(self._connection, questions, self._connection.deadline(POLL_SECONDS))
         except MillpondError:  # a leader is away, and it is asked again
             return 0.0
         for key, answer in answers.items():

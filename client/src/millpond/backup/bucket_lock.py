@@ -25,7 +25,7 @@ LOCK: Final = "lock"
 RENEW_SECONDS: Final = 5.0
 LEASE_SECONDS: Final = 30.0
 """A lock that has not changed for this long is taken over. Its holder relies on it for half as long."""
-LOOK_SECONDS: Final = 1.0
+POLL_SECONDS: Final = 1.0
 RELEASE_SECONDS: Final = 10.0
 """How long the holder tries to release the lock. After that it expires by itself."""
 ATTEMPTS_MAX: Final = 3
@@ -95,7 +95,7 @@ class BucketLock:
         data, self._version = first = await self._read()
         since, is_told = loop.time(), False
         while not data.startswith(_FREE) and loop.time() - since < LEASE_SECONDS:
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
             data, self._version = now = await self._read()
             if now != first and not data.startswith(_FREE):
                 raise self._in_use(data)

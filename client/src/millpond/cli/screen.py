@@ -22,7 +22,7 @@ from millpond.cli.log_lines import colour_of, readable
 
 STDOUT: Final = 1
 STDERR: Final = 2
-LOOK_SECONDS: Final = 0.1
+POLL_SECONDS: Final = 0.1
 """The time between two checks of the logs: short for a reader, and cheap for the processor."""
 SAID_MAX: Final = 1000
 """The number of messages that may wait for a blocked reader. The oldest are dropped."""
@@ -64,7 +64,7 @@ class Screen:
 
     def _run(self) -> None:
         while not self._closing:
-            self._something.wait(LOOK_SECONDS)
+            self._something.wait(POLL_SECONDS)
             self._something.clear()
             self._look()
         while self._look():
@@ -104,7 +104,7 @@ class Screen:
             try:
                 data = data[os.write(descriptor, data) :]
             except BlockingIOError:  # another program made the terminal non-blocking: try again later
-                threading.Event().wait(LOOK_SECONDS)
+                threading.Event().wait(POLL_SECONDS)
             except OSError:  # the reader has closed its end; the brokers continue
                 self._gone.add(descriptor)
 

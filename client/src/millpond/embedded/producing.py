@@ -38,7 +38,7 @@ from millpond_broker.storage.files import DISK_FULL, File, Files, OsFiles
 
 FILE_BYTES_MAX: Final = 16 << 20
 """After this size, a producer begins another file, so that the queue can remove the first one."""
-LOCKED_S_MAX: Final = 10.0
+LOCKED_SECONDS_MAX: Final = 10.0
 """For a lock, which is only held for one write or to remove a file."""
 PRODUCER_ID_BITS: Final = 62
 
@@ -50,7 +50,7 @@ def producer(path: str | os.PathLike[str], *, files: Files | None = None) -> Pro
     tests. Raises NotADataDirectory, InvalidConfig, StorageFull, StorageFailed.
     """
     files, home = files or OsFiles(), Path(path).absolute()
-    deadline = time.monotonic() + LOCKED_S_MAX
+    deadline = time.monotonic() + LOCKED_SECONDS_MAX
     while (settings := stored_settings(files, home)) is None:
         try:
             Queue(files, home, None, TopicConfig(retention_ms=None)).close()
@@ -135,7 +135,7 @@ class Producer:
     def close(self) -> None:
         """Release the file. Everything was written before. Closing again does nothing."""
         self._shield.run(self._close)
-        self._shield.join(LOCKED_S_MAX)
+        self._shield.join(LOCKED_SECONDS_MAX)
 
     def _close(self) -> None:
         with self._turn:
@@ -223,14 +223,14 @@ class _Writer:
     @contextmanager
     def _locked(self) -> Iterator[File]:
         """Hold the lock of a file that the queue has not removed."""
-        deadline = time.monotonic() + LOCKED_S_MAX
+        deadline = time.monotonic() + LOCKED_SECONDS_MAX
         while True:
             path = self._directory / f"{self._writer}-{self._number:06}"
             try:
                 lock = self._files.lock(path)
             except BlockingIOError:
                 if time.monotonic() > deadline:
-                    raise OperationTimeout(what=f"locking {path}", timeout=LOCKED_S_MAX) from None
+                    raise OperationTimeout(what=f"locking {path}", timeout=LOCKED_SECONDS_MAX) from None
                 time.sleep(0.001)
                 continue
             try:

@@ -27,7 +27,7 @@ from millpond.embedded.retention import needs_of
 from millpond.embedded.sending import Way, at_once, later
 from millpond.embedded.settings import load_settings
 from millpond.embedded.shield import Arrivals, Shield
-from millpond.embedded.spool import LOOK_S, Intake
+from millpond.embedded.spool import POLL_SECONDS, Intake
 from millpond.embedded.stats import GroupStats, QueueStats, lag_records, partition_stats, with_shares
 from millpond.embedded.table import OnChange, Table
 from millpond.embedded.upkeep import Upkeep
@@ -375,7 +375,7 @@ class Queue:
         """Wait for new records. Returns False when the time is up or the queue is closing."""
         while not self._closing:
             left = None if timeout is None else idle_since + timeout - time.monotonic()
-            if self._arrivals.wait(arrivals, LOOK_S if left is None else min(left, LOOK_S)):
+            if self._arrivals.wait(arrivals, POLL_SECONDS if left is None else min(left, POLL_SECONDS)):
                 return not self._closing
             if self._shield.run(self._intake.look):  # others have produced some
                 return True

@@ -22,7 +22,7 @@ from millpond.wire.errors import ForkedClient
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_LOOK_SECONDS: Final = 1.0
+_POLL_SECONDS: Final = 1.0
 """How often the main thread checks that the other thread still runs. It can end during a call of `stop`."""
 
 
@@ -58,7 +58,7 @@ class Shield:
             return function(*args, **kwargs)
         job = _Job(lambda: function(*args, **kwargs))
         self._jobs.put(job)
-        while not job.done.acquire(timeout=_LOOK_SECONDS):
+        while not job.done.acquire(timeout=_POLL_SECONDS):
             if not self._thread.is_alive():
                 if job.done.acquire(blocking=False):
                     break  # the thread completed the call just before it ended

@@ -31,9 +31,9 @@ from millpond_broker.storage.files import File, Files
 
 DIRECTORY: Final = "spool"
 MORE_DIRECTORY: Final = "spool-more"
-LOOK_S: Final = 0.02
+POLL_SECONDS: Final = 0.02
 """How often the queue checks for records from other processes while a caller is waiting for records."""
-QUIET_S: Final = 1.0
+QUIET_SECONDS: Final = 1.0
 """A file is removed once nothing has been added to it for this long."""
 _DAMAGED: Final = ".damaged"
 """What the name of a file ends in that has damaged records. It is left for the user."""
@@ -61,7 +61,7 @@ class Intake:
         now = time.monotonic()
         if now < self._due:
             return False
-        self._due = now + LOOK_S
+        self._due = now + POLL_SECONDS
         return self.take_in()
 
     def take_in(self, *, is_last: bool = False) -> bool:
@@ -129,7 +129,7 @@ class _Spool:
         for name in names:
             if self._positions.get(name, 0) != before.get(name, 0):
                 self._quiet_since[name] = now
-            elif is_last or now - self._quiet_since.setdefault(name, now) >= QUIET_S:
+            elif is_last or now - self._quiet_since.setdefault(name, now) >= QUIET_SECONDS:
                 self._remove(name)
                 if self._positions.get(name, 0) > before.get(name, 0):  # it has skipped damaged records
                     return self._take_in(is_last=is_last)

@@ -11,7 +11,7 @@ from typing import Any, Final, Self
 
 from millpond.embedded.partition import Partition
 from millpond.embedded.shield import Arrivals
-from millpond.embedded.spool import LOOK_S
+from millpond.embedded.spool import POLL_SECONDS
 from millpond.wire.errors import ClientClosed, InvalidConfig, InvalidRequest, MillpondError, OffsetOutOfRange
 
 OnChange = Callable[[bytes, bytes | None], None]
@@ -126,7 +126,7 @@ class Table(Mapping[bytes, bytes]):
         try:
             while self._error is None:
                 seen = self._arrivals.count
-                if not self._read() and not self._arrivals.wait(seen, LOOK_S):
+                if not self._read() and not self._arrivals.wait(seen, POLL_SECONDS):
                     self._look()
         except MillpondError as error:
             if not isinstance(error, ClientClosed):

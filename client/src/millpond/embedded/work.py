@@ -28,7 +28,7 @@ from millpond.embedded.lanes import Lanes, priority_at
 from millpond.embedded.partition import Partition, RawRecord
 from millpond.embedded.running import Begun, Running
 from millpond.embedded.shield import Arrivals
-from millpond.embedded.spool import LOOK_S, Intake
+from millpond.embedded.spool import POLL_SECONDS, Intake
 from millpond.embedded.work_log import WorkLog
 from millpond.wire.errors import (
     CorruptBatch,
@@ -39,7 +39,7 @@ from millpond.wire.errors import (
     OperationTimeout,
 )
 from millpond_broker.core.queues.dead_letter import letter_batch
-from millpond_broker.core.queues.delivery import AWAY_S, LEADER_LEASE_S, Delivery
+from millpond_broker.core.queues.delivery import AWAY_SECONDS, LEADER_LEASE_SECONDS, Delivery
 from millpond_broker.core.queues.leases import Lease, Settled, Settlement, Terms, Verdict
 from millpond_broker.core.queues.machine import LoadProgress, StoreProgress
 from millpond_broker.core.queues.offsets import Range
@@ -48,11 +48,11 @@ from millpond_broker.storage.files import Files
 
 READY_MAX: Final = 5_000
 """Messages that are ready for a worker in memory."""
-READY_S: Final = 0.1
+READY_SECONDS: Final = 0.1
 """A worker's ready messages should last about this long, since other workers could be taking them."""
-STUCK_S: Final = 0.2
+STUCK_SECONDS: Final = 0.2
 """What a worker has not begun after this long goes back, if another one is idle."""
-TROUBLE_S: Final = 1.0
+TROUBLE_SECONDS: Final = 1.0
 """After an error of the disk, before the next attempt."""
 PRODUCER_ID_BITS: Final = 62
 _READ_BYTES: Final = 1 << 20
@@ -106,9 +106,9 @@ class Taker:
         if self.is_ending:
             return 0
         if not self.ready:
-            is_fast = now - self._filled_at < READY_S
+            is_fast = now - self._filled_at < READY_SECONDS
             self._room = max(self.wanted, min(2 * self._room, READY_MAX) if is_fast else 0)
-        elif now - self._filled_at > READY_S:
+        elif now - self._filled_at > READY_SECONDS:
             return 0
         return max(0, self._room - len(self.ready))
 
@@ -131,7 +131,7 @@ class Taker:
 
     def is_stuck(self, now: float) -> bool:
         """Whether it has had messages ready for long, and does not get on with them."""
-        return bool(self.ready) and now - max(self._filled_at, self.taken_at) > STUCK_S
+        return bool(self.ready) and now - max(self._filled_at, self.taken_at) > STUCK_SECONDS
 
 
 @dataclass(frozen=True)
@@ -212,7 +212,7 @@ class Group:
                 delivery.connect("before", holds, now, terms)
                 delivery.disconnect("before", now)
             # Nobody else can come back: the wait for that is over.
-            delivery.tick(now + LEADER_LEASE_S + AWAY_S, now_ms)
+            delivery.tick(now + LEADER_LEASE_SECONDS + AWAY_SECONDS, now_ms)
             deliveries[number] = delivery
         return deliveries
 
@@ -274,7 +274,7 @@ class Group:
                 self._has_trouble, is_busy = True, False
                 if self._is_closing:
                     return  # what is not stored is done again
-                time.sleep(TROUBLE_S)
+                time.sleep(TROUBLE_SECONDS)
             if self._is_closing and not is_busy:
                 return
             if not is_busy:
@@ -283,7 +283,7 @@ class Group:
     def _pause_s(self) -> float:
         now = time.monotonic()
         due = [at for delivery in self._deliveries.values() if (at := delivery.wake_at(now)) is not None]
-        return max(0.0, min([now + LOOK_S, *due]) - now)
+        return max(0.0, min([now + POLL_SECONDS, *due]) - now)
 
     def _step(self) -> bool:
         """Do what there is to do. Returns whether there may be more."""

@@ -29,9 +29,9 @@ from millpond_broker.core.queues.leases import Terms
 
 CONCURRENCY_MAX: Final = 1_000
 """Each handler has a thread."""
-CLOSE_S: Final = 25.0
+CLOSE_SECONDS: Final = 25.0
 """For handlers to finish, and for outcomes to become durable."""
-LOOK_S: Final = 1.0
+POLL_SECONDS: Final = 1.0
 """How often the main thread looks whether handlers have ended. Until then, signal handlers wait."""
 _logger: Final = logging.getLogger("millpond.embedded")
 
@@ -65,7 +65,7 @@ class Worker:
 
     # --- messages -------------------------------------------------------------------------------------
 
-    def run(self, handler: Handler, grace: Duration = CLOSE_S, **options: Unpack[RunOptions]) -> None:
+    def run(self, handler: Handler, grace: Duration = CLOSE_SECONDS, **options: Unpack[RunOptions]) -> None:
         """Call `handler` with each message, `concurrency` at a time, until the worker is closed or this call
         is interrupted, as by Ctrl-C or SIGTERM. Handlers and options are those of `millpond.Worker.run`. An
         `async` handler runs on an event loop in a thread of its own.
@@ -89,7 +89,7 @@ class Worker:
             with on_sigterm(self._taker.end):
                 thread.start()
                 while not handling.has_ended:
-                    wait_until(self._taker, lambda: handling.has_ended, LOOK_S)
+                    wait_until(self._taker, lambda: handling.has_ended, POLL_SECONDS)
         finally:
             self._taker.end()
             if thread.ident is not None:
@@ -98,7 +98,7 @@ class Worker:
             raise failures[0]
 
     async def run_async(
-        self, handler: Handler, grace: Duration = CLOSE_S, **options: Unpack[RunOptions]
+        self, handler: Handler, grace: Duration = CLOSE_SECONDS, **options: Unpack[RunOptions]
     ) -> None:
         """As `run`, on the caller's event loop. Cancelling it ends the worker."""
         _, running = self._handling(handler, grace, options)
@@ -132,7 +132,7 @@ class Worker:
                 return job
             self._group.check()
             self._group.look()
-            self._taker.arrivals.wait(seen, LOOK_S)
+            self._taker.arrivals.wait(seen, POLL_SECONDS)
         raise StopIteration
 
     def poll(
@@ -206,7 +206,7 @@ class Worker:
         until all outcomes are durable. What is not settled after `timeout` seconds, by default 25, goes back
         to the queue. Closing again does nothing. If a handler calls this, it only lets `run` end.
         """
-        deadline = time.monotonic() + (CLOSE_S if timeout is None else in_seconds(timeout))
+        deadline = time.monotonic() + (CLOSE_SECONDS if timeout is None else in_seconds(timeout))
         self._taker.end()
         task = None if asyncio._get_running_loop() is None else asyncio.current_task()  # noqa: SLF001 - documented, and raises nothing
         if any(each.has_caller(task, threading.get_ident()) for each in self._handlings):

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from millpond._core.cluster_view import ClusterView
-from millpond._core.consumer.cursor import PING_AFTER_S, PONG_WITHIN_S, FetchedPart, Session
+from millpond._core.consumer.cursor import PING_AFTER_SECONDS, PONG_WITHIN_SECONDS, FetchedPart, Session
 from millpond._core.consumer.fetch_buffer import FetchedBatch, FetchedError, FetchedGap
 from millpond._core.consumer.fetcher import CORRUPT_ATTEMPTS, Fetcher
 from millpond._core.consumer.record_batch import Reading, RecordBatch, open_batch
@@ -211,13 +211,13 @@ def test_a_stream_without_a_word_is_pinged_and_then_given_up() -> None:
     made.take_request(session, 100.0)
     made.received(session, [], 100.1)
     assert made.take_request(session, 101.0) is None
-    ask = made.take_request(session, 100.1 + PING_AFTER_S)
+    ask = made.take_request(session, 100.1 + PING_AFTER_SECONDS)
     assert ask is not None
     assert ask.ping == 2
-    asked = 100.1 + PING_AFTER_S
+    asked = 100.1 + PING_AFTER_SECONDS
     assert made.take_request(session, asked + 1) is None, "one ping at a time"
-    assert not session.stalled(asked + PONG_WITHIN_S - 0.1)
-    assert session.stalled(asked + PONG_WITHIN_S)
+    assert not session.stalled(asked + PONG_WITHIN_SECONDS - 0.1)
+    assert session.stalled(asked + PONG_WITHIN_SECONDS)
     made.received(session, [], asked + 1)
     assert not session.stalled(asked + 100)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from millpond._core.cluster_view import BrokerView, ClusterView, PartitionView, TopicView
 from millpond._core.consumer.cursor import FetchAsk, FetchedPart, Session
 from millpond._core.consumer.fetcher import Fetcher
-from millpond._core.consumer.nearest import AGAIN_S
+from millpond._core.consumer.nearest import AGAIN_SECONDS
 from millpond.wire.errors import NotLeader
 from millpond.wire.record import TopicPartition
 from tests.unit._core.producer.leader import TOPIC_ID, placed
@@ -75,8 +75,8 @@ def test_where_no_follower_serves_it_the_leader_does_for_a_while() -> None:
     (at_leader,) = made.plan(view(), 1.0)
     assert at_leader.broker == 1
     assert made.troubled(1.0, 0.0) is None, "that is no trouble"
-    assert made.retry_at() == 1.0 + AGAIN_S
-    (nearby,) = made.plan(view(), 1.0 + AGAIN_S)
+    assert made.retry_at() == 1.0 + AGAIN_SECONDS
+    (nearby,) = made.plan(view(), 1.0 + AGAIN_SECONDS)
     assert nearby.broker == 2
 
 

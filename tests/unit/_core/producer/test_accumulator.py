@@ -8,7 +8,7 @@ import pytest
 
 from millpond._core.cluster_view import BrokerView, ClusterView, PartitionView, TopicView
 from millpond._core.producer.accumulator import (
-    STICKY_S,
+    STICKY_SECONDS,
     Accumulator,
     AccumulatorOptions,
     RoomWaiter,
@@ -96,9 +96,9 @@ def test_records_without_a_key_stay_for_a_moment_where_a_batch_is_under_way() ->
     deliver(first)
     second = send()
     assert second.queue is first.queue
-    clock.now += 1.01 * STICKY_S
+    clock.now += 1.01 * STICKY_SECONDS
     assert send().queue is not first.queue, "others have their turn"
-    clock.now += STICKY_S
+    clock.now += STICKY_SECONDS
     topic = intake(clock)
     assert [send().queue.partition for _ in range(3)] == [0, 1, 2], "nothing is under way"
 

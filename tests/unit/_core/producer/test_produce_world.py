@@ -127,7 +127,7 @@ def test_small_records_that_come_while_one_is_under_way_leave_together() -> None
         world.send(0)
         world.end_tick()
         assert world.write(number) == [], "they wait for the answer"
-    assert wire.session.wake_at == pytest.approx(world.now + sender.NAGLE_S), "but not for long"
+    assert wire.session.wake_at == pytest.approx(world.now + sender.NAGLE_SECONDS), "but not for long"
     world.sender.answered(wire.session, [Answer(first.id, 0, None)], world.now)
     (second,) = world.write(number)
     assert len(second.batch) == 3

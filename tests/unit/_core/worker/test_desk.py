@@ -20,7 +20,7 @@ from millpond.wire.companions import EXPIRES, WEIGHTS
 from millpond.wire.header import HEADER_BYTES
 from millpond.wire.record import Headers, TopicPartition
 
-WAIT_S = 60
+WAIT_SECONDS = 60
 NOW = Now(0.0, 1_000_000.0)
 
 
@@ -109,7 +109,7 @@ async def test_the_messages_of_a_deleted_topic_are_lost():
     worker = Worker()
     message = worker.lease(ticket=1)
     worker.desk.lanes[0]._drop(worker.stream.partitions[1])
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(WAIT_SECONDS):
         with pytest.raises(LeaseLost):
             await message.ack()
 

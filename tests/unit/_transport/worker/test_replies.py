@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from millpond._transport.worker.replies import CLOSE_S, REPLY_S, Replies
+from millpond._transport.worker.replies import CLOSE_SECONDS, REPLY_SECONDS, Replies
 from millpond.testing import message
 from millpond.wire.companions import REPLY_TO, REQUEST_ID
 from millpond.wire.errors import DeliveryFailed, DeliveryTimeout
@@ -38,11 +38,11 @@ async def test_a_reply_is_sent_for_as_long_as_somebody_waits_for_it() -> None:
         asked.expires_at = None if left_s is None else now + left_s
         await replies.send(asked, b"", None)
     first, second, third = sender.timeouts
-    assert first == second == REPLY_S
+    assert first == second == REPLY_SECONDS
     assert third is not None
     assert 0 < third <= 5.0
     await replies.close()
-    assert sender.timeouts[3:] == [CLOSE_S]
+    assert sender.timeouts[3:] == [CLOSE_SECONDS]
 
 
 async def test_handlers_that_reply_at_once_share_a_producer() -> None:

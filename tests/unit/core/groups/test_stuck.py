@@ -5,7 +5,7 @@ from __future__ import annotations
 from millpond_broker.core.groups.stuck import STUCK_MS, Progress, StuckMembers
 
 MEMBER = ("billing", "a")
-LOOK_MS = 5000
+POLL_MS = 5000
 
 
 def times_found(*lags: int | None, commits: bool = False, is_heard: bool = True) -> int:
@@ -13,7 +13,7 @@ def times_found(*lags: int | None, commits: bool = False, is_heard: bool = True)
     stuck = StuckMembers()
     found = 0
     for number, lag in enumerate(lags):
-        now_ms = number * LOOK_MS
+        now_ms = number * POLL_MS
         position = number if commits else 7
         progress = Progress({("t", 0): position}, lag, now_ms if is_heard else 0)
         found += len(stuck.look({MEMBER: progress}, now_ms))
@@ -22,7 +22,7 @@ def times_found(*lags: int | None, commits: bool = False, is_heard: bool = True)
     return found
 
 
-LOOKS = STUCK_MS // LOOK_MS
+LOOKS = STUCK_MS // POLL_MS
 
 
 def test_a_member_is_found_once_when_its_lag_grows_for_a_minute_without_a_commit() -> None:
@@ -53,6 +53,6 @@ def test_a_member_that_commits_again_or_leaves_is_no_longer_stuck() -> None:
     for next_look in ({MEMBER: Progress({("t", 0): 8}, 90, STUCK_MS)}, {}):
         stuck.look({MEMBER: Progress({("t", 0): 7}, 1, 0)}, 0)
         assert stuck.look({MEMBER: Progress({("t", 0): 7}, 2, STUCK_MS)}, STUCK_MS) == [MEMBER]
-        stuck.look(next_look, STUCK_MS + LOOK_MS)
+        stuck.look(next_look, STUCK_MS + POLL_MS)
         assert not stuck.of("billing")
-        stuck.look({}, STUCK_MS + LOOK_MS)
+        stuck.look({}, STUCK_MS + POLL_MS)

@@ -7,7 +7,7 @@ import pytest
 from millpond_broker.core.queues import book
 from millpond_broker.core.queues import delivery as module
 from millpond_broker.core.queues.book import Book
-from millpond_broker.core.queues.delivery import AWAY_S, SILENCE_S_MIN, Delivery
+from millpond_broker.core.queues.delivery import AWAY_SECONDS, SILENCE_SECONDS_MIN, Delivery
 from millpond_broker.core.queues.leases import Settlement, Terms, Verdict
 from millpond_broker.core.queues.letters import Letters
 from millpond_broker.core.queues.offsets import OffsetSet, Range
@@ -17,7 +17,7 @@ from millpond_broker.core.queues.rate import Bucket
 from millpond_broker.core.queues.settings import QueueSettings
 
 MS = 1_700_000_000_000
-LEASE_S = 120.0
+LEASE_SECONDS = 120.0
 
 
 class Queue:
@@ -90,7 +90,7 @@ def test_only_what_a_dead_worker_can_have_begun_counts_a_failure():
     queue.connect(concurrency=2, retries_s=(0.0,))
     queue.take(messages=5)
     queue.delivery.disconnect("a", queue.now)
-    queue.now = AWAY_S
+    queue.now = AWAY_SECONDS
     queue.store()
     queue.connect("b")
     leases = queue.take("b", 10)
@@ -103,13 +103,13 @@ def test_a_worker_that_comes_back_in_time_keeps_its_messages_and_one_that_was_si
     queue.connect()
     (lease,) = queue.take(messages=2)
     queue.delivery.disconnect("a", queue.now)
-    queue.now = AWAY_S - 1
+    queue.now = AWAY_SECONDS - 1
     queue.connect("a", [(lease.ticket, lease.records)])
-    queue.now += AWAY_S
+    queue.now += AWAY_SECONDS
     queue.store()
     queue.connect("b")
     assert queue.take("b") == []
-    queue.now += LEASE_S
+    queue.now += LEASE_SECONDS
     queue.store()
     queue.connect("b", retries_s=(0.0,))
     (answer,) = queue.settle(lease)
@@ -255,7 +255,7 @@ def test_a_message_that_dies_with_its_worker_has_a_last_attempt_alone(retries_s,
         leases = queue.take(worker)
         seen += [lease.deaths for lease in leases]
         queue.delivery.disconnect(worker, queue.now)
-        queue.now += AWAY_S
+        queue.now += AWAY_SECONDS
         queue.store()
     assert seen == [0, *deaths][: len(deaths)]
     assert queue.delivery.letters.offsets() == [0]
@@ -292,14 +292,14 @@ def test_messages_that_are_due_wait_for_a_worker_and_not_for_a_time():
     queue = Queue()
     queue.connect()
     queue.settle(queue.take()[0], Verdict.RELEASE)
-    assert queue.delivery.wake_at(queue.now) == LEASE_S
+    assert queue.delivery.wake_at(queue.now) == LEASE_SECONDS
 
 
 def test_a_worker_that_was_given_up_is_told_so():
     queue = Queue()
     queue.connect()
     assert queue.delivery.renew("a", queue.now)
-    queue.now += LEASE_S
+    queue.now += LEASE_SECONDS
     queue.store()
     assert not queue.delivery.renew("a", queue.now)
 
@@ -386,7 +386,7 @@ def test_the_settings_of_a_queue_count_for_each_lease():
     (answer,) = queue.settle(lease, Verdict.NACK, reason="no")
     assert (answer.dead, queue.progress.head, queue.progress.dead) == ((Range(0, 1),), 1, {"no": 1})
     queue.delivery.follow(QueueSettings(lease_ms=1000))
-    queue.delivery.tick(SILENCE_S_MIN, MS)
+    queue.delivery.tick(SILENCE_SECONDS_MIN, MS)
     assert queue.delivery.workers == {}
     assert other.records == (1, 2)
 
@@ -420,7 +420,7 @@ def test_in_order_a_death_counts_for_the_first_message_of_each_key_that_can_have
     queue.settle(lease._replace(records=Range(0, 1)), Verdict.NACK, reason="slow")
     assert queue.take("a", 1)[0].wait_s > 0
     queue.delivery.disconnect("a", queue.now)
-    queue.now = AWAY_S
+    queue.now = AWAY_SECONDS
     queue.store()
     queue.connect("b", order="key")
     taken = queue.take("b", 6)
@@ -485,7 +485,7 @@ def test_a_message_that_kills_its_workers_dies_alone():
             queue.delivery.settle(worker, settlement, MS)
         queue.store()
         queue.delivery.disconnect(worker, queue.now)
-        queue.now += AWAY_S
+        queue.now += AWAY_SECONDS
         queue.store()
     assert queue.delivery.letters.offsets() == [3]
     assert queue.delivery.unsettled == 1

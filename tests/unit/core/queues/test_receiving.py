@@ -10,7 +10,7 @@ from millpond_broker.core.queues.offsets import Range
 from millpond_broker.core.queues.settings import QueueSettings
 from tests.unit.core.queues.test_delivery import MS, Queue
 
-LEASE_S = 30.0
+LEASE_SECONDS = 30.0
 
 
 def now_ms(queue):
@@ -21,7 +21,7 @@ def received(queue, messages):
     queue.delivery.look_ahead(queue.now)
     queue.store()
     receiving.receive(
-        queue.delivery, None, messages, LEASE_S, now=queue.now, now_ms=now_ms(queue), end=1 << 62
+        queue.delivery, None, messages, LEASE_SECONDS, now=queue.now, now_ms=now_ms(queue), end=1 << 62
     )
     (answer,) = queue.store()
     assert isinstance(answer, Received)
@@ -65,18 +65,18 @@ def test_a_message_that_is_not_settled_in_time_has_failed_unless_its_deadline_wa
     queue = Queue(messages=10)
     queue.delivery.follow(QueueSettings(retries_ms=(0,)))
     (lease,) = received(queue, 2)
-    queue.now = LEASE_S / 2
+    queue.now = LEASE_SECONDS / 2
     held = [(lease.ticket, Range(0, 1)), (lease.ticket - 1, Range(1, 2))]
-    receiving.extend(queue.delivery, None, held, LEASE_S, now=queue.now, now_ms=now_ms(queue))
+    receiving.extend(queue.delivery, None, held, LEASE_SECONDS, now=queue.now, now_ms=now_ms(queue))
     assert queue.store()[0].lost == ((1, 2),)
-    queue.now = LEASE_S
+    queue.now = LEASE_SECONDS
     queue.store()
     assert settled(queue, lease, 1).lost == ((1, 2),)
     (again,) = received(queue, 1)
     assert (again.records, again.failures) == ((1, 2), 1)
     after_a_fail_over(queue)
     assert settled(queue, lease, 0, Verdict.NACK, reason="no").lost == ()
-    queue.now += LEASE_S
+    queue.now += LEASE_SECONDS
     queue.store()
     assert [offset for offset, _ in queue.delivery.letters.next()] == [1], "that was its last attempt"
 
@@ -85,7 +85,7 @@ def test_a_message_that_is_out_and_removed_from_the_log_disturbs_nobody():
     queue = Queue(messages=10)
     (lease,) = received(queue, 2)
     queue.delivery.advance(5, 10)
-    queue.now = 2 * LEASE_S
+    queue.now = 2 * LEASE_SECONDS
     queue.store()
     assert settled(queue, lease, 1).unknown == ((1, 2),)
 
@@ -94,7 +94,7 @@ def test_no_deadline_counts_before_a_new_leader_could_be_told():
     """Rule Q3: whoever has the receipt may have tried all the time."""
     queue = Queue(messages=10)
     (lease,) = received(queue, 1)
-    queue.now = LEASE_S + 1
+    queue.now = LEASE_SECONDS + 1
     after_a_fail_over(queue)
     queue.store()
     assert settled(queue, lease, 0).lost == ()

@@ -17,7 +17,7 @@ from millpond.errors import (
     Unauthenticated,
 )
 from millpond_gateway.mqtt import connection
-from millpond_gateway.mqtt.connection import STALLED_S, Connection
+from millpond_gateway.mqtt.connection import STALLED_SECONDS, Connection
 from millpond_gateway.mqtt.packets import (
     Connect,
     Disconnect,
@@ -112,7 +112,7 @@ async def test_the_log_tells_of_a_refusal_that_the_client_cannot_be_told_of(capl
 
 
 async def test_a_client_that_says_nothing_is_disconnected(monkeypatch):
-    monkeypatch.setattr(connection, "CONNECT_S", 0.0)
+    monkeypatch.setattr(connection, "CONNECT_SECONDS", 0.0)
     link = Link()
     client = Connection(link, SimpleNamespace(options=SimpleNamespace(packet_bytes_max=1000)))
     await link.is_closed.wait()
@@ -128,5 +128,5 @@ async def test_a_client_that_never_reads_is_not_read_either_and_then_disconnecte
     client.stalled(is_stalled=True)
     client.check(before)
     assert (link.is_read, client.is_ended) == (False, False)
-    client.check(loop.time() + STALLED_S + 1)
+    client.check(loop.time() + STALLED_SECONDS + 1)
     assert link.is_closed.is_set()

@@ -6,7 +6,7 @@ import asyncio
 
 from millpond.errors import BrokerNotReady
 from millpond_gateway.mqtt import keeper
-from millpond_gateway.mqtt.peers import DEAD_S, HELLO_S, Peers, value_of
+from millpond_gateway.mqtt.peers import DEAD_SECONDS, HELLO_SECONDS, Peers, value_of
 
 
 class Sessions:
@@ -25,10 +25,10 @@ class Sessions:
 
 
 async def test_sessions_that_could_not_be_taken_from_a_dead_hub_are_tried_again(monkeypatch):
-    monkeypatch.setattr(keeper, "LOOK_S", 0)
+    monkeypatch.setattr(keeper, "POLL_SECONDS", 0)
     peers, sessions = Peers("b"), Sessions()
-    for second in range(int(DEAD_S) + 1):
-        peers.changed("b", value_of((), ()), second - DEAD_S - HELLO_S)
+    for second in range(int(DEAD_SECONDS) + 1):
+        peers.changed("b", value_of((), ()), second - DEAD_SECONDS - HELLO_SECONDS)
     running = asyncio.create_task(keeper.Keeper(sessions, peers).run())
     async with asyncio.timeout(60):
         await sessions.are_stored.wait()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from millpond_gateway.mqtt.peers import DEAD_S, HELLO_S, Peers, value_of
+from millpond_gateway.mqtt.peers import DEAD_SECONDS, HELLO_SECONDS, Peers, value_of
 
 VALUE = value_of((5, 7), ["$share/a/b"])
 
@@ -28,7 +28,7 @@ def test_a_hub_is_alive_as_long_as_it_says_so():
     hub = Hub()
     assert hub.hear("a")  # it is new, and gets an answer
     assert not hub.hear("a")
-    hub.live(DEAD_S - 1)
+    hub.live(DEAD_SECONDS - 1)
     assert hub.is_alive("a")
     hub.live(1)
     assert not hub.is_alive("a")
@@ -48,12 +48,12 @@ def test_nobody_has_died_while_the_cluster_was_away():
 def test_values_of_hubs_that_died_earlier_do_not_count_for_long():
     hub = Hub()
     hub.read("a", VALUE)
-    assert hub.is_undecided(HELLO_S / 2)
+    assert hub.is_undecided(HELLO_SECONDS / 2)
     assert not hub.is_alive("a")
-    assert hub.turn(HELLO_S / 2) is None
-    assert hub.turn(HELLO_S) == 0
+    assert hub.turn(HELLO_SECONDS / 2) is None
+    assert hub.turn(HELLO_SECONDS) == 0
     assert hub.lost() == []
-    hub.live(DEAD_S)
+    hub.live(DEAD_SECONDS)
     assert hub.lost() == ["a"]
     assert hub.settled("a") == (5, 7)
 
@@ -61,7 +61,7 @@ def test_values_of_hubs_that_died_earlier_do_not_count_for_long():
 def test_the_first_hub_that_is_alive_looks_after_the_others():
     hub = Hub()
     hub.hear("a")
-    hub.live(DEAD_S - 1)
+    hub.live(DEAD_SECONDS - 1)
     hub.hear("c")
     assert hub.turn(hub.now) == 1
     hub.live(1)
@@ -70,12 +70,12 @@ def test_the_first_hub_that_is_alive_looks_after_the_others():
 
 def test_sessions_are_looked_for_once_after_a_hub_has_gone():
     hub = Hub()
-    hub.live(DEAD_S)
+    hub.live(DEAD_SECONDS)
     assert hub.has_to_look()
     assert not hub.has_to_look()
     hub.hear("a")
     hub.hear("a", None)
-    hub.live(DEAD_S - 1)
+    hub.live(DEAD_SECONDS - 1)
     assert not hub.has_to_look()  # its clients may come back
     hub.live(1)
     assert hub.has_to_look()
@@ -85,5 +85,5 @@ def test_a_shared_subscription_is_known_while_its_hub_is_alive():
     hub = Hub()
     hub.hear("a")
     assert hub.has_share("$share/a/b") == ["a"]
-    hub.live(DEAD_S)
+    hub.live(DEAD_SECONDS)
     assert hub.has_share("$share/a/b") == []

@@ -22,16 +22,16 @@ from millpond_broker.core.queues.receipts import Receipts
 from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings
 from millpond_broker.core.queues.waiting import Waiting
 
-AWAY_S: Final = 5.0
+AWAY_SECONDS: Final = 5.0
 """For a worker whose stream broke to come back, and for all of them after a fail-over."""
-SILENCE_S_MIN: Final = 10.0
+SILENCE_SECONDS_MIN: Final = 10.0
 """However short the leases of a queue are: a worker says every 3 or 4 s that it is alive."""
-LEADER_LEASE_S: Final = 5.0
+LEADER_LEASE_SECONDS: Final = 5.0
 """How long after an election the previous leader may still grant leases."""
 AHEAD_MAX: Final = 20_000
 AHEAD_MIN: Final = 200
 """Records that may be leased before the next change is stored."""
-AHEAD_S: Final = 0.2
+AHEAD_SECONDS: Final = 0.2
 """They are only as many as are leased in this time, because after a fail-over they have to wait."""
 OPEN_MAX: Final = 10_000
 """Records that are leased or to be leased again. With more, nothing new is leased (rule Q13)."""
@@ -62,7 +62,9 @@ class Delivery:
         """
         self.book: Final = Book(progress, load)
         self.letters: Final = Letters(self.book)
-        self._doubtful_until = now if is_quiet else max(now, epoch_began + LEADER_LEASE_S) + AWAY_S
+        self._doubtful_until = (
+            now if is_quiet else max(now, epoch_began + LEADER_LEASE_SECONDS) + AWAY_SECONDS
+        )
         # Those that want to settle something may have had no leader for a time.
         self.receipts: Final = Receipts(self.book, now, now_ms, not_before=self._doubtful_until)
         self.waiting: Final = Waiting()
@@ -235,10 +237,10 @@ class Delivery:
                 held.left.add(offset, offset + 1)
 
     def disconnect(self, worker: str, now: float) -> None:
-        """Its stream broke. It has AWAY_S to come back."""
+        """Its stream broke. It has AWAY_SECONDS to come back."""
         if (known := self.workers.get(worker)) is not None and known.away_since is None:
             known.away_since = now
-            self._look_at = min(self._look_at, now + AWAY_S)
+            self._look_at = min(self._look_at, now + AWAY_SECONDS)
 
     def stood_still(self, seconds: float) -> None:
         """Discount `seconds` during which no worker could reconnect or be heard (rule Q3)."""
@@ -277,7 +279,7 @@ class Delivery:
     @property
     def silence_s(self) -> float:
         """For how long a worker may be silent. It renews all that it holds at once, every few seconds."""
-        return max(self.lease_s, SILENCE_S_MIN)
+        return max(self.lease_s, SILENCE_SECONDS_MIN)
 
     # --- order (rule Q7) ------------------------------------------------------------------------------
 
@@ -417,7 +419,7 @@ class Delivery:
             since, leased = self._ahead_since
             pace = (self._next - leased) / max(now - since, 0.001)
             is_reached = self._next >= self._progress.leased_to
-            wanted = max(int(pace * AHEAD_S), 2 * self._ahead if is_reached else 0)
+            wanted = max(int(pace * AHEAD_SECONDS), 2 * self._ahead if is_reached else 0)
             self._ahead = max(AHEAD_MIN, min(wanted, AHEAD_MAX))
             self._ahead_since = now, self._next
             self.book.pending.leased_to = self._next + self._ahead
@@ -500,7 +502,7 @@ class Delivery:
         for name, worker in list(self.workers.items()):
             ends = worker.silent_since + self.silence_s
             if worker.away_since is not None:
-                ends = min(ends, worker.away_since + AWAY_S)
+                ends = min(ends, worker.away_since + AWAY_SECONDS)
             if now < ends:
                 self._look_at = min(self._look_at, ends)
                 continue

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from millpond_broker.core.queues.offsets import OffsetSet, Range
 from millpond_broker.core.queues.settings import ORDERS
 
-RETRIES_S: Final = (5.0, 15.0, 60.0, 300.0, 900.0, *[3600.0] * 11)
+RETRIES_SECONDS: Final = (5.0, 15.0, 60.0, 300.0, 900.0, *[3600.0] * 11)
 """Before each further attempt, half a day in all. After the last the record is a dead letter."""
 
 

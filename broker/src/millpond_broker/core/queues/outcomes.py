@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from millpond_broker.core.queues.book import Book, Death
-from millpond_broker.core.queues.leases import RETRIES_S, Settled, Settlement, Tried, Verdict
+from millpond_broker.core.queues.leases import RETRIES_SECONDS, Settled, Settlement, Tried, Verdict
 from millpond_broker.core.queues.offsets import OffsetSet, Range
 from millpond_broker.core.queues.order import SUSPECT_DEATHS
 from millpond_broker.core.queues.progress import Again
@@ -15,7 +15,7 @@ from millpond_broker.core.queues.waiting import Waiting
 
 REPEATED_MAX: Final = 1000
 """Records of one outcome for which it is found out whether it came before."""
-WITHOUT_RIGHT_S: Final = 60.0
+WITHOUT_RIGHT_SECONDS: Final = 60.0
 """A record comes again after this time if it would be a dead letter, but its worker may not make any."""
 
 
@@ -108,8 +108,8 @@ class Outcomes:
             if self._has_right(tried):
                 self._bury(records, failures, deaths, reason)
                 return True
-            delay_s = WITHOUT_RIGHT_S
-        listed_s = retries_s[min(failures, len(retries_s)) - 1] if retries_s else RETRIES_S[-1]
+            delay_s = WITHOUT_RIGHT_SECONDS
+        listed_s = retries_s[min(failures, len(retries_s)) - 1] if retries_s else RETRIES_SECONDS[-1]
         ticket = self._book.new_ticket()
         for offset in range(*records):  # those that fail together do not come back together
             wait_s = listed_s * (0.9 + 0.2 * self._jitter()) if delay_s is None else delay_s
@@ -134,7 +134,7 @@ class Outcomes:
         if tried.retries_s is not None:
             return tried.retries_s
         of_queue = self.settings.retries_ms
-        return RETRIES_S if of_queue is None else [delay / 1000 for delay in of_queue]
+        return RETRIES_SECONDS if of_queue is None else [delay / 1000 for delay in of_queue]
 
     def _bury(self, records: Range, failures: int, deaths: int, reason: str) -> None:
         book = self._book

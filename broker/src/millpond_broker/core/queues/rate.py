@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import Final
 
-BURST_S: Final = 0.1
+BURST_SECONDS: Final = 0.1
 """What was not used in this time can be used at once."""
 
 
@@ -19,7 +19,7 @@ class Bucket:
 
     def room(self, rate: float, now: float) -> int:
         """How many messages may go now, with this many a second."""
-        self._full = max(1.0, rate * BURST_S)
+        self._full = max(1.0, rate * BURST_SECONDS)
         self._messages = min(self._full, self._messages + rate * max(0.0, now - self._filled_at))
         self._filled_at = now
         return math.floor(self._messages + 1e-9)
@@ -30,4 +30,4 @@ class Bucket:
 
     def wait_s(self, rate: float) -> float:
         """Until there is room again, for more than one message at a time where they are many."""
-        return max((1.0 - self._messages) / rate, BURST_S / 5)
+        return max((1.0 - self._messages) / rate, BURST_SECONDS / 5)

@@ -31,7 +31,7 @@ BROKER: Final = 4
 BROKER_SET: Final = 4
 """Where the value of a broker's setting comes from."""
 SET, DELETE, APPEND, SUBTRACT = range(4)
-TIMEOUT_S: Final = 30.0
+TIMEOUT_SECONDS: Final = 30.0
 
 
 # --- what is set ------------------------------------------------------------------------------------------
@@ -99,7 +99,7 @@ def _config(call: Call, setting: Shown, source: int, *, has_synonyms: bool) -> A
 
 
 async def _topic(call: Call, name: str) -> TopicView:
-    return await find_topic(await call.caller.cluster.client(), name, TIMEOUT_S)
+    return await find_topic(await call.caller.cluster.client(), name, TIMEOUT_SECONDS)
 
 
 # --- changes ----------------------------------------------------------------------------------------------
@@ -180,7 +180,7 @@ async def _change(call: Call, topic: TopicView, operations: list[tuple[int, str,
         return
     client = await call.caller.cluster.client()
     await client.admin.alter_topic(
-        topic.name, config=wanted.config, unset=unset, min_insync=min_insync, timeout=TIMEOUT_S
+        topic.name, config=wanted.config, unset=unset, min_insync=min_insync, timeout=TIMEOUT_SECONDS
     )
 
 

@@ -18,8 +18,8 @@ from millpond_gateway.kafka.errors import NONE, code_of
 from millpond_gateway.kafka.messages import NO_TIME
 from millpond_gateway.kafka.metadata import topic_uuid
 
-WAIT_S_MIN: Final = 1.0
-WAIT_S_MAX: Final = 60.0
+WAIT_SECONDS_MIN: Final = 1.0
+WAIT_SECONDS_MAX: Final = 60.0
 """Of what a client wants to wait, this is what it gets."""
 TOGETHER: Final = 16
 """This many changes of one request are made at the same time."""
@@ -43,7 +43,7 @@ class Refused(Exception):
 
 def seconds_of(timeout: timedelta) -> float:
     """How long the cluster has for a change."""
-    return min(max(timeout.total_seconds(), WAIT_S_MIN), WAIT_S_MAX)
+    return min(max(timeout.total_seconds(), WAIT_SECONDS_MIN), WAIT_SECONDS_MAX)
 
 
 def told(error: MillpondError | Refused) -> dict[str, Any]:

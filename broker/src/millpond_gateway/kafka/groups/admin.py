@@ -21,7 +21,7 @@ from millpond_gateway.kafka.groups.offsets import without_offsets
 from millpond_gateway.kafka.groups.protocol import CONSUMER, assignment_of
 from millpond_gateway.kafka.messages import NO_TIME
 
-ASK_S: Final = 10.0
+ASK_SECONDS: Final = 10.0
 DEAD: Final = "Dead"
 """How Kafka calls a group that does not exist."""
 CLASSIC: Final = "classic"
@@ -45,7 +45,7 @@ async def _list(call: Call) -> Any:
     client = await call.caller.cluster.client()
     listed = {
         each.group: (CONSUMER, _STATES.get(each.state, State.STABLE))
-        for each in await client.admin.list_groups(timeout=ASK_S)
+        for each in await client.admin.list_groups(timeout=ASK_SECONDS)
         if groups.refusal(each.group) is Code.NONE
     }
     for name, group in groups.active.items():
@@ -92,7 +92,7 @@ async def _describe(call: Call, name: str) -> Any:
         )
     try:
         client = await call.caller.cluster.client()
-        ours = await client.admin.describe_group(name, timeout=ASK_S)
+        ours = await client.admin.describe_group(name, timeout=ASK_SECONDS)
     except UnknownGroup:
         code = ErrorCode.group_id_not_found if call.version >= 6 else NONE
         return _described(call, name, DEAD, code=code)
@@ -175,7 +175,7 @@ async def _delete(call: Call, name: str) -> ErrorCode:
     try:
         client = await call.caller.cluster.client()
         await groups_of(call).has_ended(name)
-        await client.admin.delete_group(name, timeout=ASK_S)
+        await client.admin.delete_group(name, timeout=ASK_SECONDS)
     except MillpondError as error:
         return code_of(error)
     return NONE
@@ -224,14 +224,14 @@ async def _forget(call: Call, name: str, partitions: Iterable[TopicPartition]) -
         return ErrorCode(refusal)
     try:
         client = await call.caller.cluster.client()
-        offsets = await committed_offsets(client, name, timeout=ASK_S)
+        offsets = await committed_offsets(client, name, timeout=ASK_SECONDS)
         if offsets is None:
             return ErrorCode.group_id_not_found
         if offsets.keys().isdisjoint(partitions):
             return NONE
         if not offsets.keys() - set(partitions):
             return await _delete(call, name)
-        await set_offsets(client, name, await without_offsets(client, name, partitions), timeout=ASK_S)
+        await set_offsets(client, name, await without_offsets(client, name, partitions), timeout=ASK_SECONDS)
     except MillpondError as error:
         return code_of(error)
     return NONE

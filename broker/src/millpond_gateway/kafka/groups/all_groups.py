@@ -24,9 +24,9 @@ from millpond_gateway.tasks import Background
 if TYPE_CHECKING:
     from millpond_gateway.kafka.gateway import Gateway
 
-LOOK_S: Final = 0.5
+POLL_SECONDS: Final = 0.5
 """How often to look whether groups belong to other gateways."""
-TAKE_OVER_S: Final = 60.0
+TAKE_OVER_SECONDS: Final = 60.0
 """How long after the set of gateways changes members of other gateways may still come back."""
 GROUPS_MAX: Final = 5000
 """With members, in one gateway. Each is a stream to a broker."""
@@ -44,7 +44,7 @@ class AllGroups:
         """Delegates that leave their groups."""
         self._known_peers = peers.all
         self._loop = asyncio.get_running_loop()
-        self._takes_over_until = self._loop.time() + TAKE_OVER_S
+        self._takes_over_until = self._loop.time() + TAKE_OVER_SECONDS
         self.served: Final = ServedGroups(cluster, background, lambda: self.takes_over)
         """Members that let the cluster assign. They can be in groups of the same names."""
 
@@ -141,12 +141,12 @@ class AllGroups:
         while not self._cluster.stopping.is_set():
             if self._peers.all != self._known_peers:
                 self._known_peers = self._peers.all
-                self._takes_over_until = self._loop.time() + TAKE_OVER_S
+                self._takes_over_until = self._loop.time() + TAKE_OVER_SECONDS
             for group in [group for name, group in self._groups.items() if self.refusal(name)]:
                 self._end(group, Code.NOT_COORDINATOR)
             self.served.look(self.refusal)
             with suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_S):
+                async with asyncio.timeout(POLL_SECONDS):
                     await self._cluster.stopping.wait()
         for group in list(self._groups.values()):
             self._end(group, Code.NOT_COORDINATOR)

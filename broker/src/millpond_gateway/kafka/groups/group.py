@@ -37,16 +37,16 @@ from millpond_gateway.kafka.groups import protocol
 from millpond_gateway.kafka.groups.machine import GroupMachine
 from millpond_gateway.kafka.groups.members import Code, Join, Joined, State, Sync, Synced
 
-OPEN_S: Final = 10.0
+OPEN_SECONDS: Final = 10.0
 """How long members wait until the delegate is in the group."""
-HOLD_S: Final = 1.0
+HOLD_SECONDS: Final = 1.0
 """How long members wait until the delegate has all partitions. Others may be in the group."""
-REVOKE_S: Final = 40.0
+REVOKE_SECONDS: Final = 40.0
 """In which members have to give up what brokers want back. After a minute brokers drop the delegate."""
-COMMIT_S: Final = 5.0
-RETURN_S: Final = 12.0
+COMMIT_SECONDS: Final = 5.0
+RETURN_SECONDS: Final = 12.0
 """How long members of another gateway wait until that has left the group: ten seconds if it died."""
-GUEST_S: Final = 2.0
+GUEST_SECONDS: Final = 2.0
 """How long the delegate stays in the group after a commit by a client that is not a member."""
 
 
@@ -135,7 +135,7 @@ class Group:
         """A member joins. Answered once all have, or the others are late."""
         with self._in_use():
             if request.member_id or request.instance_id is not None or not request.knows_ids:
-                self.machine.keep(request.member_id, self._loop.time() + OPEN_S + HOLD_S)
+                self.machine.keep(request.member_id, self._loop.time() + OPEN_SECONDS + HOLD_SECONDS)
                 try:
                     await self._open()
                 except MillpondError as error:
@@ -173,7 +173,7 @@ class Group:
             self._read = self._read.union(*map(protocol.partitions_of, request.assignments.values()))
             self._changed()  # something may have come since
             if withheld:  # of a topic that this gateway has yet to hear of
-                self._loop.call_later(HOLD_S, self._changed)
+                self._loop.call_later(HOLD_SECONDS, self._changed)
         return cast(Synced, await self._answered(waiter))
 
     async def _answered(self, waiter: asyncio.Future[Joined | Synced]) -> Joined | Synced:
@@ -214,13 +214,13 @@ class Group:
         goes back, since nobody here knows whether the member was the last to read these partitions.
         """
         with self._in_use():
-            if (delegate := await self._hold(offsets, RETURN_S)) is None:
+            if (delegate := await self._hold(offsets, RETURN_SECONDS)) is None:
                 return offsets.keys()
-            known = await delegate.committed(offsets, timeout=COMMIT_S)
+            known = await delegate.committed(offsets, timeout=COMMIT_SECONDS)
             newer = {
                 key: at for key, at in offsets.items() if key not in known or at.offset > known[key].offset
             }
-            return await delegate.commit(newer, timeout=COMMIT_S)
+            return await delegate.commit(newer, timeout=COMMIT_SECONDS)
 
     async def stage(
         self, offsets: Mapping[TopicPartition, GroupOffset], name: TransactionName
@@ -229,7 +229,7 @@ class Group:
         place meanwhile, the transaction must not be committed, since the next one may not have waited for it.
         """
         assert self.delegate is not None, "it was checked"
-        is_staged = await self.delegate.commit_in_transaction(*name, offsets, timeout=COMMIT_S)
+        is_staged = await self.delegate.commit_in_transaction(*name, offsets, timeout=COMMIT_SECONDS)
         return () if is_staged else offsets.keys()
 
     async def commit_as_guest(
@@ -237,13 +237,13 @@ class Group:
     ) -> Collection[TopicPartition]:
         """Commit for a client that need not be a member, in the transaction `name` if one is given."""
         with self._in_use():
-            if (delegate := await self._hold(offsets, GUEST_S)) is None:
+            if (delegate := await self._hold(offsets, GUEST_SECONDS)) is None:
                 return offsets.keys()
-            self._guests_until = self._loop.time() + GUEST_S
+            self._guests_until = self._loop.time() + GUEST_SECONDS
             self._settle()
             if name is None:
-                return await delegate.commit(offsets, timeout=COMMIT_S)
-            is_staged = await delegate.commit_in_transaction(*name, offsets, timeout=COMMIT_S)
+                return await delegate.commit(offsets, timeout=COMMIT_SECONDS)
+            is_staged = await delegate.commit_in_transaction(*name, offsets, timeout=COMMIT_SECONDS)
             return () if is_staged else offsets.keys()
 
     async def _hold(self, partitions: Iterable[TopicPartition], seconds: float) -> Delegate | None:
@@ -267,7 +267,7 @@ class Group:
     async def commit(self, offsets: Mapping[TopicPartition, GroupOffset]) -> Collection[TopicPartition]:
         """Commit offsets, and return those that are not the group's to commit any more."""
         assert self.delegate is not None, "it was checked"
-        return await self.delegate.commit(offsets, timeout=COMMIT_S)
+        return await self.delegate.commit(offsets, timeout=COMMIT_SECONDS)
 
     # --- the delegate -----------------------------------------------------------------------------------
 
@@ -275,7 +275,7 @@ class Group:
         async with self._opening:
             if self.delegate is None and not self.is_closed:
                 try:
-                    async with asyncio.timeout(OPEN_S):
+                    async with asyncio.timeout(OPEN_SECONDS):
                         self.delegate = await self._open_delegate(self._changed)
                 except TimeoutError as error:
                     if isinstance(error, MillpondError):
@@ -289,7 +289,7 @@ class Group:
         self._topics = topics
         self.delegate.subscribe(topics)
         if not self.delegate.is_whole(topics):
-            self.machine.hold(self._loop.time() + (RETURN_S if self.machine.goes_on else HOLD_S))
+            self.machine.hold(self._loop.time() + (RETURN_SECONDS if self.machine.goes_on else HOLD_SECONDS))
 
     def _changed(self) -> None:
         """The delegate has got or lost something."""
@@ -323,7 +323,7 @@ class Group:
         if not wanted:
             self.machine.wait(math.inf)
         elif not self._asked_back:
-            self.machine.wait(now + REVOKE_S)
+            self.machine.wait(now + REVOKE_SECONDS)
         if wanted - self._asked_back:
             self.machine.rebalance(now)
         self._asked_back = wanted

@@ -33,22 +33,22 @@ MEMBERS_MAX: Final = 1000
 """In one group, as in groups of our own clients."""
 METADATA_BYTES_MAX: Final = 16 << 20
 """Of what the members of one group tell their leader, which gets all of it in one answer."""
-SESSION_S_MIN: Final = 6.0
-SESSION_S_MAX: Final = 30 * 60.0
+SESSION_SECONDS_MIN: Final = 6.0
+SESSION_SECONDS_MAX: Final = 30 * 60.0
 """Both as a broker of Kafka has them."""
-REBALANCE_S_MAX: Final = 60 * 60.0
+REBALANCE_SECONDS_MAX: Final = 60 * 60.0
 """One member can hold up the others for at most this long."""
-HURRY_S: Final = 5.0
+HURRY_SECONDS: Final = 5.0
 """How long it waits for members in any case."""
-RETURN_S: Final = 4.0
+RETURN_SECONDS: Final = 4.0
 """How long a group waits for members that it had at another gateway. Clients say every three seconds that
 they are there.
 """
 GENERATION_MAX: Final = 1 << 30
 """Up to which a group goes on from the generation that returning members name."""
-GATHER_S: Final = 0.3
+GATHER_SECONDS: Final = 0.3
 """After the last new member of a new group: those that start together are assigned together."""
-GATHER_S_MAX: Final = 3.0
+GATHER_SECONDS_MAX: Final = 3.0
 """After the first one."""
 
 SameSubscription = Callable[[bytes, bytes], bool]
@@ -113,14 +113,14 @@ class GroupMachine:
         none has lost it.
         """
         if member_id in self._promised:  # it may wait until brokers have given up on the other gateway
-            self.keep(member_id, now + SESSION_S_MIN)
+            self.keep(member_id, now + SESSION_SECONDS_MIN)
             return True
         if self._has_begun or len(self.members) + len(self._promised) >= MEMBERS_MAX:
             return False
         if member_id in self.members:
             return False
-        self._returns_until = self._returns_until or now + RETURN_S
-        self._promised[member_id] = now + SESSION_S_MIN
+        self._returns_until = self._returns_until or now + RETURN_SECONDS
+        self._promised[member_id] = now + SESSION_SECONDS_MIN
         self.generation = max(self.generation, min(generation, GENERATION_MAX))
         return True
 
@@ -151,7 +151,7 @@ class GroupMachine:
             request.member_id or f"{(request.instance_id or request.client_id)[:200]}-{self._draw_id()}"
         )
         if not request.member_id and request.instance_id is None and request.knows_ids:
-            self._promised[member_id] = now + SESSION_S_MIN
+            self._promised[member_id] = now + SESSION_SECONDS_MIN
             self._answers.append(Answer(waiter, Joined(Code.MEMBER_ID_REQUIRED, member_id)))
             return
         self._promised.pop(member_id, None)
@@ -159,7 +159,7 @@ class GroupMachine:
 
     def _refusal(self, request: Join) -> Code:
         """Why nobody could join like this."""
-        if not SESSION_S_MIN <= request.session_s <= SESSION_S_MAX:
+        if not SESSION_SECONDS_MIN <= request.session_s <= SESSION_SECONDS_MAX:
             return Code.INVALID_SESSION_TIMEOUT
         if not request.protocol_type or not request.protocols:
             return Code.INCONSISTENT_GROUP_PROTOCOL
@@ -190,7 +190,7 @@ class GroupMachine:
 
     def _add(self, member_id: str, waiter: object, request: Join, now: float) -> None:
         if self.state is State.EMPTY:
-            self._gathers_until = now + GATHER_S
+            self._gathers_until = now + GATHER_SECONDS
         member = Member(
             member_id,
             request.instance_id,
@@ -208,7 +208,7 @@ class GroupMachine:
         was_preparing = self.state is State.PREPARING
         self._await(member, waiter, request, now)
         if was_preparing and self._gathers_until > now:
-            self._gathers_until = min(now + GATHER_S, self._began_at + GATHER_S_MAX)
+            self._gathers_until = min(now + GATHER_SECONDS, self._began_at + GATHER_SECONDS_MAX)
         self._complete(now)
 
     def _join_again(self, member: Member, waiter: object, request: Join, now: float) -> None:
@@ -253,7 +253,7 @@ class GroupMachine:
     def _set(self, member: Member, request: Join) -> None:
         self._supports(member, request.protocols)
         member.session_s = request.session_s
-        member.rebalance_s = min(max(request.rebalance_s, HURRY_S), REBALANCE_S_MAX)
+        member.rebalance_s = min(max(request.rebalance_s, HURRY_SECONDS), REBALANCE_SECONDS_MAX)
         member.client_id, member.host = request.client_id, request.host
         self.protocol_type = request.protocol_type
 
@@ -295,7 +295,7 @@ class GroupMachine:
     def _deadline(self) -> float:
         """Until when members can join again, or ask for their assignment."""
         longest = max((member.rebalance_s for member in self.members.values()), default=0.0)
-        return self._began_at + min(longest, max(self._waits_until - self._began_at, HURRY_S))
+        return self._began_at + min(longest, max(self._waits_until - self._began_at, HURRY_SECONDS))
 
     @property
     def _ready_at(self) -> float:

@@ -24,15 +24,15 @@ from millpond.gateways import (
 from millpond_gateway.kafka.calls import Call, Later
 from millpond_gateway.kafka.errors import NONE, code_of
 from millpond_gateway.kafka.groups.all_groups import groups_of
-from millpond_gateway.kafka.groups.group import COMMIT_S, Group
+from millpond_gateway.kafka.groups.group import COMMIT_SECONDS, Group
 from millpond_gateway.kafka.groups.members import Code
 from millpond_gateway.kafka.groups.served import is_served
 from millpond_gateway.kafka.messages import NO_TIME
 
 NOTE_CHARACTERS_MAX: Final = 256
 """Of what a client keeps beside an offset."""
-FETCH_S: Final = 5.0
-STABLE_S: Final = 2.0
+FETCH_SECONDS: Final = 5.0
+STABLE_SECONDS: Final = 2.0
 """How long to wait for a transaction that commits the offsets which are asked for."""
 MANY: Final = 8
 """The version of OffsetFetch that asks for several groups at once."""
@@ -141,7 +141,7 @@ async def _find_beginnings(client: millpond.Client, commits: Commits) -> None:
         for key in commits.from_beginning
         if key.topic in topics
     ]
-    for key, answer in (await ask_offsets(client, questions, COMMIT_S)).items():
+    for key, answer in (await ask_offsets(client, questions, COMMIT_SECONDS)).items():
         if isinstance(answer, OffsetAnswer):
             commits.codes[key] = NONE
             commits.offsets[key] = GroupOffset(answer.log_start)
@@ -153,7 +153,7 @@ async def without_offsets(
     client: millpond.Client, name: str, partitions: Iterable[TopicPartition]
 ) -> dict[TopicPartition, GroupOffset]:
     """What to commit so that clients of Kafka are told no offset in these partitions."""
-    known = await committed_offsets(client, name, timeout=FETCH_S) or {}
+    known = await committed_offsets(client, name, timeout=FETCH_SECONDS) or {}
     return {key: known[key]._replace(note=FORGOTTEN) for key in partitions if key in known}
 
 
@@ -196,7 +196,7 @@ async def _commit_alone(call: Call, client: millpond.Client, group: Group | None
     if not commits.offsets:
         return commits.codes
     try:
-        await set_offsets(client, name, commits.offsets, timeout=COMMIT_S)
+        await set_offsets(client, name, commits.offsets, timeout=COMMIT_SECONDS)
     except GroupNotEmpty:
         return commits.all_with(ErrorCode.unknown_member_id)
     except Forbidden:  # that takes the right to administer the group; who may only read does it as a member
@@ -272,10 +272,10 @@ async def _offsets_of(call: Call, name: str, topics: Iterable[Any] | None) -> _F
     delegate = groups_of(call).delegate_of(name)
     try:
         if is_stable and keys and delegate is not None:
-            found = await delegate.committed(keys, timeout=STABLE_S)
+            found = await delegate.committed(keys, timeout=STABLE_SECONDS)
         else:
             client = await call.caller.cluster.client()
-            known = await committed_offsets(client, name, timeout=FETCH_S)
+            known = await committed_offsets(client, name, timeout=FETCH_SECONDS)
             if known is None:
                 return _Found(NONE, nothing)
             found = known | (await _stable(client, name, keys or list(known)) if is_stable else {})
@@ -294,4 +294,4 @@ async def _stable(
 ) -> dict[TopicPartition, GroupOffset]:
     """Ask as a member of the group, who is told nothing while a transaction commits these offsets."""
     async with group_delegate(client, name, on_change=lambda: None) as delegate:
-        return await delegate.committed(keys, timeout=STABLE_S)
+        return await delegate.committed(keys, timeout=STABLE_SECONDS)

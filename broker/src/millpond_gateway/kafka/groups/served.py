@@ -18,25 +18,25 @@ from typing import Final, NamedTuple, Protocol
 from millpond import TopicPartition
 from millpond.errors import InvalidRequest, MillpondError, UnknownMember
 from millpond.gateways import GroupOffset, TransactionName
-from millpond_gateway.kafka.groups.group import COMMIT_S, REVOKE_S, Delegate, code_of
+from millpond_gateway.kafka.groups.group import COMMIT_SECONDS, REVOKE_SECONDS, Delegate, code_of
 from millpond_gateway.kafka.groups.members import Code, State
 from millpond_gateway.kafka.groups.patterns import is_pattern
 
-SESSION_S: Final = 45.0
+SESSION_SECONDS: Final = 45.0
 """A member that is silent for this long is considered gone, as in Kafka."""
-LOST_S: Final = 6.0
+LOST_SECONDS: Final = 6.0
 """The same once its connection is gone. Clients that are alive come back sooner."""
-BEAT_S: Final = 3.0
+BEAT_SECONDS: Final = 3.0
 """How often members say that they are there."""
-MOVING_BEAT_S: Final = 0.5
+MOVING_BEAT_SECONDS: Final = 0.5
 """The same while partitions move."""
-MOVING_S: Final = 5.0
+MOVING_SECONDS: Final = 5.0
 """How long after a change more changes may follow."""
-FIRST_S: Final = 0.3
+FIRST_SECONDS: Final = 0.3
 """How long a new member waits for its first partitions. It may get none."""
-START_S: Final = 5.0
+START_SECONDS: Final = 5.0
 """How long a member of another gateway waits until this one knows what it has."""
-PAUSE_S: Final = 2.0
+PAUSE_SECONDS: Final = 2.0
 """A longer time between two looks was a pause of this gateway, in which it heard nobody."""
 MEMBERS_MAX: Final = 1000
 """In one group, as brokers have it."""
@@ -87,7 +87,7 @@ class Told(NamedTuple):
     code: Code
     member_id: str
     epoch: int = 0
-    beat_s: float = BEAT_S
+    beat_s: float = BEAT_SECONDS
     """When to say something again."""
     partitions: frozenset[TopicPartition] | None = None
     """What it may read. None: the same as before."""
@@ -146,7 +146,7 @@ class ServedMember:
         self.topics: frozenset[str] = frozenset()
         """Those names, and what the pattern matches."""
         self.assignor = "uniform"
-        self.rebalance_s = REVOKE_S
+        self.rebalance_s = REVOKE_SECONDS
         self.delegate: OwnDelegate | None = None
         self.opening: Final = asyncio.Lock()
         self.moved = asyncio.Event()
@@ -181,7 +181,7 @@ class ServedMember:
         """Commit offsets, and return those of partitions that it does not have any more."""
         if self.delegate is None:
             return offsets.keys()
-        return await self.delegate.commit(offsets, timeout=COMMIT_S)
+        return await self.delegate.commit(offsets, timeout=COMMIT_SECONDS)
 
     async def stage(
         self, offsets: Mapping[TopicPartition, GroupOffset], name: TransactionName
@@ -189,7 +189,7 @@ class ServedMember:
         """The same in the transaction of this name: all or none."""
         if self.delegate is None:
             return offsets.keys()
-        is_staged = await self.delegate.commit_in_transaction(*name, offsets, timeout=COMMIT_S)
+        is_staged = await self.delegate.commit_in_transaction(*name, offsets, timeout=COMMIT_SECONDS)
         return () if is_staged else offsets.keys()
 
     async def until(self, holds: Callable[[OwnDelegate], bool], seconds: float) -> bool:
@@ -246,7 +246,7 @@ class ServedGroup:
         if known is None or known.delegate is None or known.is_returning:
             return await self._return(said)
         if not known.delegate.is_in_touch:
-            known.expires_at = self._loop.time() + SESSION_S  # it is there, whatever the cluster does
+            known.expires_at = self._loop.time() + SESSION_SECONDS  # it is there, whatever the cluster does
             return Told(Code.COORDINATOR_NOT_AVAILABLE, said.member_id)
         self._hear(known, said)
         return self._answer(known, is_full=said.is_full)
@@ -281,7 +281,7 @@ class ServedGroup:
         if code is not Code.NONE:
             return Told(code, said.member_id)
         if member.topics:
-            await member.until(lambda delegate: bool(delegate.held), FIRST_S)
+            await member.until(lambda delegate: bool(delegate.held), FIRST_SECONDS)
         if member.delegate is not None:
             member.first_epoch = member.heard_epoch = member.delegate.epoch
         return self._answer(member, is_full=True)
@@ -299,7 +299,9 @@ class ServedGroup:
         member.is_returning = True
         self._hear(member, said)
         code = await self._open(member, is_returning=True)
-        if code is Code.NONE and not await member.until(lambda delegate: not delegate.is_starting, START_S):
+        if code is Code.NONE and not await member.until(
+            lambda delegate: not delegate.is_starting, START_SECONDS
+        ):
             code = Code.COORDINATOR_LOAD_IN_PROGRESS  # it must not give up what it has
         return Told(code, said.member_id) if code is not Code.NONE else self._answer(member, is_full=True)
 
@@ -346,10 +348,10 @@ class ServedGroup:
 
     def _hear(self, member: ServedMember, said: Beat) -> None:
         """Take in what a member says."""
-        member.expires_at = self._loop.time() + SESSION_S
+        member.expires_at = self._loop.time() + SESSION_SECONDS
         member.heard_epoch = said.epoch
         if said.rebalance_s is not None:
-            member.rebalance_s = min(said.rebalance_s, REVOKE_S)
+            member.rebalance_s = min(said.rebalance_s, REVOKE_SECONDS)
         if said.assignor is not None:
             member.assignor = said.assignor
         member.names = member.names if said.topics is None else said.topics
@@ -365,7 +367,7 @@ class ServedGroup:
         found = self._delegates.matching(member.pattern) if member.pattern else frozenset[str]()
         if (topics := member.names | found) != member.topics:
             member.topics = topics
-            self._moving_until = self._loop.time() + MOVING_S
+            self._moving_until = self._loop.time() + MOVING_SECONDS
             if member.delegate is not None:
                 member.delegate.subscribe(topics)
 
@@ -381,7 +383,9 @@ class ServedGroup:
         member.reads |= held
         member.epoch = max(member.epoch, member.delegate.epoch)
         is_moving = self._loop.time() < self._moving_until
-        return Told(Code.NONE, member.id, member.epoch, MOVING_BEAT_S if is_moving else BEAT_S, partitions)
+        return Told(
+            Code.NONE, member.id, member.epoch, MOVING_BEAT_SECONDS if is_moving else BEAT_SECONDS, partitions
+        )
 
     # --- partitions -------------------------------------------------------------------------------------
 
@@ -399,7 +403,7 @@ class ServedGroup:
         seen = delegate.held, delegate.revoked
         if seen != member.seen:
             member.seen = seen
-            self._moving_until = self._loop.time() + MOVING_S
+            self._moving_until = self._loop.time() + MOVING_SECONDS
         if not delegate.revoked:
             member.revoked_at = None
         elif member.revoked_at is None:
@@ -414,7 +418,7 @@ class ServedGroup:
         if said.epoch == LEAVES_FOR_A_WHILE and member.instance_id is not None:
             member.is_away = True
             member.told = member.reads = frozenset()
-            member.expires_at = self._loop.time() + SESSION_S
+            member.expires_at = self._loop.time() + SESSION_SECONDS
             self._changed(member)
         else:
             self._drop(member)
@@ -423,14 +427,14 @@ class ServedGroup:
     def lost(self, member: ServedMember) -> None:
         """The connection is gone on which the member was heard last."""
         if not member.is_away:
-            member.expires_at = min(member.expires_at, self._loop.time() + LOST_S)
+            member.expires_at = min(member.expires_at, self._loop.time() + LOST_SECONDS)
 
     def look(self) -> None:
         """Send away who is silent, or reads on what others wait for. Call it several times a second."""
         now = self._loop.time()
         pause, self._looked_at = now - self._looked_at, now
         for member in list(self.members.values()):
-            if pause > PAUSE_S:
+            if pause > PAUSE_SECONDS:
                 member.expires_at += pause
                 member.revoked_at = None if member.revoked_at is None else member.revoked_at + pause
             is_late = member.revoked_at is not None and member.revoked_at + member.rebalance_s <= now
@@ -449,7 +453,7 @@ class ServedGroup:
         self._forget(member)
         delegate, member.delegate = member.delegate, None
         member.moved.set()
-        self._moving_until = self._loop.time() + MOVING_S
+        self._moving_until = self._loop.time() + MOVING_SECONDS
         if delegate is not None:
             # A static member that has started again, for one, is known to brokers by its first id.
             self._delegates.end(member.id, delegate, returns=returns and delegate.member_id == member.id)

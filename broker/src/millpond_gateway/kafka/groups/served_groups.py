@@ -10,14 +10,14 @@ import millpond
 from millpond.errors import BrokerNotReady, MillpondError
 from millpond.gateways import TopicView, group_delegate, view_of
 from millpond_gateway.cluster import Cluster
-from millpond_gateway.kafka.groups.group import OPEN_S
+from millpond_gateway.kafka.groups.group import OPEN_SECONDS
 from millpond_gateway.kafka.groups.members import Code
 from millpond_gateway.kafka.groups.patterns import matching
 from millpond_gateway.kafka.groups.served import Opening, OwnDelegate, ServedGroup, ServedMember
 from millpond_gateway.kafka.metadata import is_internal
 from millpond_gateway.tasks import Background
 
-RETURN_S: Final = 30.0
+RETURN_SECONDS: Final = 30.0
 """How long members whose gateway has died keep their partitions while they look for another one."""
 MEMBERS_MAX: Final = 5000
 """In all groups of one gateway. Each is a stream to a broker."""
@@ -99,11 +99,11 @@ class ServedGroups:
         if (leaving := self._leaving.get((name, opening.member_id))) is not None:
             await asyncio.wait((leaving,))
         try:
-            async with asyncio.timeout(OPEN_S):
+            async with asyncio.timeout(OPEN_SECONDS):
                 return await group_delegate(
                     await self._cluster.client(),
                     name,
-                    session_timeout=RETURN_S,
+                    session_timeout=RETURN_SECONDS,
                     on_change=opening.on_change,
                     member_id=opening.member_id,
                     is_returning=opening.is_returning,

@@ -27,7 +27,7 @@ from millpond.gateways import TransactionName
 
 SEQUENCES: Final = 1 << 31
 """Sequence numbers go on with 0 after that many."""
-END_S: Final = 20.0
+END_SECONDS: Final = 20.0
 """What ending a transaction may take. Clients ask again."""
 
 
@@ -141,7 +141,7 @@ class TransactionalProducer:
     async def _take_again(self) -> None:
         if self._delegate.name is None:
             try:
-                await self._delegate.take(timeout=END_S)
+                await self._delegate.take(timeout=END_SECONDS)
             except MillpondError as error:
                 raise Refused(code_of(error)) from error
 
@@ -186,7 +186,7 @@ class TransactionalProducer:
             raise Refused(Code.PRODUCER_FENCED)
         async with self._ending:
             try:
-                await self._delegate.end(self._partitions, self._groups, commit=commit, timeout=END_S)
+                await self._delegate.end(self._partitions, self._groups, commit=commit, timeout=END_SECONDS)
             except TransactionAborted as error:  # it took too long, or an administrator has ended it
                 self._ended(is_committed=False)
                 await self._take_again()

@@ -8,7 +8,7 @@ from typing import Final
 from millpond.errors import InvalidRequest, MillpondError
 from millpond.gateways import TransactionDelegate, TransactionName
 from millpond_gateway.kafka.transactions.producer import (
-    END_S,
+    END_SECONDS,
     Code,
     Identity,
     Refused,
@@ -52,7 +52,7 @@ class TransactionalProducers:
         self._taking.add(transactional_id)
         try:
             delegate = self._new_delegate(transactional_id, max(timeout_ms, TIMEOUT_MS_MIN), None)
-            identity = Identity(*await delegate.take(timeout=END_S))
+            identity = Identity(*await delegate.take(timeout=END_SECONDS))
         except InvalidRequest as error:  # the id is too long: after other codes, clients ask again and again
             raise Refused(Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED) from error
         except MillpondError as error:
@@ -73,7 +73,7 @@ class TransactionalProducers:
             return known
         delegate = self._new_delegate(transactional_id, ADOPTED_TIMEOUT_MS, TransactionName(*identity))
         try:
-            await delegate.take(timeout=END_S)
+            await delegate.take(timeout=END_SECONDS)
         except MillpondError as error:
             raise Refused(code_of(error)) from error
         producer = self._producers[transactional_id] = TransactionalProducer(delegate, identity)

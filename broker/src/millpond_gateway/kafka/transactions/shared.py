@@ -27,15 +27,15 @@ TOPIC: Final = "kafka.transactions"
 CONFIG: Final = {"cleanup_policy": "compact", "segment_bytes": 1 << 20}
 CLIENT: Final = b"c/"
 TRANSACTION: Final = b"t/"
-ASK_S: Final = 5.0
-MEET_S: Final = 10.0
+ASK_SECONDS: Final = 5.0
+MEET_SECONDS: Final = 10.0
 """A gateway that hears from no other gateway for this long assumes that it is the only one."""
-AGAIN_S: Final = 5.0
-LOOK_S: Final = 1.0
+AGAIN_SECONDS: Final = 5.0
+POLL_SECONDS: Final = 1.0
 """How often to look whether the topic has to be opened again."""
-RENEW_S: Final = 24 * 3600.0
+RENEW_SECONDS: Final = 24 * 3600.0
 """How often it is stored again that a client writes in transactions."""
-FORGET_S: Final = 7 * RENEW_S
+FORGET_SECONDS: Final = 7 * RENEW_SECONDS
 """A client or transactional id is forgotten after this long without a sign of life."""
 
 
@@ -62,7 +62,7 @@ class Shared:
         """Whether another gateway may have what this one does not know, because it has just begun."""
         if self._gateway.peers.has_met:
             return False
-        return asyncio.get_running_loop().time() < self._since + MEET_S
+        return asyncio.get_running_loop().time() < self._since + MEET_SECONDS
 
     # --- clients ----------------------------------------------------------------------------------------
 
@@ -76,7 +76,7 @@ class Shared:
             return
         table = await self._open()
         key = CLIENT + client_id.encode()
-        if _seconds_of(table.get(key)) < time.time() - RENEW_S:
+        if _seconds_of(table.get(key)) < time.time() - RENEW_SECONDS:
             await self._set(table, key, {"at": time.time()})
 
     def tell(self, client_id: str) -> None:
@@ -119,7 +119,7 @@ class Shared:
         """What the transaction of a producer is called that another gateway has. Raises Refused."""
         try:
             table = await self._open()
-            await read_to_end(table, timeout=ASK_S)
+            await read_to_end(table, timeout=ASK_SECONDS)
         except MillpondError as error:
             self._has_failed.set()
             raise Refused(Code.COORDINATOR_NOT_AVAILABLE) from error
@@ -135,7 +135,7 @@ class Shared:
 
     async def _set(self, table: Any, key: bytes, value: object) -> None:
         try:
-            await table.set(key, json.dumps(value).encode(), timeout=ASK_S)
+            await table.set(key, json.dumps(value).encode(), timeout=ASK_SECONDS)
         except MillpondError:
             self._has_failed.set()
             raise
@@ -158,16 +158,16 @@ class Shared:
                 async with client.table(TOPIC) as table:
                     self._table = table
                     opened.set_result(table)
-                    oldest = time.time() - FORGET_S
+                    oldest = time.time() - FORGET_SECONDS
                     for key in [key for key, value in table.items() if _seconds_of(value) < oldest]:
                         await table.delete(key)
                     self._has_failed.clear()
                     while not (cluster.stopping.is_set() or self._has_failed.is_set()):
                         with suppress(TimeoutError):
-                            async with asyncio.timeout(LOOK_S):
+                            async with asyncio.timeout(POLL_SECONDS):
                                 await cluster.stopping.wait()
         except MillpondError as error:
-            self._again_at = asyncio.get_running_loop().time() + AGAIN_S
+            self._again_at = asyncio.get_running_loop().time() + AGAIN_SECONDS
             if not opened.done():
                 opened.set_exception(error)
                 opened.exception()  # nobody may wait for it

@@ -22,8 +22,8 @@ from millpond_gateway.mqtt.queues.settings import Settings, Stored
 TOPIC: Final = "mqtt.queues"
 FIRST_USE: Final = "+"
 """What the keys of queues begin with that nobody has created by name. No topic's name does."""
-AGAIN_S: Final = 1.0
-READ_S: Final = 10.0
+AGAIN_SECONDS: Final = 1.0
+READ_SECONDS: Final = 10.0
 """How long a request waits until the topic has been read."""
 KNOWN_MAX: Final = 1000
 """Topics whose bindings are remembered, so that they are not compared with each filter again."""
@@ -52,7 +52,7 @@ class Catalog:
             except Forbidden as error:
                 _log.warning("queues have no bindings, and use the cluster's default settings: %s", error)
             except MillpondError:
-                await asyncio.sleep(AGAIN_S)
+                await asyncio.sleep(AGAIN_SECONDS)
                 continue
             self._arrange()
             self._read.set()
@@ -94,7 +94,7 @@ class Catalog:
     async def _until_read(self) -> None:
         if not self._read.is_set():
             try:
-                async with asyncio.timeout(READ_S):
+                async with asyncio.timeout(READ_SECONDS):
                     await self._read.wait()
             except TimeoutError:
                 raise Unavailable("the list of queues has not arrived from the cluster yet") from None

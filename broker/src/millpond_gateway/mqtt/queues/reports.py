@@ -17,7 +17,7 @@ from millpond_gateway.mqtt.queues.catalog import Catalog
 from millpond_gateway.mqtt.queues.messages import PRIORITIES
 from millpond_gateway.mqtt.queues.names import Verb, topic_of
 
-EVERY_S: Final = 10.0
+EVERY_SECONDS: Final = 10.0
 TOLD: Final = (
     "group",
     "ready",
@@ -49,7 +49,7 @@ class Report:
         """The report, which is younger than the time between two. Raises the errors of the cluster."""
         async with self._lock:
             now = asyncio.get_running_loop().time()
-            if now - self._made_at >= EVERY_S / 2:
+            if now - self._made_at >= EVERY_SECONDS / 2:
                 found = await (self._stats() if self._verb is Verb.STATS else self._config())
                 self._payload, self._made_at = msgspec.json.encode(found), now
             return self._payload
@@ -107,7 +107,7 @@ class Listener(NamedTuple):
                     await self.client.deliver(Told(Publish(self.filter, payload, properties=properties)))
                 except (Gone, TooLarge):
                     return
-            await asyncio.sleep(EVERY_S)
+            await asyncio.sleep(EVERY_SECONDS)
 
 
 class Told(NamedTuple):

@@ -13,7 +13,7 @@ from millpond_gateway.mqtt.queues.names import is_own
 
 RETRIES: Final = (5.0, 10.0, 20.0, 40.0, 80.0, 160.0, 300.0, 300.0, 300.0)
 """Ten attempts: twice as long each time, up to five minutes."""
-TTL_S: Final = 168 * 3600.0
+TTL_SECONDS: Final = 168 * 3600.0
 HEADERS_BYTES: Final = 64 << 10
 """Room for keys and headers beside the largest payload."""
 SET_BY: Final = MappingProxyType({"record_bytes_max": "message_bytes", "retention_ms": "ttl"})
@@ -38,7 +38,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """After this long in retries, a message becomes a dead letter, however many attempts are left."""
     dead_letter: bool = True
     depth: Count | None = 100_000
-    ttl: Annotated[float, msgspec.Meta(gt=0, le=366 * 86_400)] | None = TTL_S
+    ttl: Annotated[float, msgspec.Meta(gt=0, le=366 * 86_400)] | None = TTL_SECONDS
     lease: Annotated[float, msgspec.Meta(ge=1, le=366 * 86_400)] = 30.0
     rate: Annotated[float, msgspec.Meta(gt=0)] | None = None
     binds: Annotated[tuple[str, ...], msgspec.Meta(max_length=100)] = ()
@@ -70,7 +70,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
     def of_topic(self) -> dict[str, int]:
         """The settings of the topic. What is too old for workers need not be kept."""
-        retention_ms = max(1, round(1000 * (self.ttl or TTL_S)))
+        retention_ms = max(1, round(1000 * (self.ttl or TTL_SECONDS)))
         return {"record_bytes_max": self.message_bytes + HEADERS_BYTES, "retention_ms": retention_ms}
 
 

@@ -16,9 +16,9 @@ from millpond.worker import Message
 from millpond_gateway.cluster import Cluster
 from millpond_gateway.mqtt.queues.making import Order
 
-WAIT_S: Final = 3600.0
+WAIT_SECONDS: Final = 3600.0
 """A question for messages is asked again after this."""
-CLOSE_S: Final = 10.0
+CLOSE_SECONDS: Final = 10.0
 
 
 class Place(NamedTuple):
@@ -61,11 +61,11 @@ class Source:
         """Wait for messages, and take up to this many. Only what clients ask for is leased."""
         assert self._worker is not None, "it is open"
         while True:
-            if found := await self._worker.poll(messages_max, WAIT_S):
+            if found := await self._worker.poll(messages_max, WAIT_SECONDS):
                 return found
 
     async def close(self) -> None:
         """Give everything back, and wait until all outcomes are durable."""
         if self._worker is not None:
             assert not self.users, "nobody takes messages from it"
-            await self._worker.close(CLOSE_S)
+            await self._worker.close(CLOSE_SECONDS)

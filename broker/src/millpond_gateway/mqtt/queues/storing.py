@@ -31,7 +31,7 @@ UNANSWERED_BYTES_MAX: Final = 64 << 20
 """Of messages with QoS 0 under way. Their senders are told nothing, and could go on for ever."""
 TASK_BYTES: Final = 4096
 """What one takes beside its payload."""
-TELL_S: Final = 60.0
+TELL_SECONDS: Final = 60.0
 """Between two lines in the log about messages that were not stored."""
 
 T = TypeVar("T")
@@ -78,7 +78,7 @@ class Storing:
         """This many messages are not stored. The log tells now and then."""
         self._dropped += count
         now = asyncio.get_running_loop().time()
-        if self._dropped and now - self._told_at >= TELL_S:
+        if self._dropped and now - self._told_at >= TELL_SECONDS:
             what = "queues have not stored %d messages, because they are full, forbidden or too slow"
             _log.warning(what, self._dropped)
             self._dropped, self._told_at = 0, now

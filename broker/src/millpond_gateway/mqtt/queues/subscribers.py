@@ -34,11 +34,11 @@ Start = Callable[[Coroutine[Any, Any, None], str], asyncio.Task[None]]
 CREDIT: Final = 20
 """Unsettled messages of a client that has named no Receive Maximum. Most libraries take as many at once."""
 CREDIT_MAX: Final = 10_000
-LIMIT_S: Final = 3600.0
+LIMIT_SECONDS: Final = 3600.0
 """For one message, unless the subscription says otherwise: as for workers of every kind."""
-RETURN_S: Final = 5.0
+RETURN_SECONDS: Final = 5.0
 """How long a client that was lost can come back and settle, before others get what it had."""
-LOOK_S: Final = 5.0
+POLL_SECONDS: Final = 5.0
 
 
 class Subscribers:
@@ -164,7 +164,7 @@ class Subscribers:
     async def watch(self) -> None:
         """Take back what clients do not settle in time, until this is cancelled."""
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_SECONDS)
             now = asyncio.get_running_loop().time()
             for subscriber in self._all():
                 subscriber.expire(now)
@@ -195,7 +195,7 @@ class Subscribers:
             if is_clean:
                 _end(subscriber, has_failed=False)
             else:
-                subscriber.return_timer = loop.call_later(RETURN_S, _end, subscriber)
+                subscriber.return_timer = loop.call_later(RETURN_SECONDS, _end, subscriber)
 
     async def close(self) -> None:
         """Give everything back."""
@@ -246,7 +246,7 @@ def _terms_of(client: Client, subscription: Subscription, address: Address, prop
     if by_puback and subscription.qos == 0:
         raise BadProperty("packets with QoS 0 are not acknowledged, so they would never be settled")
     limit = properties.user_property("time-limit")
-    limit_s = LIMIT_S if limit is None else seconds_of("time-limit", limit)
+    limit_s = LIMIT_SECONDS if limit is None else seconds_of("time-limit", limit)
     if not limit_s:
         raise BadProperty("time-limit is 0")
     return Terms(

@@ -21,7 +21,7 @@ from millpond_gateway.mqtt.queues.settings import changes_of
 from millpond_gateway.mqtt.queues.storing import Storing
 from millpond_gateway.mqtt.queues.subscribers import Subscribers
 
-SETTLE_S: Final = 30.0
+SETTLE_SECONDS: Final = 30.0
 """How long an outcome may take to become durable, before the client has to send it again."""
 
 _log: Final = logging.getLogger("millpond")
@@ -134,7 +134,7 @@ class WorkQueues:
         delay = publish.properties.user_property(DELAY)
         reason = publish.properties.user_property("reason") or ""
         try:
-            async with asyncio.timeout(SETTLE_S):
+            async with asyncio.timeout(SETTLE_SECONDS):
                 is_done = await self._subscribers.settle(
                     client,
                     address,

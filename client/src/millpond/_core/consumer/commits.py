@@ -10,16 +10,16 @@ from millpond.wire.errors import MillpondError
 if TYPE_CHECKING:
     from millpond._core.consumer.member import Partition, Position, Told
 
-BEAT_S: Final = 0.5
+BEAT_SECONDS: Final = 0.5
 """Automatic commits leave at multiples of this on the wall clock. So those of many members arrive together,
 which saves their coordinator half of the work."""
 
 
 def seconds_to_commit(interval: float, wall: float) -> float:
     """How long to wait until the next automatic commit, where `wall` is now: no longer than the interval."""
-    if interval < 2 * BEAT_S:
+    if interval < 2 * BEAT_SECONDS:
         return interval
-    return interval - (wall + interval) % BEAT_S
+    return interval - (wall + interval) % BEAT_SECONDS
 
 
 @dataclass(slots=True)

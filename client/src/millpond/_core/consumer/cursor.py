@@ -11,9 +11,9 @@ from typing import Final, NamedTuple
 from millpond.wire.errors import MillpondError
 from millpond.wire.record import TopicPartition
 
-PING_AFTER_S: Final = 3.0
+PING_AFTER_SECONDS: Final = 3.0
 """A ping is sent on a stream after this time without a message."""
-PONG_WITHIN_S: Final = 5.0
+PONG_WITHIN_SECONDS: Final = 5.0
 """A stream is given up if a ping is not answered within this time. Otherwise it would look like an idle
 topic.
 """
@@ -167,8 +167,8 @@ class Session:
     def wake_at(self) -> float:
         """When to send a ping, or to give the stream up."""
         if self.pinged_at is not None:
-            return self.pinged_at + PONG_WITHIN_S
-        return self.heard_at + PING_AFTER_S
+            return self.pinged_at + PONG_WITHIN_SECONDS
+        return self.heard_at + PING_AFTER_SECONDS
 
     def stalled(self, now: float) -> bool:
         """Whether a ping was not answered in time."""

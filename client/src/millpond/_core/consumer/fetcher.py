@@ -19,7 +19,7 @@ from crc32c import crc32c
 
 from millpond._core.cluster_view import BATCH_BYTES_MAX_DEFAULT, ClusterView
 from millpond._core.consumer.cursor import (
-    PING_AFTER_S,
+    PING_AFTER_SECONDS,
     Cursor,
     FetchAsk,
     FetchedPart,
@@ -35,7 +35,7 @@ from millpond._core.consumer.fetch_buffer import (
     FetchedError,
     FetchedGap,
 )
-from millpond._core.consumer.nearest import AGAIN_S, nearest
+from millpond._core.consumer.nearest import AGAIN_SECONDS, nearest
 from millpond._core.retry import Backoff
 from millpond.wire.batch import Batch, parse_batch
 from millpond.wire.errors import (
@@ -58,7 +58,7 @@ error.
 """
 STREAM_CREDIT_BYTES_MAX: Final = 16 << 20
 """The limit of credit per stream. By default, brokers ignore credit beyond it."""
-SETTLED_S: Final = 1.0
+SETTLED_SECONDS: Final = 1.0
 """The time after which a subscription that was not refused counts as successful."""
 GRANT_BYTES_MIN: Final = 1000
 """A reader that keeps up would otherwise answer each small batch with a message. No broker has a lower limit
@@ -237,7 +237,7 @@ class Fetcher:
     def _new_session(self, broker: int, now: float) -> Session:
         self._last_session += 1
         # Set in the past, so that the first message has a ping.
-        session = Session(self._last_session, broker, heard_at=now - PING_AFTER_S)
+        session = Session(self._last_session, broker, heard_at=now - PING_AFTER_SECONDS)
         self.sessions[session.id] = session
         return session
 
@@ -342,7 +342,7 @@ class Fetcher:
             if part.error is not None and cursor.session == session.id and cursor.handle == part.handle:
                 self._ended(session, cursor, part.error, part.hidden_offsets, now)
         for cursor in session.cursors.values():
-            if now - cursor.attached_at >= SETTLED_S:
+            if now - cursor.attached_at >= SETTLED_SECONDS:
                 self._sound(cursor)
 
     def _told(self, cursor: Cursor, part: FetchedPart) -> None:
@@ -361,7 +361,7 @@ class Fetcher:
     def _to_leader(self, cursor: Cursor, now: float) -> None:
         """A follower does not serve a partition: read from the leader for a while."""
         cursor.follows = False
-        cursor.retry_at, cursor.nearest_at = now, now + AGAIN_S
+        cursor.retry_at, cursor.nearest_at = now, now + AGAIN_SECONDS
         self.replan = True
 
     def lost(self, session: Session, error: MillpondError | None, now: float) -> None:

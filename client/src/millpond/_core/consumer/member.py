@@ -17,13 +17,13 @@ from millpond._core.consumer.commits import Commits, together
 from millpond._core.retry import Backoff
 from millpond.wire.errors import CommitFenced, MillpondError, OperationTimeout, UnknownMember
 
-HEARTBEAT_S: Final = 3.0
+HEARTBEAT_SECONDS: Final = 3.0
 """At most; three heartbeats fit in a shorter session."""
-HEARTBEAT_ANSWER_S: Final = 5.0
+HEARTBEAT_ANSWER_SECONDS: Final = 5.0
 """A coordinator that takes longer may hang: the member returns on another stream. Half a session at most."""
 UNANSWERED_MAX: Final = 10
 """Commits that are sent without asking for an answer, until one asks again."""
-ANSWER_S: Final = 10.0
+ANSWER_SECONDS: Final = 10.0
 """Likewise, for answers that wait until something is committed."""
 RETRY: Final = Backoff(first_s=0.05, factor=2.0, max_s=1.0)
 
@@ -271,8 +271,8 @@ class Member:
 
     def _overdue_at(self, sent: _Sent) -> float:
         if isinstance(sent.request, Heartbeat):
-            return sent.at + min(HEARTBEAT_ANSWER_S, self._session_s / 2)
-        return sent.at + ANSWER_S
+            return sent.at + min(HEARTBEAT_ANSWER_SECONDS, self._session_s / 2)
+        return sent.at + ANSWER_SECONDS
 
     # --- what is sent ----------------------------------------------------------------------------------
 
@@ -342,7 +342,7 @@ class Member:
 
     @property
     def _heartbeat_s(self) -> float:
-        return min(HEARTBEAT_S, self._session_s / 3)
+        return min(HEARTBEAT_SECONDS, self._session_s / 3)
 
     def _heartbeat(self, now: float) -> list[tuple[int, Request]]:
         if now < self._heartbeat_at:

@@ -7,7 +7,7 @@ from typing import Final
 from millpond._core.cluster_view import ClusterView
 from millpond.wire.record import TopicPartition
 
-AGAIN_S: Final = 30.0
+AGAIN_SECONDS: Final = 30.0
 """How long to read from the leader after a follower did not serve a partition."""
 
 

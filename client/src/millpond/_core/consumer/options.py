@@ -14,8 +14,8 @@ from millpond.wire.errors import InvalidConfig
 from millpond.wire.names import check_group_name
 
 ASSIGNORS: Final = ("balanced", "range", "round-robin")
-SESSION_S_MIN: Final = 1.0
-SESSION_S_MAX: Final = 1800.0
+SESSION_SECONDS_MIN: Final = 1.0
+SESSION_SECONDS_MAX: Final = 1800.0
 """The partitions of a dead member can go unread for this long."""
 
 
@@ -24,8 +24,10 @@ def checked_times(session_timeout: Duration, commit_interval: Duration) -> tuple
     session_timeout, commit_interval = in_seconds(session_timeout), in_seconds(commit_interval)
     check_number(session_timeout, "session_timeout")
     check_number(commit_interval, "commit_interval")
-    if not SESSION_S_MIN <= session_timeout <= SESSION_S_MAX:
-        reason = f"{session_timeout} is not between {SESSION_S_MIN:g} and {SESSION_S_MAX:g} seconds"
+    if not SESSION_SECONDS_MIN <= session_timeout <= SESSION_SECONDS_MAX:
+        reason = (
+            f"{session_timeout} is not between {SESSION_SECONDS_MIN:g} and {SESSION_SECONDS_MAX:g} seconds"
+        )
         raise InvalidConfig(key="session_timeout", reason=reason)
     if not commit_interval > 0:
         raise InvalidConfig(key="commit_interval", reason=f"must be greater than 0, not {commit_interval}")

@@ -40,9 +40,9 @@ HEADER_OVERHEAD_BYTES: Final = 8
 """The same for each header."""
 BATCH_MARGIN_BYTES: Final = 256
 """Room for the batch header and framing within the largest batch that a broker accepts."""
-OPEN_S_MAX: Final = 1.0
+OPEN_SECONDS_MAX: Final = 1.0
 """How long an open batch accepts records. All records of a batch have the deadline of the first."""
-STICKY_S: Final = 0.1
+STICKY_SECONDS: Final = 0.1
 """How long records without a key stay with a partition whose batches are under way: those that come meanwhile
 leave together. Elsewhere each would cost a message, and three brokers a replicated write. It has to be
 many round trips, since each change of partition begins with a message of one record.
@@ -445,7 +445,7 @@ class TopicIntake:
             return True
         if used + size > self._batch_bytes or len(batch) >= RECORDS_MAX:
             return False
-        return self.accumulator.now - batch.created_at <= OPEN_S_MAX
+        return self.accumulator.now - batch.created_at <= OPEN_SECONDS_MAX
 
     def close(self, queue: PartitionQueue) -> None:
         """Close a queue's open batch. The next record without a key can go to another partition."""
@@ -474,11 +474,11 @@ class TopicIntake:
 
     def sticky(self) -> PartitionQueue:
         """The queue for records without a key: one partition until its batch is full, or was sent and nothing
-        is under way, or STICKY_S have passed; then another.
+        is under way, or STICKY_SECONDS have passed; then another.
         """
         queue, now = self._sticky, self.accumulator.now
         if queue is None or (
-            queue.open is None and not (queue.in_flight and now - self._sticky_since < STICKY_S)
+            queue.open is None and not (queue.in_flight and now - self._sticky_since < STICKY_SECONDS)
         ):
             # In turn, so that each gets its share; from a random one on, so that producers do not all meet.
             self._turn = self.accumulator.choose(len(self._leaders)) if self._turn is None else self._turn + 1

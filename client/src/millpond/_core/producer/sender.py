@@ -5,7 +5,7 @@ and returns messages (`take`). It has one session per leading broker. Times are 
 clock. Its policies, each with a bound:
 
 - Adaptive linger: a batch that is not full is sent at once while fewer than `NAGLE_MESSAGES` messages of its
-  session are unanswered, or none if it is small, and after `NAGLE_S` at the latest. An idle producer thus
+  session are unanswered, or none if it is small, and after `NAGLE_SECONDS` at the latest. An idle producer thus
   sends without delay, and a busy one fills its batches.
 - After a refusal, a partition queue pauses, up to a second if refusals repeat, or until the metadata of its
   partition change. A broker whose stream was lost is retried after similar pauses.
@@ -50,12 +50,12 @@ NAGLE_MESSAGES: Final = 2
 """One that the broker processes, and one that is under way meanwhile."""
 SMALL_BYTES: Final = 16 << 10
 """Below this size, a message costs client and brokers about the same whatever is in it."""
-NAGLE_S: Final = 0.005
-STALL_S: Final = 20.0
+NAGLE_SECONDS: Final = 0.005
+STALL_SECONDS: Final = 20.0
 """Twice as long as a replica may lag before it leaves the ISR (rule 9), which can delay acks="all"."""
 EPOCH_MAX: Final = (1 << 15) - 1
 """The header has 16 bits for the epoch."""
-WARN_AFTER_S: Final = 1.0
+WARN_AFTER_SECONDS: Final = 1.0
 """How long a leader is unreachable before a warning is logged. A restarted leader is back by then."""
 RETRY: Final = Backoff(first_s=0.02, factor=2.0, max_s=1.0)
 
@@ -78,7 +78,7 @@ class SenderOptions:
     @property
     def stall_s(self) -> float:
         """Seconds after which a session with unanswered attempts is closed if it receives no answer."""
-        return min(STALL_S, self.delivery_timeout / 3)
+        return min(STALL_SECONDS, self.delivery_timeout / 3)
 
 
 class Answer(NamedTuple):
@@ -268,7 +268,7 @@ class Sender:
                 queue is not None
                 and isinstance(peer.trouble, ClusterUnavailable)
                 and not peer.is_trouble_reported
-                and now - peer.troubled_at >= WARN_AFTER_S
+                and now - peer.troubled_at >= WARN_AFTER_SECONDS
             ):
                 peer.is_trouble_reported = True
                 return _named(peer.trouble, queue)
@@ -366,7 +366,7 @@ class Sender:
         linger = self.options.linger
         if linger is None:
             enough = 1 if batch.size_bytes < SMALL_BYTES else NAGLE_MESSAGES
-            linger = NAGLE_S if session.messages >= enough else 0.0
+            linger = NAGLE_SECONDS if session.messages >= enough else 0.0
         due_at = batch.created_at + linger
         if now >= due_at:
             return True

@@ -12,20 +12,20 @@ from math import ceil
 from typing import Any, Final
 
 from millpond._core.consumer.record_batch import Reading
-from millpond._core.worker.lane import HUNGRY_S, REFILL, Lane, Leased, Request, Stream
+from millpond._core.worker.lane import HUNGRY_SECONDS, REFILL, Lane, Leased, Request, Stream
 from millpond._core.worker.lease import Inbox, Lease, Loop, Outcome
 from millpond._core.worker.messages import REASON_CHARACTERS_MAX, Message, Verdict
 from millpond._core.worker.ranges import in_a_row
 from millpond._core.worker.ready import Now, lease_of
 
-AHEAD_S: Final = 0.2
+AHEAD_SECONDS: Final = 0.2
 """What cannot begin within this time is given back, so that other workers get it."""
-SOON_S: Final = 5.0
+SOON_SECONDS: Final = 5.0
 """What handlers begin within this time at their pace is kept. What is given back has to be leased one by one,
 and a process that is short of time for a moment must not do that to thousands. The pace of handlers that hang
 falls to nothing within a second or two.
 """
-HOLD_S: Final = 30.0
+HOLD_SECONDS: Final = 30.0
 """For handlers to finish before a suspected message begins all the same."""
 AHEAD_MAX: Final = 20_000
 """Messages that are taken ahead of the handlers."""
@@ -117,7 +117,7 @@ class Desk:
         now = clock()
         if self._held_since is None:
             self._held_since = now
-        if self.working and now - self._held_since < HOLD_S:
+        if self.working and now - self._held_since < HOLD_SECONDS:
             return None
         self._held_since = None
         self._alone = lane.suspects.popleft()
@@ -164,16 +164,16 @@ class Desk:
         others would get it no earlier.
         """
         self._measure(now)
-        soon = self._pace * SOON_S
+        soon = self._pace * SOON_SECONDS
         for lane in self.lanes:
-            is_late = not lane.is_ordered and now - lane.waits_since(now) >= AHEAD_S
+            is_late = not lane.is_ordered and now - lane.waits_since(now) >= AHEAD_SECONDS
             if not (all_of_them or (is_late and len(lane.ready) > soon)):
                 continue
             lane.revoke()  # otherwise the brokers would send them again
             self._is_forgotten = True
             if all_of_them:
                 self._release_all(lane)
-            while len(lane.ready) > soon and now - lane.waits_since(now) >= AHEAD_S:
+            while len(lane.ready) > soon and now - lane.waits_since(now) >= AHEAD_SECONDS:
                 self._release_next(lane)
 
     def _release_next(self, lane: Lane) -> None:
@@ -290,11 +290,11 @@ class Desk:
         free = max(self.asked, self.concurrency - self.working)
         busy = [each for each in self.lanes if each is lane or each.ready or each.has_backlog]
         others = sum([len(each.ready) for each in busy if each is not lane])
-        ahead = min(AHEAD_MAX, int(self._pace * AHEAD_S - 0.01))  # a single message shows no pace
+        ahead = min(AHEAD_MAX, int(self._pace * AHEAD_SECONDS - 0.01))  # a single message shows no pace
         share = lane.weight / sum([each.weight for each in busy])
         if lane.ready or free <= 0 or not lane.credit:
             lane.hungry_since = now
-        elif now - lane.hungry_since >= HUNGRY_S:
+        elif now - lane.hungry_since >= HUNGRY_SECONDS:
             lane.has_backlog = False
         if ahead * share < 1 and lane.has_backlog and lane is not self._next_asked():
             return 0
@@ -304,7 +304,7 @@ class Desk:
         return room if room >= window * REFILL else 0
 
     def _measure(self, now: float) -> None:
-        if now - self._paced_at >= AHEAD_S:
+        if now - self._paced_at >= AHEAD_SECONDS:
             pace = (self._taken - self._paced) / (now - self._paced_at)
             self._pace = max(pace, self._pace / 2)  # a process may be without processor time for a moment
             self._paced, self._paced_at = self._taken, now

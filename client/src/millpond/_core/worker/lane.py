@@ -26,13 +26,13 @@ from millpond.wire.errors import CorruptBatch, UnsupportedFormat
 from millpond.wire.header import BatchHeader, parse_header
 from millpond.wire.record import TopicPartition
 
-PING_S: Final = 3.0
+PING_SECONDS: Final = 3.0
 """Between two pings, by which brokers know that the worker lives."""
-IDLE_PING_S: Final = 4.0
+IDLE_PING_SECONDS: Final = 4.0
 """The same on a stream from which it holds no messages. Pings are all that idle workers cost a broker."""
-SILENT_S: Final = 8.0
+SILENT_SECONDS: Final = 8.0
 """Without an answer to a ping, after which a stream is given up."""
-HUNGRY_S: Final = 0.02
+HUNGRY_SECONDS: Final = 0.02
 """Without a message, after which all brokers are asked."""
 REFILL: Final = 0.25
 """Of what a broker may send, the least by which its credit grows: many small leases cost much."""
@@ -40,7 +40,7 @@ MANY: Final = 1_000
 """Messages that are asked of all brokers at once, each for its part."""
 CREDIT_MAX: Final = 10_000
 """Messages that a broker may still send. It ignores more, and the worker would wait for them."""
-RETRY_S: Final = 0.1
+RETRY_SECONDS: Final = 0.1
 """After a partition was refused."""
 
 SUSPECT_DEATHS: Final = 2
@@ -168,7 +168,7 @@ class Stream:
 
     def is_silent(self, now: float) -> bool:
         """Whether the broker has not answered in time."""
-        return now - self.heard_at >= SILENT_S
+        return now - self.heard_at >= SILENT_SECONDS
 
 
 class Lane:
@@ -284,7 +284,7 @@ class Lane:
             self._detach(stream, partition, now)
 
     def _detach(self, stream: Stream, partition: Partition, now: float) -> None:
-        partition.broker, partition.retry_at = None, now + RETRY_S
+        partition.broker, partition.retry_at = None, now + RETRY_SECONDS
         partition.batches = []
         for number, (of, outcome) in list(stream.sent.items()):
             if of is partition:
@@ -345,7 +345,7 @@ class Lane:
         stream.credit += credit
         ping = 0
         unpinged_s = now - stream.pinged_at
-        if unpinged_s >= IDLE_PING_S or (unpinged_s >= PING_S and stream.has_messages):
+        if unpinged_s >= IDLE_PING_SECONDS or (unpinged_s >= PING_SECONDS and stream.has_messages):
             stream.pinged_at, ping = now, self._number()
         revoke, stream.is_revoked = stream.is_revoked, False
         return Request(starts, credit, outcomes, ping, revoke, is_awaited)
@@ -362,7 +362,7 @@ class Lane:
         if not self.has_backlog or stream.credit:
             return True
         asked = self.asked
-        if asked not in (None, stream) and asked.credit and now - asked.asked_at < HUNGRY_S:
+        if asked not in (None, stream) and asked.credit and now - asked.asked_at < HUNGRY_SECONDS:
             return False
         return all(other.credit or other.asked_at >= stream.asked_at for other in self.streams.values())
 

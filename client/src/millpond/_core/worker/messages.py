@@ -30,7 +30,7 @@ class Verdict(StrEnum):
 
 _ACK: Final = Verdict.ACK
 
-DELAY_S_MAX: Final = 100 * 365 * 86_400
+DELAY_SECONDS_MAX: Final = 100 * 365 * 86_400
 REASON_CHARACTERS_MAX: Final = 1000
 """Brokers keep no more."""
 
@@ -183,7 +183,7 @@ def checked_reason(reason: str | BaseException | None) -> str:
 def delay_of(delay: Duration) -> float:
     """The seconds of a delay that a program has given. Raises TypeError and ValueError."""
     found = seconds(delay, "delay")
-    if not 0 <= found <= DELAY_S_MAX:
+    if not 0 <= found <= DELAY_SECONDS_MAX:
         raise ValueError(f"delay must be from 0 seconds to a hundred years, not {delay}")
     return float(found)
 

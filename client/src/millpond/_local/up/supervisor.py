@@ -33,7 +33,7 @@ STOP_SECONDS_MAX: Final = STOP_TIMEOUT_MS / 1000 + 10.0
 """How long all brokers together may take to stop before they are killed."""
 FORMER_SECONDS_MAX: Final = STOP_SECONDS_MAX + 5.0
 """How long to wait for the brokers of a killed earlier run, which stop by themselves."""
-FORMER_LOOK_SECONDS: Final = 0.1
+FORMER_POLL_SECONDS: Final = 0.1
 """The interval of checks whether they have stopped."""
 ADMIN_TOKEN: Final = "admin-token"  # noqa: S105 - the name of a file
 """The file in a broker's data directory with the token of an administrator."""
@@ -171,7 +171,7 @@ class Supervisor:
             if not is_told:
                 is_told = True
                 self._tell("waiting", {"brokers": former, "seconds_max": FORMER_SECONDS_MAX})
-            if await self._stops_within(FORMER_LOOK_SECONDS):
+            if await self._stops_within(FORMER_POLL_SECONDS):
                 return
         if (data := in_use(self._directory)) is not None:
             raise DirectoryInUse(path=str(data), holder="a broker that was started separately")
@@ -193,7 +193,7 @@ class Supervisor:
     async def _access(self) -> dict[str, str]:
         """Return the files that a client needs. A broker can be ready before it has its token."""
         token = self._directory / "broker-1" / "data" / ADMIN_TOKEN
-        while not token.exists() and not await self._stops_within(FORMER_LOOK_SECONDS):
+        while not token.exists() and not await self._stops_within(FORMER_POLL_SECONDS):
             pass
         return {"ca": str(authority_of(self._directory)), "token_file": str(token)}
 

@@ -11,18 +11,18 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from millpond._core.retry import Deadline
-from millpond._transport.admin.offsets import ATTEMPT_S, OffsetAnswer, OffsetQuestion, list_offsets
+from millpond._transport.admin.offsets import ATTEMPT_SECONDS, OffsetAnswer, OffsetQuestion, list_offsets
 from millpond._transport.connection import Connection
 from millpond.wire.errors import OperationTimeout
 from millpond.wire.record import TopicPartition
 
-OPEN_S: Final = 5.0
+OPEN_SECONDS: Final = 5.0
 """How long a transaction is waited for that holds up nothing but its own records. It may be the caller's. One
 that is committed has its markers by then.
 """
-LOOK_S: Final = 0.01
+POLL_SECONDS: Final = 0.01
 """Between two questions to the leaders, at first."""
-LOOK_S_MAX: Final = 0.25
+POLL_SECONDS_MAX: Final = 0.25
 
 Logs = dict[TopicPartition, OffsetAnswer]
 
@@ -52,7 +52,7 @@ async def find_ends(connection: Connection, questions: Iterable[OffsetQuestion],
     written = await list_offsets(connection, everything, _for_a_look(connection, deadline))
     if not _short_of(written, written):
         return written
-    until = min(deadline.at, connection.loop.time() + OPEN_S)
+    until = min(deadline.at, connection.loop.time() + OPEN_SECONDS)
     return await _wait(connection, asked, written, deadline, until=until)
 
 
@@ -64,13 +64,13 @@ async def _wait(
     *,
     until: float,
 ) -> Logs:
-    """Ask until no transaction is open in what was written. Give up at the time `until`, or after OPEN_S if
+    """Ask until no transaction is open in what was written. Give up at the time `until`, or after OPEN_SECONDS if
     they hold up no other records.
     """
-    pause, patience = LOOK_S, min(until, connection.loop.time() + OPEN_S)
+    pause, patience = POLL_SECONDS, min(until, connection.loop.time() + OPEN_SECONDS)
     while True:
         await asyncio.sleep(pause)
-        pause = min(2 * pause, LOOK_S_MAX)
+        pause = min(2 * pause, POLL_SECONDS_MAX)
         logs = await list_offsets(connection, asked, _for_a_look(connection, deadline))
         short = _short_of(written, logs)
         is_held_up = any(logs[key].held_records for key in short)
@@ -80,7 +80,7 @@ async def _wait(
 
 def _for_a_look(connection: Connection, deadline: Deadline) -> Deadline:
     """The last look has time for an answer, too."""
-    return deadline._replace(at=max(deadline.at, connection.loop.time() + ATTEMPT_S))
+    return deadline._replace(at=max(deadline.at, connection.loop.time() + ATTEMPT_SECONDS))
 
 
 def _short_of(written: Mapping[TopicPartition, OffsetAnswer], logs: Logs) -> list[TopicPartition]:

@@ -10,11 +10,11 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from millpond._core.retry import Deadline
-from millpond._transport.connection import DESCRIBE_S, METADATA, NOTHING, Connection
+from millpond._transport.connection import DESCRIBE_SECONDS, METADATA, NOTHING, Connection
 from millpond.v1.metadata_pb2 import ClusterMetadata, DescribeRequest
 from millpond.wire.errors import ClusterUnavailable
 
-BEHIND_S: Final = 3.0
+BEHIND_SECONDS: Final = 3.0
 """How long to wait for a broker that is behind, but in contact with the controller. This is the session
 timeout, by which the broker has either caught up or lost contact.
 """
@@ -40,7 +40,7 @@ async def current(connection: Connection, request: DescribeRequest, deadline: De
         "Describe",
         request,
         deadline,
-        attempt_s=DESCRIBE_S,
+        attempt_s=DESCRIBE_SECONDS,
         accept=lambda answer: not is_behind(connection, answer),
     )
     return answer
@@ -51,7 +51,7 @@ async def newest(connection: Connection, request: DescribeRequest, deadline: Dea
 
     Raises ClusterUnavailable if no broker answers.
     """
-    patience = connection.deadline(min(BEHIND_S, connection.left_s(deadline)))
+    patience = connection.deadline(min(BEHIND_SECONDS, connection.left_s(deadline)))
     older: ClusterMetadata | None = None
 
     def accept(answer: ClusterMetadata) -> bool:
@@ -67,7 +67,7 @@ async def newest(connection: Connection, request: DescribeRequest, deadline: Dea
 
     try:
         found = await connection.call_any(
-            METADATA, "Describe", request, deadline, attempt_s=DESCRIBE_S, accept=accept, enough=enough
+            METADATA, "Describe", request, deadline, attempt_s=DESCRIBE_SECONDS, accept=accept, enough=enough
         )
     except ClusterUnavailable:
         if older is None:

@@ -25,7 +25,7 @@ from millpond.wire.record import TopicPartition
 
 OFFSETS: Final = offsets_pb2.DESCRIPTOR.services_by_name["OffsetService"]
 
-ATTEMPT_S: Final = 3.0
+ATTEMPT_SECONDS: Final = 3.0
 """How long a leader may take to answer at first. By then the view has the new leader if the old one hangs."""
 DOUBLINGS_MAX: Final = 4
 
@@ -107,7 +107,7 @@ class Attempts:
     @property
     def seconds(self) -> float:
         """For the next one."""
-        patience = ATTEMPT_S * 2 ** min(self._late, DOUBLINGS_MAX)
+        patience = ATTEMPT_SECONDS * 2 ** min(self._late, DOUBLINGS_MAX)
         return min(patience, self._connection.left_s(self._deadline))
 
     def failed(self, error: MillpondError | None) -> None:
@@ -139,7 +139,7 @@ async def list_offsets(
         seconds = attempts.seconds
         found, error = await ask_leaders(connection, open_questions, seconds)
         attempts.failed(error)
-        if reason is not None and seconds < ATTEMPT_S and isinstance(error, OperationTimeout):
+        if reason is not None and seconds < ATTEMPT_SECONDS and isinstance(error, OperationTimeout):
             error = reason  # an attempt of some milliseconds says nothing
         reason = error
         answers |= found

@@ -14,10 +14,10 @@ from millpond.wire.errors import InvalidRequest, MillpondError
 
 RIGHTS: Final = pb.DESCRIPTOR.services_by_name["RightsService"]
 
-EVERYWHERE_S: Final = 2.0
+EVERYWHERE_SECONDS: Final = 2.0
 """How long a change may take to reach every broker. Mostly it takes some milliseconds."""
-LOOK_S: Final = 0.02
-BROKER_S: Final = 3.0
+POLL_SECONDS: Final = 0.02
+BROKER_SECONDS: Final = 3.0
 """How long one broker may take to describe quotas."""
 
 
@@ -89,7 +89,7 @@ async def _everywhere(connection: Connection, version: int, deadline: Deadline) 
     await connection.newer_than(version - 1, deadline)
     addresses = [broker.address for broker in connection.view.brokers.values() if broker.state == "running"]
     with suppress(TimeoutError):
-        async with asyncio.timeout(min(EVERYWHERE_S, max(0.0, connection.left_s(deadline)))):
+        async with asyncio.timeout(min(EVERYWHERE_SECONDS, max(0.0, connection.left_s(deadline)))):
             await asyncio.gather(*(_reached(connection, address, version) for address in addresses))
 
 
@@ -97,10 +97,10 @@ async def _reached(connection: Connection, address: str, version: int) -> None:
     with suppress(MillpondError):
         link = connection.link(address)
         while True:
-            answer = await link.call(METADATA, "Describe", NOTHING, EVERYWHERE_S)
+            answer = await link.call(METADATA, "Describe", NOTHING, EVERYWHERE_SECONDS)
             if answer.version >= version:
                 return
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_SECONDS)
 
 
 async def change_quota(
@@ -120,7 +120,7 @@ async def change_quota(
 async def describe_quotas(connection: Connection, deadline: Deadline) -> list[pb.DescribeQuotasResponse]:
     """What each running broker says. One that does not answer in time is left out, unless none does."""
     addresses = [broker.address for broker in connection.view.brokers.values() if broker.state == "running"]
-    seconds = min(BROKER_S, connection.left_s(deadline))
+    seconds = min(BROKER_SECONDS, connection.left_s(deadline))
     answers = await asyncio.gather(
         *(
             connection.link(address).call(RIGHTS, "DescribeQuotas", pb.DescribeQuotasRequest(), seconds)

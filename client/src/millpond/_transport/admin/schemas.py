@@ -16,11 +16,11 @@ from millpond.wire.schemas import SCHEMAS_TOPIC
 
 SCHEMAS: Final = pb.DESCRIPTOR.services_by_name["SchemaService"]
 
-ATTEMPT_S: Final = 45.0
+ATTEMPT_SECONDS: Final = 45.0
 """How long a broker may take to answer: it checks large schemas, and compares them with many versions."""
 
-ATTEMPT_NOW_S: Final = 2.0
-PAUSE_NOW_S: Final = 0.05
+ATTEMPT_NOW_SECONDS: Final = 2.0
+PAUSE_NOW_SECONDS: Final = 0.05
 
 
 async def ask(
@@ -38,7 +38,9 @@ async def ask(
     while True:
         try:
             link = connection.link(_registry(connection))
-            return await link.call(SCHEMAS, method, request, min(ATTEMPT_S, connection.left_s(deadline)))
+            return await link.call(
+                SCHEMAS, method, request, min(ATTEMPT_SECONDS, connection.left_s(deadline))
+            )
         except MillpondError as error:
             if not (error.retriable or isinstance(error, OperationTimeout)):
                 raise
@@ -67,12 +69,14 @@ def ask_now(connection: Connection, method: str, fields: dict[str, Any], timeout
             if (left := until - time.monotonic()) <= 0:
                 break
             try:
-                return connection.link(broker).call_now(SCHEMAS, method, request, min(left, ATTEMPT_NOW_S))
+                return connection.link(broker).call_now(
+                    SCHEMAS, method, request, min(left, ATTEMPT_NOW_SECONDS)
+                )
             except MillpondError as failed:
                 if not (failed.retriable or isinstance(failed, OperationTimeout)):
                     raise
                 error = failed
-        time.sleep(PAUSE_NOW_S)
+        time.sleep(PAUSE_NOW_SECONDS)
     raise caused(OperationTimeout(what="asking about schemas", timeout=timeout), error)
 
 

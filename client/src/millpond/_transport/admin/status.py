@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from millpond._core.cluster_view import BrokerView, TopicView
 from millpond._core.retry import Deadline
 from millpond._transport.admin.metadata import ReportedMetadata, is_behind, newest
-from millpond._transport.connection import DESCRIBE_S, METADATA, NOTHING, Connection
+from millpond._transport.connection import DESCRIBE_SECONDS, METADATA, NOTHING, Connection
 from millpond._transport.convert import broker_of, topic_of
 from millpond.v1.metadata_pb2 import Broker, ClusterMetadata, DescribeRequest
 from millpond.wire.errors import (
@@ -25,7 +25,7 @@ from millpond.wire.errors import (
     UnsupportedFormat,
 )
 
-ANSWER_S: Final = 2.0
+ANSWER_SECONDS: Final = 2.0
 """How long a broker may take to answer a request that needs no work. A busy one may be late by a second."""
 
 
@@ -107,7 +107,7 @@ async def _ask_all(
     connection: Connection, told: ClusterMetadata, deadline: Deadline
 ) -> dict[int, ClusterMetadata | _NoMetadata]:
     """Ask all brokers at the same time, so that several hanging ones cost no more time than one."""
-    seconds = min(ANSWER_S, connection.left_s(deadline))
+    seconds = min(ANSWER_SECONDS, connection.left_s(deadline))
     async with asyncio.TaskGroup() as group:
         asked = {
             broker.id: group.create_task(_ask(connection, broker, told.cluster_id, seconds))
@@ -154,7 +154,7 @@ async def _told_by_another(
     for key, answer in answers.items():
         if isinstance(answer, _NoMetadata) or answer.out_of_touch or not answer.told_by:
             continue
-        seconds = min(DESCRIBE_S, connection.left_s(deadline))
+        seconds = min(DESCRIBE_SECONDS, connection.left_s(deadline))
         try:
             other: ClusterMetadata = await connection.link(addresses[key]).call(
                 METADATA, "Describe", question, seconds

@@ -14,7 +14,7 @@ from millpond._core.cluster_view import BrokerView, ClusterView, PartitionView, 
 from millpond._core.retry import Deadline
 from millpond._transport.admin.metadata import current, newest
 from millpond._transport.admin.offsets import by_leader, pause_or_raise
-from millpond._transport.connection import ATTEMPT_S, NOTHING, Connection
+from millpond._transport.connection import ATTEMPT_SECONDS, NOTHING, Connection
 from millpond._transport.convert import broker_of, topic_of
 from millpond.v1 import admin_pb2, metadata_pb2
 from millpond.wire.errors import MillpondError, NotLeader, TopicExists, UnknownTopic
@@ -279,7 +279,7 @@ async def _trim(
     )
     try:
         link = connection.link(broker)
-        seconds = min(ATTEMPT_S, connection.left_s(deadline))
+        seconds = min(ATTEMPT_SECONDS, connection.left_s(deadline))
         response = await link.call(ADMIN, "TrimTopic", request, seconds)
     except MillpondError as error:
         return {}, error

@@ -7,7 +7,7 @@ from typing import Any
 
 from millpond._core.retry import Deadline
 from millpond._transport.admin.groups import pause
-from millpond._transport.admin.offsets import ATTEMPT_S
+from millpond._transport.admin.offsets import ATTEMPT_SECONDS
 from millpond._transport.connection import Connection
 from millpond._transport.producer.ending import TRANSACTIONS
 from millpond._transport.producer.transactional import coordinator_of
@@ -67,4 +67,4 @@ async def abort_transaction(
 
 async def _ask(connection: Connection, broker: int, method: str, request: Any, deadline: Deadline) -> Any:
     link = connection.link(broker)
-    return await link.call(TRANSACTIONS, method, request, min(ATTEMPT_S, connection.left_s(deadline)))
+    return await link.call(TRANSACTIONS, method, request, min(ATTEMPT_SECONDS, connection.left_s(deadline)))

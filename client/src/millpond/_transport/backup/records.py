@@ -14,7 +14,7 @@ from millpond._core.cluster_view import TopicView
 from millpond._transport.admin.offsets import pause_or_raise
 from millpond._transport.channel import WRITE_ERRORS, Link, read_within
 from millpond._transport.connection import Connection
-from millpond._transport.consumer.stream import FETCH, HALF_CLOSE_S, status_of
+from millpond._transport.consumer.stream import FETCH, HALF_CLOSE_SECONDS, status_of
 from millpond._transport.convert import error_of
 from millpond.v1 import fetch_pb2 as pb
 from millpond.wire.batch import parse_batch
@@ -23,7 +23,7 @@ from millpond.wire.header import parse_header
 
 CREDIT_BYTES: Final = 8 << 20
 """What the leader may send ahead."""
-SILENT_S: Final = 10.0
+SILENT_SECONDS: Final = 10.0
 """How long it may take to send something that is there."""
 
 
@@ -97,7 +97,7 @@ class RecordReader:
                 reason = (
                     error
                     if isinstance(error, MillpondError)
-                    else OperationTimeout(what="Fetch", timeout=SILENT_S)
+                    else OperationTimeout(what="Fetch", timeout=SILENT_SECONDS)
                 )
                 await pause_or_raise(self._connection, reason, failures, deadline, [self._topic])
         return None
@@ -105,7 +105,7 @@ class RecordReader:
     async def _take(self) -> Taken | None:
         call, link = self._call or await self._open()
         try:
-            response = await read_within(call, SILENT_S)
+            response = await read_within(call, SILENT_SECONDS)
         except grpc.aio.AioRpcError as error:
             raise link.error_of(error, "Fetch") from None
         if response is grpc.aio.EOF:
@@ -165,7 +165,7 @@ class RecordReader:
         try:
             with suppress(*WRITE_ERRORS, TimeoutError):
                 await call.done_writing()
-                async with asyncio.timeout(HALF_CLOSE_S):
+                async with asyncio.timeout(HALF_CLOSE_SECONDS):
                     while await call.read() is not grpc.aio.EOF:
                         pass
         finally:

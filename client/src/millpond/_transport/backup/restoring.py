@@ -27,7 +27,7 @@ from millpond.wire.errors import InvalidRequest, MillpondError, OperationTimeout
 from millpond.wire.record import TopicPartition
 from millpond.wire.schedules import partition_of
 
-APPEND_S: Final = 30.0
+APPEND_SECONDS: Final = 30.0
 """For some megabytes on all replicas."""
 
 
@@ -57,7 +57,7 @@ async def _restore(connection: Connection, key: TopicPartition, **fields: Any) -
     topic_id = connection.view.topics[key.topic].topic_id
     request = pb.RestoreRecordsRequest(topic_id=topic_id, partition=key.partition, **fields)
     found: pb.RestoreRecordsResponse = await ask_leader(
-        connection, key, "RestoreRecords", request, seconds=APPEND_S
+        connection, key, "RestoreRecords", request, seconds=APPEND_SECONDS
     )
     return Bounds(found.log_start, found.log_end)
 
@@ -93,7 +93,7 @@ async def set_progress(connection: Connection, stored: QueueProgress) -> None:
         progress=base64.b64decode(stored.progress),
     )
     key = TopicPartition(stored.topic, stored.partition)
-    await ask_leader(connection, key, "RestoreProgress", request, seconds=APPEND_S)
+    await ask_leader(connection, key, "RestoreProgress", request, seconds=APPEND_SECONDS)
 
 
 # --- scheduled messages --------------------------------------------------------------------------------

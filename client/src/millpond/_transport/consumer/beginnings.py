@@ -22,12 +22,12 @@ from millpond._transport.connection import Connection
 from millpond.wire.errors import MillpondError, UnknownTopic
 from millpond.wire.record import TopicPartition
 
-ATTEMPT_S: Final = 5.0
+ATTEMPT_SECONDS: Final = 5.0
 """How long leaders are asked before the trouble is logged."""
-PAUSE_S: Final = 0.5
-BOUNDS_S: Final = 2.0
+PAUSE_SECONDS: Final = 0.5
+BOUNDS_SECONDS: Final = 2.0
 """How long leaders are asked where logs begin. One that is away must not keep other partitions waiting."""
-AGAIN_S: Final = 0.1
+AGAIN_SECONDS: Final = 0.1
 
 _log: Final = logging.getLogger("millpond")
 
@@ -84,7 +84,7 @@ class Beginnings:
                 if now - since >= self._trouble_timeout:
                     since = now
                     self._fail(error)
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(PAUSE_SECONDS)
 
     async def _find(self, committed: Mapping[Partition, Position | None]) -> dict[Partition, Beginning]:
         keys = await self._keys_of(committed)
@@ -115,16 +115,16 @@ class Beginnings:
     ) -> dict[TopicPartition, OffsetAnswer]:
         """Where logs begin and end, as far as their leaders answer soon."""
         connection, found = self._connection, dict[TopicPartition, OffsetAnswer]()
-        deadline = connection.deadline(BOUNDS_S)
+        deadline = connection.deadline(BOUNDS_SECONDS)
         while left := sorted(keys - found.keys()):
             questions = {
                 key: OffsetQuestion(view.topics[key.topic], key.partition, uncommitted=True) for key in left
             }
             answers, error = await ask_leaders(connection, questions, connection.left_s(deadline))
             found |= answers
-            if error is None or not error.retriable or connection.left_s(deadline) <= AGAIN_S:
+            if error is None or not error.retriable or connection.left_s(deadline) <= AGAIN_SECONDS:
                 break
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(AGAIN_SECONDS)
         return found
 
     async def _keys_of(self, partitions: Mapping[Partition, object]) -> dict[Partition, TopicPartition]:
@@ -134,7 +134,7 @@ class Beginnings:
             if all(key[0] in names for key in partitions if self._holds(key)):
                 return {key: TopicPartition(names[key[0]], key[1]) for key in partitions if key[0] in names}
             with suppress(TimeoutError):  # the group may take them back without a change of the view
-                async with asyncio.timeout(PAUSE_S):
+                async with asyncio.timeout(PAUSE_SECONDS):
                     await self._connection.changed()
 
     async def _ask(
@@ -146,7 +146,7 @@ class Beginnings:
         questions = [
             OffsetQuestion(view.topics[key.topic], key.partition, timestamp) for key in partitions.values()
         ]
-        deadline = self._connection.deadline(min(ATTEMPT_S, self._trouble_timeout))
+        deadline = self._connection.deadline(min(ATTEMPT_SECONDS, self._trouble_timeout))
         return await list_offsets(self._connection, questions, deadline)
 
 

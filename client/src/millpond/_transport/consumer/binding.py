@@ -24,11 +24,11 @@ from millpond.wire.errors import CommitFenced, MillpondError, TransactionAborted
 if TYPE_CHECKING:
     from millpond._transport.producer.transactional import Transactional
 
-HOLD_S: Final = 10.0
+HOLD_SECONDS: Final = 10.0
 """How long a partition that the group takes back waits for a transaction to begin. An open one is waited for,
 until the group drops the member after a minute.
 """
-HOLD_CHECK_S: Final = 0.05
+HOLD_CHECK_SECONDS: Final = 0.05
 
 _log: Final = logging.getLogger("millpond")
 
@@ -196,14 +196,14 @@ class Binding:
         )
 
     async def until_free(self, partitions: Sequence[Partition]) -> None:
-        """Wait for that transaction; see HOLD_S."""
+        """Wait for that transaction; see HOLD_SECONDS."""
         loop = asyncio.get_running_loop()
-        until = loop.time() + HOLD_S
+        until = loop.time() + HOLD_SECONDS
         while self.holds(partitions):
             assert self.producer is not None, "it is bound"
             if loop.time() >= until and not self.producer.is_open:
                 return
-            await asyncio.sleep(HOLD_CHECK_S)
+            await asyncio.sleep(HOLD_CHECK_SECONDS)
 
     def revoking(self, partitions: Sequence[Partition], *, is_closing: bool = False) -> None:
         """The caller runs `on_revoke`, beside the reading task. Its transaction has no offsets unless it asks

@@ -18,7 +18,7 @@ from millpond.wire.record import TopicPartition
 
 OnPartitions = Callable[[list[TopicPartition]], Awaitable[None] | None]
 
-REVOKE_S: Final = 50.0
+REVOKE_SECONDS: Final = 50.0
 """What `on_revoke` may take. After a minute the group gives all partitions of this consumer to others."""
 
 _log: Final = logging.getLogger("millpond")
@@ -122,7 +122,7 @@ class Callbacks:
     async def _call_safely(
         self, name: str, function: OnPartitions, keys: list[TopicPartition], timeout: float | None
     ) -> None:
-        seconds = REVOKE_S if timeout is None else min(timeout, REVOKE_S)
+        seconds = REVOKE_SECONDS if timeout is None else min(timeout, REVOKE_SECONDS)
         task = asyncio.current_task()
         assert task is not None, "it runs as one"
         limit, cancelling = asyncio.timeout(seconds), task.cancelling()

@@ -12,13 +12,13 @@ from millpond._core.consumer.reader import RecordReader
 from millpond._core.consumer.share import Share
 from millpond._core.retry import Deadline
 from millpond._transport.admin.ends import find_ends
-from millpond._transport.admin.offsets import ATTEMPT_S, OffsetQuestion, ask_leaders
+from millpond._transport.admin.offsets import ATTEMPT_SECONDS, OffsetQuestion, ask_leaders
 from millpond._transport.connection import Connection
 from millpond.wire.record import TopicPartition
 
-LOOK_S: Final = 0.1
+POLL_SECONDS: Final = 0.1
 """How often it asks whether the other members have reached the end, too."""
-ANSWER_S: Final = 1.0
+ANSWER_SECONDS: Final = 1.0
 """How long it waits for the coordinator, which does not answer if the stream breaks."""
 
 
@@ -81,7 +81,7 @@ class GroupEnd:
                     self.is_reached = True
                     self._changed()
                     return
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_SECONDS)
 
     async def _done(self, partitions: list[Partition]) -> set[Partition]:
         """Those in which the group has no record left. Its offset may lie before markers."""
@@ -101,7 +101,7 @@ class GroupEnd:
             key: self._questions[each]._replace(next_offset=self._empty[each][1])
             for key, each in short.items()
         }
-        answers, _ = await ask_leaders(self._connection, questions, ATTEMPT_S)
+        answers, _ = await ask_leaders(self._connection, questions, ATTEMPT_SECONDS)
         for key, log in answers.items():
             offset, empty_to = self._empty[short[key]]
             if log.waiting_records == 0:  # all that a broker of an earlier version tells
@@ -120,7 +120,7 @@ class GroupEnd:
         self._member.ask(partitions, take)
         self._changed()
         with suppress(TimeoutError):
-            async with asyncio.timeout(ANSWER_S):
+            async with asyncio.timeout(ANSWER_SECONDS):
                 await told.wait()
         committed, self._committed = self._committed, None
         return committed

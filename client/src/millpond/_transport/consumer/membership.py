@@ -45,14 +45,14 @@ GROUPS: Final = groups_pb2.DESCRIPTOR.services_by_name["GroupService"]
 GROUPS_TOPIC: Final = "__groups"
 
 RETRY: Final = Backoff(first_s=0.05, factor=2.0, max_s=1.0)
-HALF_CLOSE_S: Final = 1.0
+HALF_CLOSE_SECONDS: Final = 1.0
 """How long a coordinator may take to end a half-closed stream before it is cancelled."""
 REFUSALS_PER_BROKER: Final = 2
 """The number of consecutive refusals per broker beyond which the cluster counts as one without groups."""
-BLOCKED_S: Final = 2.0
+BLOCKED_SECONDS: Final = 2.0
 """The event loop must be blocked for this long to cause a warning, because no heartbeats are sent meanwhile.
 """
-BLOCKED_AGAIN_S: Final = 60.0
+BLOCKED_AGAIN_SECONDS: Final = 60.0
 """The least time between two such warnings."""
 
 _log: Final = logging.getLogger("millpond")
@@ -86,14 +86,14 @@ class Membership:
         self._member = member
         self._assignor = assignor
         self._session_ms = round(session_s * 1000)
-        self._blocked_s = min(BLOCKED_S, session_s / 2)
+        self._blocked_s = min(BLOCKED_SECONDS, session_s / 2)
         self._progress = progress
         self._tasks = Tasks("consumer")
         self._wake = asyncio.Event()
         self._changed = asyncio.Event()
         """Set after each change of the member, to wake tasks that wait for one."""
         self._loop = asyncio.get_running_loop()
-        self._told_blocked_at = -BLOCKED_AGAIN_S
+        self._told_blocked_at = -BLOCKED_AGAIN_SECONDS
         self.trouble: MillpondError | None = None
         """Why there is no coordinator now."""
 
@@ -215,11 +215,11 @@ class Membership:
                 while not reading.done() and not self._is_over(broker, self._loop.time()):
                     self._wake.clear()
                     for request_id, request in self._member.take(self._loop.time()):
-                        async with asyncio.timeout(core.HEARTBEAT_ANSWER_S):
+                        async with asyncio.timeout(core.HEARTBEAT_ANSWER_SECONDS):
                             await call.write(self._message(request_id, request))
                     await self._until_due()
                 await call.done_writing()
-            await asyncio.wait((reading,), timeout=HALF_CLOSE_S)
+            await asyncio.wait((reading,), timeout=HALF_CLOSE_SECONDS)
             ended = reading.done() and not reading.cancelled() and reading.exception() is None
             return self._member.is_joined, reading.result() if ended else None
         finally:
@@ -234,7 +234,7 @@ class Membership:
             async with asyncio.timeout_at(max(due_at, now + 0.001)):
                 await self._wake.wait()
         late_s = self._loop.time() - max(due_at, now)
-        if late_s >= self._blocked_s and self._loop.time() - self._told_blocked_at >= BLOCKED_AGAIN_S:
+        if late_s >= self._blocked_s and self._loop.time() - self._told_blocked_at >= BLOCKED_AGAIN_SECONDS:
             self._told_blocked_at = self._loop.time()
             _log.warning(
                 "the event loop did not run for %.1f s, and the consumer could not tell group %r that it is "

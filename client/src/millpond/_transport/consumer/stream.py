@@ -28,7 +28,7 @@ from millpond.wire.errors import ClusterUnavailable, InternalError, MillpondErro
 
 FETCH: Final = fetch_pb2.DESCRIPTOR.services_by_name["FetchService"]
 
-HALF_CLOSE_S: Final = 1.0
+HALF_CLOSE_SECONDS: Final = 1.0
 """How long a broker may take to end a half-closed stream before it is cancelled."""
 
 
@@ -82,7 +82,7 @@ class Fetching:
         self.handed_out()
         try:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(2 * HALF_CLOSE_S if timeout is None else timeout):
+                async with asyncio.timeout(2 * HALF_CLOSE_SECONDS if timeout is None else timeout):
                     while self._streams:
                         self._wake.clear()
                         await self._wake.wait()
@@ -159,7 +159,7 @@ class Fetching:
                 timeout = max(0.01, session.wake_at - now)
                 await asyncio.wait((reading, writing), timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
             # After the writer has half-closed the stream, the broker ends it, and so does the reader.
-            await asyncio.wait((reading,), timeout=HALF_CLOSE_S)
+            await asyncio.wait((reading,), timeout=HALF_CLOSE_SECONDS)
             if reading.done() and not reading.cancelled() and reading.exception() is None:
                 error = reading.result()
         finally:

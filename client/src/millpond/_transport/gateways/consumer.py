@@ -44,7 +44,7 @@ from millpond.wire.record import TopicPartition
 
 NO_TOPIC: Final = "(?!)"
 """A pattern that matches nothing: a delegate can be a member before it knows what its clients want."""
-LEAVE_S: Final = 2.0
+LEAVE_SECONDS: Final = 2.0
 """What leaving may take. Otherwise the group waits until the session ends."""
 
 
@@ -115,7 +115,7 @@ class GroupDelegate(Openable):
         """Leave the group."""
         self._connection.release(self)
         try:
-            await self._membership.leave(LEAVE_S if timeout is None else min(timeout, LEAVE_S))
+            await self._membership.leave(LEAVE_SECONDS if timeout is None else min(timeout, LEAVE_SECONDS))
         finally:
             await self._membership.close()
 

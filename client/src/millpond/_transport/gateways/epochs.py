@@ -16,7 +16,7 @@ import grpc.aio
 from millpond._core.cluster_view import TopicView
 from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond._transport.connection import Connection
-from millpond._transport.consumer.stream import FETCH, HALF_CLOSE_S, status_of
+from millpond._transport.consumer.stream import FETCH, HALF_CLOSE_SECONDS, status_of
 from millpond._transport.convert import error_of
 from millpond.v1 import fetch_pb2 as pb
 from millpond.wire.errors import MillpondError, NotLeader, OffsetOutOfRange, OperationTimeout
@@ -123,7 +123,7 @@ async def _close(call: Any) -> None:
     """End the stream by half-close: a cancelled read leaks memory in grpc.aio."""
     try:
         with contextlib.suppress(*WRITE_ERRORS, TimeoutError):
-            async with asyncio.timeout(HALF_CLOSE_S):
+            async with asyncio.timeout(HALF_CLOSE_SECONDS):
                 await call.done_writing()
                 while await call.read() is not grpc.aio.EOF:
                     pass

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from millpond._transport.connection import Connection
 from millpond._transport.producer.ending import TRANSACTIONS
-from millpond._transport.producer.transactional import ATTEMPT_S, coordinator_of
+from millpond._transport.producer.transactional import ATTEMPT_SECONDS, coordinator_of
 from millpond.v1 import transactions_pb2 as pb
 from millpond.wire.errors import (
     ClientClosed,
@@ -138,7 +138,7 @@ class TransactionDelegate:
         while True:
             try:
                 broker = coordinator_of(connection.view, self.id)
-                seconds = min(ATTEMPT_S, connection.left_s(deadline))
+                seconds = min(ATTEMPT_SECONDS, connection.left_s(deadline))
                 return await connection.link(broker).call(TRANSACTIONS, method, request, seconds)
             except (ClientClosed, ProducerFenced):
                 raise

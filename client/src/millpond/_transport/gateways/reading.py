@@ -16,9 +16,9 @@ from millpond.wire.batch import Batch
 from millpond.wire.errors import ClientClosed, MillpondError, UnknownPartition, UnknownTopic
 from millpond.wire.record import TopicPartition
 
-UNWANTED_S: Final = 10.0
+UNWANTED_SECONDS: Final = 10.0
 """A partition that has not been requested for this long is no longer read."""
-BOUNDS_S: Final = 1.0
+BOUNDS_SECONDS: Final = 1.0
 """How long to wait for the ends of a log that are not known yet."""
 
 
@@ -72,7 +72,7 @@ class BatchReader:
                 is_new |= self._fetcher.want(key, self._topic_id(key), offset, now)
             except MillpondError as error:
                 found[key] = Read([], -1, -1, error)
-        self._fetcher.keep(wanted, now - UNWANTED_S)
+        self._fetcher.keep(wanted, now - UNWANTED_SECONDS)
         if self._fetcher.buffer.bytes < buffered:
             self._fetching.handed_out()  # leaders may have waited for that room
         if is_new:
@@ -104,7 +104,7 @@ class BatchReader:
 
     async def _wait(self, keys: Collection[TopicPartition], bytes_min: int, until: float) -> None:
         """Wait until there is enough, or an error. The ends of logs have a moment more to become known."""
-        bounds_until = max(until, self._loop.time() + BOUNDS_S)
+        bounds_until = max(until, self._loop.time() + BOUNDS_SECONDS)
         while not self._is_closed and self._fetcher.buffer.failed is None:
             self._ready.clear()
             sizes = [self._fetcher.ready_bytes(key) for key in keys]

@@ -17,7 +17,7 @@ from millpond._core.cluster_view import TopicView
 from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
-from millpond._transport.producer.stream import ACKS, HALF_CLOSE_S, PRODUCE
+from millpond._transport.producer.stream import ACKS, HALF_CLOSE_SECONDS, PRODUCE
 from millpond._transport.tasks import Tasks, end
 from millpond.v1 import produce_pb2 as pb
 from millpond.wire.batch import MESSAGE_BATCHES_MAX
@@ -119,7 +119,7 @@ class BatchWriter:
         for stream in self._streams.values():
             stream.wake.set()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(HALF_CLOSE_S if timeout is None else timeout):
+            async with asyncio.timeout(HALF_CLOSE_SECONDS if timeout is None else timeout):
                 while self._streams:
                     self._ended.clear()
                     await self._ended.wait()
@@ -144,7 +144,7 @@ class BatchWriter:
         try:
             await asyncio.wait((reading, writing), return_when=asyncio.FIRST_COMPLETED)
             # The writer has half-closed the stream or found it broken. The reader gets the reason.
-            await asyncio.wait((reading,), timeout=HALF_CLOSE_S)
+            await asyncio.wait((reading,), timeout=HALF_CLOSE_SECONDS)
             if reading.done() and not reading.cancelled() and reading.exception() is None:
                 return reading.result()
         finally:

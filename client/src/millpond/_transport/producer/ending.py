@@ -18,7 +18,7 @@ from millpond.wire.errors import MillpondError
 
 TRANSACTIONS: Final = pb.DESCRIPTOR.services_by_name["TransactionService"]
 
-AGAIN_S: Final = 30.0
+AGAIN_SECONDS: Final = 30.0
 """The time after which a broker is tried again that has ended the stream without an answer. It may not know
 the method.
 """
@@ -88,7 +88,7 @@ class EndStream:
 
     def _failed(self) -> None:
         if not self._has_answered:
-            self._not_before = self._connection.loop.time() + AGAIN_S
+            self._not_before = self._connection.loop.time() + AGAIN_SECONDS
         self.close()
 
     def close(self) -> None:

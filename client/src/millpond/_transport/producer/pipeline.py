@@ -30,11 +30,11 @@ from millpond._transport.producer.delivery import resolve
 from millpond._transport.producer.stream import ProduceStreams
 from millpond.wire.errors import ClientClosed, DeliveryFailed, InvalidRequest, OperationTimeout, caused
 
-YIELD_S: Final = 0.003
+YIELD_SECONDS: Final = 0.003
 """How long a task may send without a wait until `enqueue` lets others run. Any sooner, and batches would
 leave before they are full.
 """
-WARN_AFTER_S: Final = 3.0
+WARN_AFTER_SECONDS: Final = 3.0
 """How long `flush` and `close` wait before they log what they wait for."""
 PRODUCER_ID_BITS: Final = 62
 """The header has room for 63."""
@@ -143,7 +143,7 @@ class Pipeline:
 
     def is_yield_due(self) -> bool:
         """Whether other tasks should run now: a send with room never waits, and nothing leaves meanwhile."""
-        return self._loop is not None and self._loop.time() >= self.accumulator.now + YIELD_S
+        return self._loop is not None and self._loop.time() >= self.accumulator.now + YIELD_SECONDS
 
     # --- waiting ----------------------------------------------------------------------------------------
 
@@ -210,7 +210,7 @@ class Pipeline:
             self._flushing[wake] = number
             assert self._producing is not None, "only an open producer has batches"
             self._producing.wake()
-        telling = loop.call_later(WARN_AFTER_S, self._tell)
+        telling = loop.call_later(WARN_AFTER_SECONDS, self._tell)
         try:
             async with asyncio.timeout(timeout):
                 await done

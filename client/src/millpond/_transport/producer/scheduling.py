@@ -34,7 +34,7 @@ from millpond.wire.schedules import PARTITIONS, SCHEDULED_TOPIC, partition_of
 
 SCHEDULES: Final = pb.DESCRIPTOR.services_by_name["ScheduleService"]
 
-ATTEMPT_S: Final = 3.0
+ATTEMPT_SECONDS: Final = 3.0
 """How long a broker may take to answer. By then the view has the new leader if the old one hangs."""
 MESSAGES_MAX: Final = 200
 """In one request."""
@@ -244,7 +244,7 @@ class _Lane:
         for call in calls:
             call.outcome = Outcome.UNKNOWN
         method = "Schedule" if self._transaction is None else "ScheduleInTransaction"
-        return await link.call(SCHEDULES, method, request, ATTEMPT_S)
+        return await link.call(SCHEDULES, method, request, ATTEMPT_SECONDS)
 
     def _may_help(self, refused: _Call) -> bool:
         """Whether to repeat a request in which this message was refused. The broker may not have heard of a
@@ -302,7 +302,7 @@ async def list_scheduled(
 
 async def _ask(connection: Connection, broker: int, method: str, request: Any, deadline: Deadline) -> Any:
     link = connection.link(broker)
-    return await link.call(SCHEDULES, method, request, min(ATTEMPT_S, connection.left_s(deadline)))
+    return await link.call(SCHEDULES, method, request, min(ATTEMPT_SECONDS, connection.left_s(deadline)))
 
 
 async def _pause(connection: Connection, error: MillpondError, failures: int, deadline: Deadline) -> int:

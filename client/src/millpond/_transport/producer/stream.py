@@ -38,13 +38,13 @@ ACKS: Final = {
 
 _log: Final = logging.getLogger("millpond")
 
-HALF_CLOSE_S: Final = 2.0
+HALF_CLOSE_SECONDS: Final = 2.0
 """How long a broker may take to end a half-closed stream before it is cancelled. With acks="none" it may
 still have megabytes to read.
 """
 
 
-REPAIR_S: Final = 1.0
+REPAIR_SECONDS: Final = 1.0
 """The interval of repairs, and so the longest time that an interrupt can hold up a producer."""
 
 
@@ -108,7 +108,7 @@ class ProduceStreams:
         """End every stream, then every task, within `seconds` if given. Unsettled batches are left as they
         are.
         """
-        patience = HALF_CLOSE_S + 1.0
+        patience = HALF_CLOSE_SECONDS + 1.0
         self._closing = True
         self._wake.set()
         for stream in self._streams.values():
@@ -152,7 +152,7 @@ class ProduceStreams:
                     seen = view
                 if now >= repair_at:
                     self._sender.repair(self._streams, now)
-                    repair_at = now + REPAIR_S
+                    repair_at = now + REPAIR_SECONDS
                 self._sender.tick(now)
                 self._sender.place_new(view)
                 sessions = self._sender.plan(view, now)
@@ -202,7 +202,7 @@ class ProduceStreams:
             if not stream.stalled.done():
                 # The writer has half-closed the stream or found it broken. The reader gets the reason.
                 await asyncio.wait(
-                    (reading, stream.stalled), timeout=HALF_CLOSE_S, return_when=asyncio.FIRST_COMPLETED
+                    (reading, stream.stalled), timeout=HALF_CLOSE_SECONDS, return_when=asyncio.FIRST_COMPLETED
                 )
             if reading.done() and not reading.cancelled() and reading.exception() is None:
                 error = reading.result()

@@ -50,11 +50,11 @@ from millpond.wire.record import TopicPartition
 
 TRANSACTIONS_TOPIC: Final = "__transactions"
 
-ATTEMPT_S: Final = 6.0
+ATTEMPT_SECONDS: Final = 6.0
 """How long a coordinator may take to answer. It waits for up to three seconds until all partitions know."""
-ABORT_S: Final = 5.0
+ABORT_SECONDS: Final = 5.0
 """For telling that a transaction is aborted. If nobody hears it, it is aborted after its time-out."""
-IDLE_S: Final = 3600.0
+IDLE_SECONDS: Final = 3600.0
 """A producer without a transaction for this long takes its id again, which the cluster may have forgotten."""
 
 _log: Final = logging.getLogger("millpond")
@@ -156,7 +156,7 @@ class Transactional:
             self._pipeline.check()
             if self._fenced is not None:
                 raise self._fenced
-            if self._next is None or self._connection.loop.time() - self._named_at >= IDLE_S:
+            if self._next is None or self._connection.loop.time() - self._named_at >= IDLE_SECONDS:
                 self._next = None  # void even if the answer is lost
                 await self.take(self.deadline(None) if timeout is None else deadline)
                 self._pipeline.check()
@@ -330,7 +330,9 @@ class Transactional:
                 return
             if writes.is_in_doubt:
                 self._ends.close()  # it may wait for what never comes
-            await self._end(self._request(identity, writes, commit=False), self._connection.deadline(ABORT_S))
+            await self._end(
+                self._request(identity, writes, commit=False), self._connection.deadline(ABORT_SECONDS)
+            )
             writes.is_in_doubt = False
         except TransactionAborted as before:
             writes.reason, writes.is_in_doubt = before.reason, False
@@ -401,7 +403,7 @@ class Transactional:
         )
 
     def _attempt_s(self, deadline: Deadline) -> float:
-        return min(ATTEMPT_S, self._connection.left_s(deadline))
+        return min(ATTEMPT_SECONDS, self._connection.left_s(deadline))
 
     def _follow(self, answer: Any) -> None:
         if answer.HasField("next"):

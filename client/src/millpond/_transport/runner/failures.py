@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 
 from millpond._core.worker.messages import Message, safe_text
 
-AGAIN_S: Final = 10.0
+AGAIN_SECONDS: Final = 10.0
 """The time after which a failure at the same place is logged again."""
 PLACES_MAX: Final = 100
 
@@ -54,8 +54,8 @@ class Failures:
         self, message_id: str, attempt: int, place: Place, error: BaseException | None, text: str
     ) -> None:
         now = time.monotonic()
-        told_at, more = self._told.get(place, (now - AGAIN_S, 0))
-        if now - told_at < AGAIN_S:
+        told_at, more = self._told.get(place, (now - AGAIN_SECONDS, 0))
+        if now - told_at < AGAIN_SECONDS:
             self._told[place] = told_at, more + 1
             return
         if len(self._told) >= PLACES_MAX:

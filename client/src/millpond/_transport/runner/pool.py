@@ -23,13 +23,13 @@ from millpond._transport.runner.job import log_job
 from millpond._transport.runner.spawning import Process, setup_of
 from millpond.wire.errors import InvalidConfig, InvalidRequest, LeaseLost, MillpondError
 
-CANCEL_S: Final = 1.0
+CANCEL_SECONDS: Final = 1.0
 """For an asynchronous handler to end once it is cancelled at its time limit. Then its process is killed."""
-PONG_S: Final = 2.0
+PONG_SECONDS: Final = 2.0
 """A process that does not answer for this long is held up as a whole, by any of its jobs."""
-START_S: Final = 300.0
+START_SECONDS: Final = 300.0
 """For a process to import the program, and for `on_start`."""
-RESTART_S: Final = (0.0, 1.0, 2.0, 5.0, 10.0, 30.0)
+RESTART_SECONDS: Final = (0.0, 1.0, 2.0, 5.0, 10.0, 30.0)
 """Before a process is started, after so many in a row could not start."""
 SETTLED_MAX: Final = 1000
 """Messages of ended jobs that a process can still ask about."""
@@ -110,10 +110,10 @@ class ProcessHandlers(Handlers):
     async def _live(self, child: _Child) -> None:
         how = ""
         try:
-            await asyncio.sleep(RESTART_S[min(self._failed_starts, len(RESTART_S) - 1)])
+            await asyncio.sleep(RESTART_SECONDS[min(self._failed_starts, len(RESTART_SECONDS) - 1)])
             async with Process.started(self._setup) as child.process:
                 patience = self._loop.call_later(
-                    START_S, lambda: None if child.is_ready else self._kill(child)
+                    START_SECONDS, lambda: None if child.is_ready else self._kill(child)
                 )
                 try:
                     how = await child.process.listen(lambda items: self._hear(child, *items))
@@ -279,13 +279,13 @@ class ProcessHandlers(Handlers):
 
     async def _stop_job(self, child: _Child, job: _Job, message: Message[Any, Any]) -> None:
         """Other jobs of its process may end first, unless that is held up as a whole."""
-        await asyncio.sleep(CANCEL_S if child.cancels else 0.0)
+        await asyncio.sleep(CANCEL_SECONDS if child.cancels else 0.0)
         pong = asyncio.Event()
         if job in self.slots and len(child.jobs) > 1:
             child.pongs[job.number] = pong
             child.send("ping", job.number)
             with suppress(TimeoutError):
-                async with asyncio.timeout(PONG_S):
+                async with asyncio.timeout(PONG_SECONDS):
                     await pong.wait()
         if job not in self.slots:
             return

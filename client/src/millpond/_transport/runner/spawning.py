@@ -23,11 +23,11 @@ from millpond._transport.runner import forks
 from millpond._transport.runner.frames import READ_BYTES, Frames, Setup, frame
 from millpond._transport.runner.handlers import Work
 
-END_S: Final = 5.0
+END_SECONDS: Final = 5.0
 """For a process without jobs to end by itself, with its exit handlers. Then it is killed."""
-LOOK_S: Final = 0.5
+POLL_SECONDS: Final = 0.5
 """Between two looks whether a process lives. One that it has started may hold its socket open."""
-REAP_S: Final = 0.005
+REAP_SECONDS: Final = 0.005
 
 _PROGRAM: Final = (
     "import json, sys; sys.path[:] = json.loads(sys.argv[2]);"
@@ -98,7 +98,7 @@ class Process:
                 if process.poll() is None:
                     _kill(process)
                     with suppress(subprocess.TimeoutExpired):
-                        process.wait(END_S)
+                        process.wait(END_SECONDS)
 
     def send(self, *items: object) -> None:
         """Tell it something, unless it is ending."""
@@ -108,7 +108,7 @@ class Process:
     def end(self) -> None:
         """Let it end by itself."""
         if self._kill_at is None:
-            self._kill_at = self._loop.time() + END_S
+            self._kill_at = self._loop.time() + END_SECONDS
             with suppress(OSError):
                 self._writer.write_eof()
 
@@ -119,7 +119,7 @@ class Process:
 
     async def listen(self, hear: Callable[[tuple[Any, ...]], None]) -> str:
         """Pass on what it says until it has ended. Return how, as in "was killed by SIGSEGV"."""
-        frames, looking = Frames(), self._loop.call_later(LOOK_S, lambda: None)
+        frames, looking = Frames(), self._loop.call_later(POLL_SECONDS, lambda: None)
 
         def look() -> None:
             nonlocal looking
@@ -128,7 +128,7 @@ class Process:
                     self._writer.get_extra_info("socket").shutdown(socket.SHUT_RD)
             elif self._kill_at is not None and self._loop.time() >= self._kill_at:
                 self.kill()
-            looking = self._loop.call_later(LOOK_S, look)
+            looking = self._loop.call_later(POLL_SECONDS, look)
 
         look()
         try:
@@ -139,7 +139,7 @@ class Process:
             was_told_to_end = self._kill_at is not None
             self.end()
             while (status := self._process.poll()) is None:  # noqa: ASYNC110 - it is ending, or is killed
-                await asyncio.sleep(REAP_S)
+                await asyncio.sleep(REAP_SECONDS)
         finally:
             looking.cancel()
         if not was_told_to_end:  # what its jobs have started would go on beside their next attempts

@@ -18,9 +18,9 @@ from millpond._transport.runner.job import end_forked_child, finished, is_from_s
 from millpond._transport.tasks import Tasks
 from millpond.wire.record import NO_HEADERS
 
-STUBBORN_S: Final = 5.0
+STUBBORN_SECONDS: Final = 5.0
 """For a handler to end once it is cancelled. After that its message is given up."""
-YIELD_S: Final = 0.01
+YIELD_SECONDS: Final = 0.01
 """The time after which handlers that never wait let the event loop do something else."""
 
 
@@ -67,7 +67,7 @@ class TaskHandlers(Handlers):
             while not (self._is_finishing or source.is_over):
                 now = loop.time()
                 if now >= self._yield_at:
-                    self._yield_at = now + YIELD_S
+                    self._yield_at = now + YIELD_SECONDS
                     await asyncio.sleep(0)
                 message = source.take()
                 if message is None:
@@ -126,7 +126,7 @@ class TaskHandlers(Handlers):
 
     async def _replace_if_stubborn(self, slot: Slot, message: Message[Any, Any]) -> None:
         assert slot.task is not None, "handlers are tasks"
-        await asyncio.wait([slot.task], timeout=STUBBORN_S)
+        await asyncio.wait([slot.task], timeout=STUBBORN_SECONDS)
         if slot.message is message and not self._is_finishing:
             self._abandon(slot, message)
             self._start_slot(slot.name)
@@ -141,7 +141,7 @@ class TaskHandlers(Handlers):
                 if slot.task is not None:
                     slot.task.cancel()
             self._deadline = math.inf
-            await self._until_left(STUBBORN_S)
+            await self._until_left(STUBBORN_SECONDS)
             self._give_up()
             await self._tasks.stop()
 

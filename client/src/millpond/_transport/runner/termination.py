@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
-END_S: Final = 10.0
+END_SECONDS: Final = 10.0
 """For a program to end by itself after its workers."""
 
 _ends: Final[dict[object, Callable[[], None]]] = {}
@@ -57,7 +57,7 @@ def on_sigterm(end: Callable[[], None], loop: asyncio.AbstractEventLoop | None =
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             if _has_come.is_set():
                 _has_come.clear()
-                ending = threading.Timer(END_S, _end_program)
+                ending = threading.Timer(END_SECONDS, _end_program)
                 ending.daemon = True
                 ending.start()
 

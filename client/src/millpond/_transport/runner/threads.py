@@ -15,15 +15,15 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, Final
 
-from millpond._core.worker.desk import AHEAD_S as GIVE_BACK_S
-from millpond._core.worker.desk import SOON_S
+from millpond._core.worker.desk import AHEAD_SECONDS as GIVE_BACK_SECONDS
+from millpond._core.worker.desk import SOON_SECONDS
 from millpond._core.worker.messages import Message, Settlement
 from millpond._transport import process
 from millpond._transport.runner.handlers import Handlers, Slot, Source, Work
 from millpond._transport.runner.job import call_surrounded, end_forked_child, finished, is_unfinished
 from millpond.wire.record import NO_HEADERS
 
-AHEAD_S: Final = 0.05
+AHEAD_SECONDS: Final = 0.05
 """Messages that threads begin within this time are at hand. The event loop gets its turn only now and then
 while threads are busy.
 """
@@ -63,8 +63,8 @@ class ThreadHandlers(Handlers):
         if self._is_finishing:
             return
         now, done, concurrency = self._loop.time(), self._count_done(), self._work.concurrency
-        if now - self._counted_at >= AHEAD_S:
-            self._ahead = int((done - self._counted) * AHEAD_S / (now - self._counted_at))
+        if now - self._counted_at >= AHEAD_SECONDS:
+            self._ahead = int((done - self._counted) * AHEAD_SECONDS / (now - self._counted_at))
             self._counted, self._counted_at = done, now
         room = concurrency + self._ahead - (self._given - done)
         while room > 0 and (message := self._source.take()) is not None:
@@ -74,13 +74,13 @@ class ThreadHandlers(Handlers):
         while len(self.slots) < min(concurrency, self._given - done) and self._start_thread():
             pass
         if self._given - done > len(self.slots) and self._looking is None:
-            self._looking = self._loop.call_later(GIVE_BACK_S, self._look, done)
+            self._looking = self._loop.call_later(GIVE_BACK_SECONDS, self._look, done)
 
     def _look(self, done_before: int) -> None:
         """Give back what is at hand, if the threads have become too slow to begin it soon."""
         self._looking = None
         done = self._count_done()
-        soon = (done - done_before) * SOON_S / GIVE_BACK_S
+        soon = (done - done_before) * SOON_SECONDS / GIVE_BACK_SECONDS
         spare = self._given - done - self._work.concurrency - soon
         with suppress(Empty):
             while spare > 0 and self._source.is_shared and (message := self._inbox.get_nowait()) is not None:

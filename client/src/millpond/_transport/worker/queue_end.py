@@ -19,12 +19,12 @@ from millpond._transport.worker.streams import QUEUES
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.errors import Forbidden, MillpondError
 
-LOOK_S: Final = 0.05
+POLL_SECONDS: Final = 0.05
 """Between two questions to a leader, at first."""
-LOOK_S_MAX: Final = 1.0
-ASK_S: Final = 5.0
+POLL_SECONDS_MAX: Final = 1.0
+ASK_SECONDS: Final = 5.0
 """For a leader to answer."""
-REDRIVEN_S: Final = 10.0
+REDRIVEN_SECONDS: Final = 10.0
 """For dead letters that are ready to be leased. They never are if the group has workers that name
 the topic of the dead letters (rule Q10).
 """
@@ -58,13 +58,13 @@ class QueueEnd:
     async def reached(self) -> None:
         """Until all messages before the end, and redriven ones, are settled or wait for a retry."""
         left = {partition: end for partition, end in self.offsets.items() if end}
-        pause = LOOK_S
+        pause = POLL_SECONDS
         while left:
             count = len(left)
             for partition, end in list(left.items()):
                 if await self._count_open(*partition, end) == _NOTHING:
                     del left[partition]
-            pause = LOOK_S if len(left) < count else min(LOOK_S_MAX, 1.5 * pause)
+            pause = POLL_SECONDS if len(left) < count else min(POLL_SECONDS_MAX, 1.5 * pause)
             if left:
                 await asyncio.sleep(pause)
         with suppress(Forbidden):  # dead letters with rights of their own, from which it gets nothing
@@ -73,14 +73,14 @@ class QueueEnd:
     async def _redriven_are_done(self) -> None:
         clock = self._connection.loop.time
         left: dict[tuple[bytes, int], _Open | None] = dict.fromkeys(self._letters)
-        pause, moved_at = LOOK_S, clock()
-        while left and clock() < moved_at + REDRIVEN_S:
+        pause, moved_at = POLL_SECONDS, clock()
+        while left and clock() < moved_at + REDRIVEN_SECONDS:
             counts = {partition: await self._count_open(*partition, None) for partition in left}
             if counts != left or any(count is None or count.leased for count in counts.values()):
                 moved_at = clock()
             if left := {partition: count for partition, count in counts.items() if count != _NOTHING}:
                 await asyncio.sleep(pause)
-                pause = min(LOOK_S_MAX, 1.5 * pause)
+                pause = min(POLL_SECONDS_MAX, 1.5 * pause)
 
     async def _count_open(self, topic_id: bytes, partition: int, end: int | None) -> _Open | None:
         """None: no leader answers."""
@@ -93,7 +93,7 @@ class QueueEnd:
             return None
         request = pb.DescribeWorkRequest(group=self._group, topic_id=topic_id, partition=partition, end=end)
         try:
-            answer = await connection.link(leader.id).call(QUEUES, "Describe", request, ASK_S)
+            answer = await connection.link(leader.id).call(QUEUES, "Describe", request, ASK_SECONDS)
         except MillpondError as error:
             if error.retriable or error.refresh_metadata:
                 return None

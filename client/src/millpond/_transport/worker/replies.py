@@ -12,9 +12,9 @@ from millpond._core.worker.messages import Message, Verdict, reply_of
 from millpond.wire.companions import REPLIES, REPLY_TO, REQUEST_ERROR, REQUEST_ID
 from millpond.wire.errors import DeliveryFailed, MillpondError, RecordTooLarge
 
-REPLY_S: Final = 30.0
+REPLY_SECONDS: Final = 30.0
 """The time allowed for a reply to be acknowledged, if the request does not say how long its sender waits."""
-CLOSE_S: Final = 1.0
+CLOSE_SECONDS: Final = 1.0
 """For the producer to close. Handlers have ended by then: what is left is a reply that came too late."""
 
 _log: Final = logging.getLogger("millpond")
@@ -50,9 +50,9 @@ class Replies:
         """Send what a handler returned or raised, if the requester is still waiting. A reply that cannot be
         sent is logged, and the requester gets a time-out.
         """
-        left_s = REPLY_S
+        left_s = REPLY_SECONDS
         if message.expires_at is not None:
-            left_s = min(REPLY_S, message.expires_at - asyncio.get_running_loop().time())
+            left_s = min(REPLY_SECONDS, message.expires_at - asyncio.get_running_loop().time())
         if left_s <= 0:
             _log.info("nobody is waiting for the reply to request %s any more", message.id)
             return
@@ -94,4 +94,4 @@ class Replies:
         """Close the producer, if there is one."""
         if self._sender is not None:
             with suppress(DeliveryFailed):  # it was logged, or nobody waits for it
-                await self._sender.close(CLOSE_S)
+                await self._sender.close(CLOSE_SECONDS)

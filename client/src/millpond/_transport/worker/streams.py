@@ -15,8 +15,8 @@ from typing import Any, Final, NamedTuple
 import grpc.aio
 
 from millpond._core.queue_lanes import dead_letters_of, topics_of
-from millpond._core.worker.desk import AHEAD_S, Desk
-from millpond._core.worker.lane import HUNGRY_S, Lane, Leased, Partition, Request, Settled, Stream
+from millpond._core.worker.desk import AHEAD_SECONDS, Desk
+from millpond._core.worker.lane import HUNGRY_SECONDS, Lane, Leased, Partition, Request, Settled, Stream
 from millpond._core.worker.messages import Verdict
 from millpond._core.worker.ready import Now
 from millpond._transport.channel import WRITE_ERRORS, Link
@@ -29,22 +29,22 @@ from millpond.wire.errors import Forbidden, InternalError, InvalidRequest, Millp
 
 QUEUES: Final = pb.DESCRIPTOR.services_by_name["QueueService"]
 
-HALF_CLOSE_S: Final = 1.0
+HALF_CLOSE_SECONDS: Final = 1.0
 """For a broker to end a stream that was half-closed, before it is cancelled."""
-LOOK_S: Final = 0.1
+POLL_SECONDS: Final = 0.1
 """Between two looks for messages that wait for too long, while there are some."""
-LATE_S: Final = 0.05
+LATE_SECONDS: Final = 0.05
 """A look that comes later shows that the process is short of time. Giving back would cost it more."""
-IDLE_LOOK_S: Final = 1.0
+IDLE_POLL_SECONDS: Final = 1.0
 """Between two looks for new partitions."""
-GATHER_S: Final = ((10_000, 0.03), (200, 0.02), (100, 0.01), (0, 0.003))
+GATHER_SECONDS: Final = ((10_000, 0.03), (200, 0.02), (100, 0.01), (0, 0.003))
 """Between two requests on a stream, for a worker that handles at least this many messages a second. Each one
 costs both ends processor time, and brokers gather outcomes anyway before they store them.
 """
 
-TELL_AFTER_S: Final = 5.0
+TELL_AFTER_SECONDS: Final = 5.0
 """Without a stream to every leader."""
-TELL_AGAIN_S: Final = 60.0
+TELL_AGAIN_SECONDS: Final = 60.0
 
 _log: Final = logging.getLogger("millpond")
 
@@ -125,7 +125,7 @@ class Working:
         """When an outcome last became durable, or none was waiting for that."""
         self.missing: list[str] = []
         """Its topics that do not exist any more."""
-        self._told_at = -TELL_AGAIN_S
+        self._told_at = -TELL_AGAIN_SECONDS
         self._looking: asyncio.TimerHandle | None = None
         self.pulse: Pulse | None = None
 
@@ -146,7 +146,7 @@ class Working:
         if self._looking is not None:
             self._looking.cancel()
         with suppress(TimeoutError):
-            async with asyncio.timeout(2 * HALF_CLOSE_S):
+            async with asyncio.timeout(2 * HALF_CLOSE_SECONDS):
                 while self._wakes:
                     self._wake.clear()
                     await self._wake.wait()
@@ -181,7 +181,7 @@ class Working:
             now = self._loop.time()
             if desk.has_suspects:
                 self._progress()  # its time may have come
-            if now < look_at + LATE_S:
+            if now < look_at + LATE_SECONDS:
                 desk.give_back(now)
             if desk.is_ordered:
                 desk.begin(now)
@@ -191,9 +191,9 @@ class Working:
 
     def _until_look(self, now: float) -> float:
         if self._desk.ready or not self._desk.is_connected:
-            return LOOK_S
+            return POLL_SECONDS
         begins_at = self._desk.begins_at()
-        return IDLE_LOOK_S if begins_at is None else max(0.001, min(IDLE_LOOK_S, begins_at - now))
+        return IDLE_POLL_SECONDS if begins_at is None else max(0.001, min(IDLE_POLL_SECONDS, begins_at - now))
 
     def _names(self, lane: Lane) -> dict[str, bool]:
         """The topics of a priority. Those with dead letters that are to be tried again have a mark."""
@@ -214,7 +214,7 @@ class Working:
             self.settled_at = now
         if self._desk.is_connected:
             self.heard_at = now
-        elif now - self.heard_at >= TELL_AFTER_S and now - self._told_at >= TELL_AGAIN_S:
+        elif now - self.heard_at >= TELL_AFTER_SECONDS and now - self._told_at >= TELL_AGAIN_SECONDS:
             self._told_at = now
             reason = self.trouble or "some of its partitions have no leader"
             _log.warning("a worker of group %r gets no messages: %s; trying again", self._group, reason)
@@ -250,7 +250,7 @@ class Working:
                 # Nothing could be heard while the program blocked the event loop.
                 stream.heard_at += max(0.0, self._loop.time() - due)
                 self._wakes[stream].set()  # a ping may be due
-            await asyncio.wait((reading,), timeout=HALF_CLOSE_S)
+            await asyncio.wait((reading,), timeout=HALF_CLOSE_SECONDS)
             ended = reading.done() and not reading.cancelled() and reading.exception() is None
             return reading.result() if ended else None
         finally:
@@ -270,10 +270,12 @@ class Working:
                     self._progress()
                 if request:
                     await call.write(_message(request))
-                    await asyncio.sleep(next(gather_s for pace, gather_s in GATHER_S if desk.pace >= pace))
+                    await asyncio.sleep(
+                        next(gather_s for pace, gather_s in GATHER_SECONDS if desk.pace >= pace)
+                    )
                     continue
                 try:
-                    async with asyncio.timeout(HUNGRY_S if desk.is_hungry else None):
+                    async with asyncio.timeout(HUNGRY_SECONDS if desk.is_hungry else None):
                         await wake.wait()
                 except TimeoutError:
                     self.wake()  # the others may be asked, too
@@ -349,7 +351,7 @@ class Working:
         if response.leased or response.settled:
             self._progress()
             if self._looking is None:
-                self._looking = self._loop.call_later(AHEAD_S, self._look)
+                self._looking = self._loop.call_later(AHEAD_SECONDS, self._look)
 
     def _look(self) -> None:
         """Messages may have waited for too long."""

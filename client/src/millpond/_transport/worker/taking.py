@@ -21,11 +21,11 @@ from millpond._transport.worker.queue_end import queue_end
 from millpond._transport.worker.streams import Options, Working
 from millpond._transport.worker.watchdog import Pulse, unwatch, watch
 
-DURABLE_S: Final = 10.0
+DURABLE_SECONDS: Final = 10.0
 """For outcomes to become durable when a worker is closed."""
-APART_S: Final = 10.0
+APART_SECONDS: Final = 10.0
 """Without a connection to every leader, after which a worker is not well."""
-STUCK_S: Final = 30.0
+STUCK_SECONDS: Final = 30.0
 """Likewise, with outcomes of which none becomes durable."""
 
 
@@ -244,7 +244,7 @@ class Taking:
             while self._running:
                 self._changed.clear()
                 await self._changed.wait()
-            left = DURABLE_S if deadline is None else max(0.0, deadline - self._loop.time())
+            left = DURABLE_SECONDS if deadline is None else max(0.0, deadline - self._loop.time())
             self._desk.hurry()
             async with asyncio.timeout(left):
                 while not self._desk.is_settled:
@@ -266,9 +266,9 @@ class Taking:
         found += [f"topic {name!r} was deleted" for name in self._working.missing]
         if self._pulse is not None and (blocked_s := self._pulse.blocked_s):
             found.append(f"the event loop has been blocked for {blocked_s:.0f} s")
-        elif (apart_s := self._loop.time() - self._working.heard_at) >= APART_S:
+        elif (apart_s := self._loop.time() - self._working.heard_at) >= APART_SECONDS:
             reason = self._working.trouble or "some partitions have no leader"
             found.append(f"no messages for {apart_s:.0f} s: {reason}")
-        elif (stuck_s := self._loop.time() - self._working.settled_at) >= STUCK_S:
+        elif (stuck_s := self._loop.time() - self._working.settled_at) >= STUCK_SECONDS:
             found.append(f"no outcome has become durable for {stuck_s:.0f} s")
         return found

@@ -19,11 +19,11 @@ from pathlib import Path
 from types import FrameType
 from typing import Final
 
-BLOCKED_S: Final = 2.0
+BLOCKED_SECONDS: Final = 2.0
 """The time for which a loop must not have run to be named."""
-LOOK_S: Final = 0.5
+POLL_SECONDS: Final = 0.5
 """Between two looks of the thread."""
-BEAT_S: Final = 1.0
+BEAT_SECONDS: Final = 1.0
 """Between two signs of life of a loop, at most."""
 
 _log: Final = logging.getLogger("millpond")
@@ -50,8 +50,8 @@ class Pulse:
     @property
     def blocked_s(self) -> float:
         """For how long the loop has not run; 0: it does."""
-        late_s = time.monotonic() - self.at - BEAT_S
-        return late_s if late_s >= BLOCKED_S else 0.0
+        late_s = time.monotonic() - self.at - BEAT_SECONDS
+        return late_s if late_s >= BLOCKED_SECONDS else 0.0
 
 
 class _Watchdog:
@@ -84,9 +84,9 @@ class _Watchdog:
 
     def _run(self, end: threading.Event) -> None:
         looked_at = time.monotonic()
-        while not end.wait(LOOK_S):
+        while not end.wait(POLL_SECONDS):
             now = time.monotonic()
-            if now - looked_at > 2 * LOOK_S:  # the process or the machine stood still
+            if now - looked_at > 2 * POLL_SECONDS:  # the process or the machine stood still
                 for pulse in list(self.pulses):
                     pulse.at = max(pulse.at, now)
             looked_at = now

@@ -16,7 +16,7 @@ from millpond.cli.output import object_text
 from millpond.cli.session import CommonOptions, common_with, warn_on_stderr
 
 HTTP: Final = "127.0.0.1:7075"
-DELIVERY_S: Final = 5.0
+DELIVERY_SECONDS: Final = 5.0
 """Longer than a fail-over takes, and shorter than callers wait."""
 
 
@@ -167,7 +167,7 @@ def command(
         _show(addresses, "https" if http_certificate else "http", common.output)
 
     bootstrap = None if is_default_cluster() else common.bootstrap
-    delivery_s = common.timeout or DELIVERY_S
+    delivery_s = common.timeout or DELIVERY_SECONDS
     asyncio.run(
         run(
             bootstrap,

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 STATES: Final = ("ready", "leased", "waiting", "dead")
 LOOKED_INTO_MAX: Final = 50
 """Queues of a list whose workers are asked for what they brought."""
-LOOK_SECONDS: Final = 3.0
+POLL_SECONDS: Final = 3.0
 VALUE_CHARACTERS: Final = 60
 """Of a value in a table."""
 
@@ -127,7 +127,7 @@ def list_queues(common: CommonOptions, topic: str | None) -> None:
     async def work(client: Client) -> tuple[list[QueueListing], list[Any]]:
         found = await client.admin.list_queues(topic)
         looks = [] if common.as_objects else found[:LOOKED_INTO_MAX]
-        asked = (client.admin.describe_queue(each.topic, each.group, timeout=LOOK_SECONDS) for each in looks)
+        asked = (client.admin.describe_queue(each.topic, each.group, timeout=POLL_SECONDS) for each in looks)
         return found, await asyncio.gather(*asked, return_exceptions=True)
 
     found, described = with_client(common, work)

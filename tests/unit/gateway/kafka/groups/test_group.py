@@ -128,8 +128,8 @@ class Setting:
 
 @pytest.fixture
 async def setting(monkeypatch):
-    monkeypatch.setattr(machine, "GATHER_S", 0.0)
-    monkeypatch.setattr(g, "HOLD_S", 0.05)
+    monkeypatch.setattr(machine, "GATHER_SECONDS", 0.0)
+    monkeypatch.setattr(g, "HOLD_SECONDS", 0.05)
     made = Setting()
     yield made
     await made.group.close()
@@ -161,7 +161,7 @@ async def test_members_get_nothing_that_the_delegate_does_not_hold(setting):
 
 
 async def test_who_wants_another_topic_is_answered_when_its_partitions_are_there(setting, monkeypatch):
-    monkeypatch.setattr(g, "HOLD_S", 30.0)
+    monkeypatch.setattr(g, "HOLD_SECONDS", 30.0)
     member = Member(setting.group, "a")
     await member.join()
     setting.delegate.held = frozenset((ONE,))  # as if `orders` were new
@@ -228,7 +228,7 @@ async def test_who_cannot_join_learns_why(setting, error, code):
 
 
 async def test_an_id_is_kept_for_who_comes_with_it_while_the_group_cannot_be_joined_yet(setting, monkeypatch):
-    monkeypatch.setattr(machine, "SESSION_S_MIN", 0.0)
+    monkeypatch.setattr(machine, "SESSION_SECONDS_MIN", 0.0)
     opened = asyncio.Event()
 
     async def waiting(on_change):

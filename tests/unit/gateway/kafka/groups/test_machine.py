@@ -79,7 +79,7 @@ class Group:
         """These members are a stable group, each with an assignment that has its name."""
         for name in names:
             assert self.join(name) is None
-        self.wait(m.GATHER_S)
+        self.wait(m.GATHER_SECONDS)
         joined = {name: self.answer(f"{name} joins") for name in names}
         assert all(reply.code is Code.NONE for reply in joined.values())
         leader = next(name for name in names if joined[name].members)
@@ -108,7 +108,7 @@ def test_members_that_start_together_are_assigned_together(group):
 def test_only_the_leader_learns_of_the_others(group):
     group.join("a")
     group.join("b")
-    group.wait(m.GATHER_S)
+    group.wait(m.GATHER_SECONDS)
     first, second = group.answer("a joins"), group.answer("b joins")
     assert [row.member_id for row in first.members] == [first.member_id, second.member_id]
     assert second.members == ()
@@ -120,7 +120,7 @@ def test_a_member_without_an_id_is_given_one_and_comes_again_with_it(group):
     assert told.code is Code.MEMBER_ID_REQUIRED
     assert told.member_id.startswith("client-a-")
     assert group.join("a", knows_ids=True) is None
-    group.wait(m.GATHER_S)
+    group.wait(m.GATHER_SECONDS)
     assert group.answer("a joins").member_id == told.member_id
 
 
@@ -128,7 +128,7 @@ def test_nobody_waits_for_long_for_a_member_that_does_not_come_again(group):
     group.join("ghost", knows_ids=True, session=60.0)
     assert group.commit("ghost") is Code.UNKNOWN_MEMBER_ID
     group.join("a")
-    group.wait(m.SESSION_S_MIN - 0.1)
+    group.wait(m.SESSION_SECONDS_MIN - 0.1)
     assert group.answer("a joins") is None
     group.wait(0.2)
     assert group.answer("a joins").code is Code.NONE
@@ -179,7 +179,7 @@ def test_a_member_that_dies_during_a_rebalance_does_not_hold_it_up(group):
 def test_a_leader_that_dies_before_it_assigns_is_replaced(group):
     group.join("a")
     group.join("b")
-    group.wait(m.GATHER_S)
+    group.wait(m.GATHER_SECONDS)
     group.answer("b joins")
     assert group.sync("b") is None
     group.wait(10)
@@ -192,7 +192,7 @@ def test_a_leader_that_dies_before_it_assigns_is_replaced(group):
 def test_members_that_live_but_never_ask_for_their_assignment_are_dropped(group):
     group.join("a", rebalance=20.0)
     group.join("b", rebalance=20.0)
-    group.wait(m.GATHER_S)
+    group.wait(m.GATHER_SECONDS)
     assert group.sync("b") is None
     for _ in range(5):
         group.wait(4)
@@ -244,7 +244,7 @@ def test_members_agree_on_the_protocol_that_most_like_best(group):
     group.join("a", protocols=(one, two))
     group.join("b", protocols=(two, one))
     group.join("c", protocols=(two, one, Protocol("own", b"")))
-    group.wait(m.GATHER_S)
+    group.wait(m.GATHER_SECONDS)
     assert group.answer("a joins").protocol == "sticky"
     assert group.join("d", protocols=(Protocol("own", b""),)).code is Code.INCONSISTENT_GROUP_PROTOCOL
     assert group.join("d", protocol_type="connect").code is Code.INCONSISTENT_GROUP_PROTOCOL
@@ -253,11 +253,11 @@ def test_members_agree_on_the_protocol_that_most_like_best(group):
 def test_nobody_can_demand_that_others_do_not_wait(group):
     """Nor let the gateway look again and again whether it has waited for long enough."""
     static(group, "a", "one", rebalance=0.0)
-    group.wait(m.GATHER_S)
+    group.wait(m.GATHER_SECONDS)
     group.join("b", rebalance=-1.0)
-    group.wait(m.HURRY_S - 0.1)
+    group.wait(m.HURRY_SECONDS - 0.1)
     assert group.answer("b joins") is None
-    group.wait(m.HURRY_S)
+    group.wait(m.HURRY_SECONDS)
     assert group.answer("b joins").code is Code.NONE
 
 
@@ -271,7 +271,7 @@ def test_members_of_another_gateway_come_back_together(group):
         assert group.heartbeat(name, generation=57) is Code.REBALANCE_IN_PROGRESS
     assert group.join("a") is None
     assert group.join("b") is None
-    group.wait(m.RETURN_S)
+    group.wait(m.RETURN_SECONDS)
     joined = group.answer("a joins")
     assert (joined.member_id, joined.generation, len(joined.members)) == ("first", 58, 2)
 
@@ -284,9 +284,9 @@ def test_who_was_away_for_too_long_does_not_come_back(group):
 def test_a_member_that_does_not_come_back_is_not_waited_for(group):
     group.machine.expect("lost", 57, group.now)
     assert group.join("a") is None
-    group.wait(m.SESSION_S_MIN - 0.1)
+    group.wait(m.SESSION_SECONDS_MIN - 0.1)
     assert group.machine.expect("lost", 57, group.now), "it is there, and has yet to commit"
-    group.wait(m.SESSION_S_MIN - 0.1)
+    group.wait(m.SESSION_SECONDS_MIN - 0.1)
     assert group.answer("a joins") is None
     group.wait(0.2)
     assert len(group.answer("a joins").members) == 1
@@ -305,7 +305,7 @@ def fixed(group):
     """A stable group of two static members."""
     static(group, "a", "one")
     static(group, "b", "two")
-    group.wait(m.GATHER_S)
+    group.wait(m.GATHER_SECONDS)
     group.answers.clear()
     group.sync("a", {group.ids["a"]: b"A", group.ids["b"]: b"B"}, instance="one")
     assert group.sync("b", instance="two").assignment == b"B"
@@ -360,7 +360,7 @@ def test_a_group_has_a_largest_size(group, monkeypatch):
     group.join("c")
     assert group.join("d").code is Code.GROUP_MAX_SIZE_REACHED
     assert group.join("b") is None, "it was promised a place"
-    group.wait(m.GATHER_S)
+    group.wait(m.GATHER_SECONDS)
     assert len(group.machine.members) == 3
 
 

@@ -121,7 +121,7 @@ async def test_a_partition_is_given_up_once_its_reader_says_so(setting):
     told = await setting.beat(joined.epoch)
     assert told.epoch > joined.epoch
     assert told.partitions == {ONE}
-    assert told.beat_s < s.BEAT_S, "more may follow"
+    assert told.beat_s < s.BEAT_SECONDS, "more may follow"
     assert setting.group.state is State.RECONCILING
     await setting.beat(told.epoch, owned={ONE, TWO}, topics=ORDERS)
     assert delegate.revoked == {TWO}, "it reads it still"
@@ -196,9 +196,9 @@ async def test_a_static_member_keeps_its_partitions_over_a_restart(setting):
 
 async def test_who_is_silent_is_gone(setting, clock):
     joined = await setting.join()
-    clock(s.SESSION_S - 1)
+    clock(s.SESSION_SECONDS - 1)
     await setting.beat(joined.epoch)
-    clock(s.SESSION_S - 1)
+    clock(s.SESSION_SECONDS - 1)
     assert setting.group.members
     clock(2)
     assert setting.ended == [("me", False)]
@@ -208,12 +208,12 @@ async def test_who_has_lost_its_connection_is_gone_sooner(setting, clock):
     joined = await setting.join()
     member = setting.group.members["me"]
     setting.group.lost(member)
-    clock(s.LOST_S - 1)
+    clock(s.LOST_SECONDS - 1)
     await setting.beat(joined.epoch)
-    clock(s.LOST_S + 1)
+    clock(s.LOST_SECONDS + 1)
     assert setting.group.members, "it has come back"
     setting.group.lost(member)
-    clock(s.LOST_S + 1)
+    clock(s.LOST_SECONDS + 1)
     assert not setting.group.members
 
 
@@ -229,7 +229,7 @@ async def test_who_reads_on_what_others_wait_for_is_sent_away(setting, clock):
 async def test_a_pause_of_the_gateway_ends_no_session(setting, monkeypatch):
     await setting.join()
     now = asyncio.get_running_loop().time()
-    monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: now + s.SESSION_S + 10)
+    monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: now + s.SESSION_SECONDS + 10)
     setting.group.look()
     assert setting.group.members
 
@@ -266,7 +266,7 @@ async def test_a_member_of_another_gateway_hears_nothing_before_its_partitions_a
 
 
 async def test_a_member_of_another_gateway_keeps_what_it_has_until_that_is_known(setting, monkeypatch):
-    monkeypatch.setattr(s, "START_S", 0)
+    monkeypatch.setattr(s, "START_SECONDS", 0)
     setting.held, setting.is_starting = [], True
     full = {"topics": ORDERS, "owned": {ONE}}
     for _ in range(2):
@@ -310,7 +310,7 @@ async def test_a_member_that_is_heard_stays_while_the_cluster_is_out_of_reach(se
     setting.group.lost(setting.group.members["me"])  # clients connect anew after what they are told then
     for _ in range(3):
         assert (await setting.beat(joined.epoch)).code is Code.COORDINATOR_NOT_AVAILABLE
-        clock(s.LOST_S - 1)
+        clock(s.LOST_SECONDS - 1)
     setting.delegates[0].is_in_touch = True
     assert (await setting.beat(joined.epoch)).code is Code.NONE
 
