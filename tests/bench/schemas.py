@@ -19,12 +19,12 @@ from millpond.wire.batch import encode_batch
 from millpond.wire.schemas import framed
 from millpond_broker.schemas.checker import kinds
 from millpond_broker.schemas.checker.messages import (
-    Judge,
-    Learn,
+    LoadSchema,
     Read,
+    ResolvedSchema,
     Stored,
+    ValidateBatch,
     Verdict,
-    Whole,
     answer_in,
     answer_line,
     question_in,
@@ -77,13 +77,13 @@ message Order {
 """
 
 
-def _whole(kind: str, text: str) -> Whole:
-    stored = kinds.answer(Read(Whole(kind, text), normalize=False))
+def _whole(kind: str, text: str) -> ResolvedSchema:
+    stored = kinds.answer(Read(ResolvedSchema(kind, text), normalize=False))
     assert isinstance(stored, Stored)
-    return Whole(kind, *stored)
+    return ResolvedSchema(kind, *stored)
 
 
-def _values() -> Iterator[tuple[Whole, bytes]]:
+def _values() -> Iterator[tuple[ResolvedSchema, bytes]]:
     yield (
         _whole("JSON", json.dumps(JSON_SCHEMA)),
         framed(1, json.dumps(ORDER, separators=(",", ":")).encode()),
@@ -102,8 +102,8 @@ def _values() -> Iterator[tuple[Whole, bytes]]:
 def schemas() -> Iterator[Row]:
     """Checking the values of batches with 1,000 orders of two items each."""
     for schema, value in _values():
-        kinds.answer(Learn("bench", 0, 1, schema))
-        question = Judge(
+        kinds.answer(LoadSchema("bench", 0, 1, schema))
+        question = ValidateBatch(
             "bench", 0, 1, (), only_ids=False, batch=bytes(encode_batch([value] * RECORDS, 0).data)
         )
         rates = []

@@ -15,7 +15,7 @@ from millpond.wire.errors import MillpondError
 from millpond_broker.core.coordination import load, slices
 from millpond_broker.core.queues import receiving
 from millpond_broker.core.queues.administration import change
-from millpond_broker.core.queues.delivery import AWAY_SECONDS, LEADER_LEASE_SECONDS, Delivery
+from millpond_broker.core.queues.lease_table import AWAY_SECONDS, LEADER_LEASE_SECONDS, LeaseTable
 from millpond_broker.core.queues.leases import Changed, Settlement, Terms, Verdict
 from millpond_broker.core.queues.machine import LoadProgress, QueueMachine, StoreProgress
 from millpond_broker.core.queues.offsets import Range
@@ -57,7 +57,7 @@ class Worker:
 class Leader:
     epoch: int
     load: int
-    delivery: Delivery
+    delivery: LeaseTable
     serves_until: float = float("inf")
     step: int = 0
     change: object = None
@@ -134,7 +134,7 @@ class World:
         epoch = len(self.epochs) + 1
         self.epochs.append((epoch, self.end))
         loaded = self.ask(LoadProgress(KEY, tuple(self.epochs), self.end))
-        delivery = Delivery(
+        delivery = LeaseTable(
             loaded.progress,
             load=loaded.load,
             epoch_start=self.end,

@@ -9,11 +9,11 @@ from typing import NamedTuple
 import pytest
 
 from millpond_broker.core.coordination import Decision
-from millpond_broker.core.queues import delivery
-from millpond_broker.core.queues.book import Book, Step
-from millpond_broker.core.queues.delivery import Delivery
+from millpond_broker.core.queues import lease_table as delivery
+from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Settled
 from millpond_broker.core.queues.machine import QueueMachine, StoreProgress, changed
+from millpond_broker.core.queues.pending_changes import PendingChanges, Step
 from millpond_broker.core.queues.receipts import Receipts
 from tests.property.queue_world import Violation, run
 
@@ -43,8 +43,8 @@ def test_in_order_no_message_is_begun_before_those_in_front_of_it_are_done():
 # --- planted bugs --------------------------------------------------------------------------------------
 
 _receipts_init = Receipts.__init__
-_book_settle, _step_change = Book.settle, Step.change
-_init, _take, _settle, _adopt = Delivery.__init__, Delivery.take, Delivery.settle, Delivery._adopt
+_book_settle, _step_change = PendingChanges.settle, Step.change
+_init, _take, _settle, _adopt = LeaseTable.__init__, LeaseTable.take, LeaseTable.settle, LeaseTable._adopt
 
 
 def any_leader_may_store(self, request):
@@ -118,16 +118,16 @@ class Bug(NamedTuple):
 
 BUGS = [
     Bug(QueueMachine, "_decide_store", any_leader_may_store, "came again|by two|all are settled|void before"),
-    Bug(Delivery, "__init__", new_leaders_do_not_wait_for_workers, "by two"),
-    Bug(Delivery, "take", leases_are_not_announced, "by two|came again"),
-    Bug(Delivery, "_adopt", void_tickets_count, "by two"),
-    Bug(Delivery, "settle", answers_do_not_wait_until_they_are_stored, "came again"),
-    Bug(Delivery, "__init__", letters_go_under_a_new_id_after_each_election, "posted twice"),
-    Bug(Book, "settle", purged_records_are_not_stored, "came again"),
+    Bug(LeaseTable, "__init__", new_leaders_do_not_wait_for_workers, "by two"),
+    Bug(LeaseTable, "take", leases_are_not_announced, "by two|came again"),
+    Bug(LeaseTable, "_adopt", void_tickets_count, "by two"),
+    Bug(LeaseTable, "settle", answers_do_not_wait_until_they_are_stored, "came again"),
+    Bug(LeaseTable, "__init__", letters_go_under_a_new_id_after_each_election, "posted twice"),
+    Bug(PendingChanges, "settle", purged_records_are_not_stored, "came again"),
     Bug(Step, "change", reopened_records_are_not_stored, "never came"),
     Bug(Receipts, "__init__", receipts_are_forgotten_by_the_next_leader, "void before|never settled"),
     Bug(
-        Delivery,
+        LeaseTable,
         "_is_giving_back",
         property(partitions_pass_on_before_failures_are_stored),
         "worked on before",

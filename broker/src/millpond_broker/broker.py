@@ -47,7 +47,7 @@ from millpond_broker.queues.worker_stream import WorkSession
 from millpond_broker.replication.cleaner import Cleaning
 from millpond_broker.replication.lag import Counter
 from millpond_broker.replication.partition import Bounds
-from millpond_broker.replication.replica_manager import Partitions, PartitionsOptions
+from millpond_broker.replication.replica_manager import ReplicaManager, ReplicaManagerOptions
 from millpond_broker.replication.troubles import POLL_SECONDS, Troubles
 from millpond_broker.schedules.coordinator import Schedules
 from millpond_broker.schemas.record_checks import RecordChecks
@@ -161,7 +161,7 @@ class Broker:
         self._watching = 0
         self._backlog = Backlog(options.produce)
         # The fields below are None until `run` sets them.
-        self._partitions: Partitions | None = None
+        self._partitions: ReplicaManager | None = None
         self._metadata: Metadata | None = None
         self._feed: Feed | None = None
         self._topics: Topics | None = None
@@ -260,7 +260,7 @@ class Broker:
                 if (me := member.registered()) is not None and me.regains_vote:
                     await asyncio.wait(owned[-1:], timeout=REGAIN_SECONDS_MAX)
                 self.phase = Phase.RUNNING
-                member.heartbeats.touch.joined()
+                member.heartbeats.readiness.joined()
                 owned += await self._admin_token.provide(tasks, member.metadata, stopping)
                 if not stopping.is_set():
                     ready()
@@ -291,8 +291,8 @@ class Broker:
         )
         controller = Controller(host, digests)
         heartbeats = Heartbeats(host, controller.beat, lease=lease, digests=digests)
-        partitions = Partitions(
-            PartitionsOptions(
+        partitions = ReplicaManager(
+            ReplicaManagerOptions(
                 broker_id=options.broker_id,
                 incarnation=incarnation,
                 limits=options.limits,
@@ -340,7 +340,7 @@ class Broker:
         peer_requests.serve_features(features.answer)
         return _Parts(partitions, controller, member, peer_requests, end_following, features)
 
-    def _make_features(self, metadata: Metadata, partitions: Partitions) -> Features:
+    def _make_features(self, metadata: Metadata, partitions: ReplicaManager) -> Features:
         return Features(
             metadata,
             partitions,
@@ -362,7 +362,7 @@ class Broker:
             run_blocking=self._disk.run,
         )
 
-    async def _upkeep(self, partitions: Partitions) -> None:
+    async def _upkeep(self, partitions: ReplicaManager) -> None:
         while True:
             await asyncio.sleep(self.options.upkeep_seconds)
             assert self._features is not None, "it runs beside them"
@@ -370,7 +370,7 @@ class Broker:
             if self.access.is_required and self.phase is Phase.RUNNING:
                 self.quotas.look(self.metadata())
 
-    async def _look_for_trouble(self, partitions: Partitions) -> None:
+    async def _look_for_trouble(self, partitions: ReplicaManager) -> None:
         while True:
             self._files.look(self.options.data_dir)
             self.troubles.look(partitions, partitions.syncer, self._files)
@@ -458,7 +458,7 @@ class Broker:
         if len(self._streams) + self._watching >= self.options.streams_max:
             raise BrokerNotReady(reason=f"the limit of {self.options.streams_max} open streams is reached")
 
-    def _serving(self) -> Partitions:
+    def _serving(self) -> ReplicaManager:
         return self._running(self._partitions)
 
     def _end(self, stream: Stream) -> None:
@@ -494,7 +494,7 @@ class Broker:
         if self.phase is not Phase.RUNNING:
             return False, self.phase.value
         assert self._heartbeats is not None, "the broker is running"
-        why_not = self._admin_token.why_not_ready or self._heartbeats.touch.why_not_ready()
+        why_not = self._admin_token.why_not_ready or self._heartbeats.readiness.why_not_ready()
         return why_not is None, why_not or self.phase.value
 
     def metadata(self) -> MetadataImage:
@@ -551,11 +551,11 @@ class Broker:
     def offsets(
         self, topic_id: bytes, number: int, timestamp: int | None, *, is_committed: bool = False
     ) -> tuple[Bounds, int | None]:
-        """See `Partition.offsets`. Raises as `Partitions.find` and `Log.find_time`."""
+        """See `Partition.offsets`. Raises as `ReplicaManager.find` and `Log.find_time`."""
         return self._serving().find(topic_id, number).offsets(timestamp, is_committed=is_committed)
 
     def counter(self, topic_id: bytes, number: int) -> Counter:
-        """Return what counts the records of a partition. Raises as `Partitions.find`, and NotLeader."""
+        """Return what counts the records of a partition. Raises as `ReplicaManager.find`, and NotLeader."""
         return Counter(self._serving().find(topic_id, number), self._clock.now_ms())
 
     async def new_producer_id(self) -> int:
@@ -594,7 +594,7 @@ class Broker:
 class _Parts:
     """The parts of a running broker."""
 
-    partitions: Partitions
+    partitions: ReplicaManager
     controller: Controller
     membership: Membership
     peer_requests: PeerRequests

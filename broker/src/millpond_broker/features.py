@@ -14,7 +14,7 @@ from millpond_broker.peers.control_messages import Coordinate, PostBatch, Reply,
 from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.peers.port import PeerStreams
 from millpond_broker.queues.service import WorkQueues
-from millpond_broker.replication.replica_manager import Partitions
+from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.schedules.coordinator import Schedules
 from millpond_broker.schemas.record_checks import RecordChecks
 from millpond_broker.schemas.registry import SchemaRegistry
@@ -28,7 +28,7 @@ class Features:
     def __init__(
         self,
         metadata: Metadata,
-        partitions: Partitions,
+        partitions: ReplicaManager,
         streams: PeerStreams | None,
         clock: Clock,
         *,

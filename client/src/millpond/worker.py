@@ -24,10 +24,10 @@ from millpond._transport.opening import Openable
 from millpond._transport.runner.running import RunOptions, work_of
 from millpond._transport.runner.termination import on_sigterm
 from millpond._transport.tracing import in_trace
+from millpond._transport.worker.message_source import MessageSource
 from millpond._transport.worker.queue_end import begin_at_end
 from millpond._transport.worker.replies import Replies
 from millpond._transport.worker.streams import Options
-from millpond._transport.worker.taking import Taking
 from millpond.producer import Producer
 from millpond.wire.errors import ClientClosed, InvalidConfig
 from millpond.wire.names import check_group_name
@@ -113,7 +113,7 @@ class Worker(Openable, Generic[K, V]):
         self._time_limit = time_limit
         self._begins_at_end = start == "end"
         self._stops_at_end = stop == "end"
-        self._taking = Taking(
+        self._taking = MessageSource(
             connection,
             topics,
             Options(

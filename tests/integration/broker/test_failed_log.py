@@ -56,13 +56,13 @@ async def test_a_log_that_failed_is_led_again_in_a_later_epoch_only(monkeypatch:
     """Rule 12: the image may be followed for another topic's sake between the failure and the resignation; in
     it this broker still leads, in the epoch in which bytes of the log were lost.
     """
-    reigns: list[tuple[int, int]] = []
+    terms: list[tuple[int, int]] = []
     lead = Partition.lead
 
-    def noted(partition: Partition, log: Log, reign: LeaderTerm) -> None:
+    def noted(partition: Partition, log: Log, term: LeaderTerm) -> None:
         if partition.name.topic == "mended":
-            reigns.append((reign.leader_epoch, log.generation))
-        lead(partition, log, reign)
+            terms.append((term.leader_epoch, log.generation))
+        lead(partition, log, term)
 
     monkeypatch.setattr(Partition, "lead", noted)
     disk = SimFiles(Random(7))
@@ -90,7 +90,5 @@ async def test_a_log_that_failed_is_led_again_in_a_later_epoch_only(monkeypatch:
             assert code_of(result.error) in ("STORAGE_FAILED", "NOT_LEADER", "BROKER_NOT_READY")
             (result,) = await client.send(topic, batch([b"again"]))
         assert result.base_offset == 1
-        assert reigns == [(0, 0), (1, 1)], (
-            "(epoch, cuts of the log): cut once, and never led in epoch 0 again"
-        )
+        assert terms == [(0, 0), (1, 1)], "(epoch, cuts of the log): cut once, and never led in epoch 0 again"
         assert await client.read(topic, 0, 2) == [b"kept", b"again"]

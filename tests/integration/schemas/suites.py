@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from millpond.wire.errors import InvalidSchema
 from millpond_broker.schemas.checker import kinds
-from millpond_broker.schemas.checker.messages import Compare, Read, Stored, Whole
+from millpond_broker.schemas.checker.messages import Compare, Read, ResolvedSchema, Stored
 
 
 class Case(NamedTuple):
@@ -33,15 +33,15 @@ class Case(NamedTuple):
     reader_uses: Sequence[tuple[str, str]] = ()
 
 
-def whole(kind: str, text: str, uses: Sequence[tuple[str, str]]) -> Whole:
+def whole(kind: str, text: str, uses: Sequence[tuple[str, str]]) -> ResolvedSchema:
     used: list[tuple[str, str, str]] = []
     for name, each in uses:
-        stored = kinds.answer(Read(Whole(kind, each, "", tuple(used)), normalize=False))
+        stored = kinds.answer(Read(ResolvedSchema(kind, each, "", tuple(used)), normalize=False))
         assert isinstance(stored, Stored)
         used.append((name, *stored))
-    stored = kinds.answer(Read(Whole(kind, text, "", tuple(used)), normalize=False))
+    stored = kinds.answer(Read(ResolvedSchema(kind, text, "", tuple(used)), normalize=False))
     assert isinstance(stored, Stored)
-    return Whole(kind, *stored, tuple(used))
+    return ResolvedSchema(kind, *stored, tuple(used))
 
 
 def judged(case: Case) -> str:

@@ -182,7 +182,7 @@ class Invariants:
         assert log is not None, "it was opened"
         assert leader is not None, "it leads"
         truth = self._truth(partition.key)
-        epoch, high_watermark = leader.reign.leader_epoch, leader.high_watermark
+        epoch, high_watermark = leader.term.leader_epoch, leader.high_watermark
         assert host.owner is not None, "it runs"
         who = truth.leaders.setdefault(epoch, host.owner.name)
         if who != host.owner.name:
@@ -256,7 +256,7 @@ class Invariants:
         if partition is None or partition.leader is None:
             return
         leader = partition.leader
-        if leader.reign.leader_epoch != state.leader_epoch:
+        if leader.term.leader_epoch != state.leader_epoch:
             return
         missing = {*state.isr, *state.elr} - leader.in_sync.maximal
         if missing:

@@ -158,7 +158,7 @@ async def _recovers_in_silence(self: Any) -> Any:
     return replace(await _recover(self), cuts=())
 
 
-_recover: Final[Callable[..., Any]] = replica_manager.Partitions.recover
+_recover: Final[Callable[..., Any]] = replica_manager.ReplicaManager.recover
 
 
 def _cuts_to_its_high_watermark(self: Any) -> Any:
@@ -338,7 +338,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "nobody is told what a start had to cut (rule 15)",
-        replica_manager.Partitions,
+        replica_manager.ReplicaManager,
         "recover",
         _recovers_in_silence,
         ("isr-reaches-hw", "leader-completeness"),

@@ -26,7 +26,7 @@ from typing import Any, Final
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.batch import decode_batch
 from millpond.wire.companions import DEAD_LETTERS
-from millpond_broker.core.queues.delivery import Delivery
+from millpond_broker.core.queues.lease_table import LeaseTable
 from tests.sim.cluster.calls import Seen
 from tests.sim.cluster.clients import Key
 from tests.sim.cluster.process import BrokerHost
@@ -274,7 +274,7 @@ class QueueJudge:
         topic_id = image.topic_ids[STEADY]
         return [(topic_id, number) for number in range(len(image.topics[topic_id].partitions))]
 
-    def _delivery(self, key: Key) -> Delivery | None:
+    def _delivery(self, key: Key) -> LeaseTable | None:
         leader = self._leader(key)
         broker = None if leader is None else self._world.hosts[leader].broker
         if broker is None or broker._features is None:

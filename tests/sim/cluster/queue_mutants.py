@@ -10,14 +10,14 @@ from typing import Any, Final
 
 from millpond._core.worker import lane
 from millpond.wire.errors import MillpondError
-from millpond_broker.core.queues.book import Book
-from millpond_broker.core.queues.delivery import Delivery
+from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Tried
 from millpond_broker.core.queues.offsets import Range
 from millpond_broker.core.queues.outcomes import Outcomes
+from millpond_broker.core.queues.pending_changes import PendingChanges
 from millpond_broker.core.queues.progress import Posting
 from millpond_broker.queues import dead_letters
-from millpond_broker.queues.dispatcher import PartitionDelivery
+from millpond_broker.queues.dispatcher import Dispatcher
 from tests.sim.cluster.mutants import Mutant
 from tests.sim.cluster.queue import (
     answers_are_lost,
@@ -39,7 +39,7 @@ def _does_not_wait(self: Any, progress: Any, **others: Any) -> None:
     self._doubtful_until = others["now"]
 
 
-_make_delivery: Final[Callable[..., None]] = Delivery.__init__
+_make_delivery: Final[Callable[..., None]] = LeaseTable.__init__
 
 
 def _takes_any_ticket(self: Any, worker: str, settlement: Any, now_ms: int) -> None:
@@ -50,7 +50,7 @@ def _takes_any_ticket(self: Any, worker: str, settlement: Any, now_ms: int) -> N
         self.outcomes.conclude(settlement, [settlement.records], Tried(0, 0), now_ms)
 
 
-_settle_held: Final[Callable[..., None]] = Delivery.settle
+_settle_held: Final[Callable[..., None]] = LeaseTable.settle
 
 
 def _gives_back_at_once(self: Any, worker: str, _now: float) -> None:
@@ -68,7 +68,7 @@ def _settles_one_more(self: Any, records: Any, **how: Any) -> None:
     _settle(self, Range(records.start, records.end + 1), **how)
 
 
-_settle: Final[Callable[..., None]] = Book.settle
+_settle: Final[Callable[..., None]] = PendingChanges.settle
 
 
 def _has_a_new_sequence(letters: Any, group: str, _posting: Any, now_ms: int) -> Any:
@@ -97,14 +97,14 @@ def _stops_for_newcomers(self: Any, taker: Any) -> None:
     self._has_room_at = self._clock.monotonic() + PAUSE_SECONDS
 
 
-_join: Final[Callable[..., None]] = PartitionDelivery.join
+_join: Final[Callable[..., None]] = Dispatcher.join
 
 _mutant: Final = partial(Mutant, found_by=0, clients="sdk", has_queue=True)
 
 MUTANTS: Final = (
     _mutant(
         "an outcome is answered that nobody has stored (rule Q1)",
-        PartitionDelivery,
+        Dispatcher,
         "_is_stored",
         _stores_nothing,
         ("settled-again", "two-workers"),
@@ -112,7 +112,7 @@ MUTANTS: Final = (
     ),
     _mutant(
         "a new leader does not wait for workers to return (rule Q3)",
-        Delivery,
+        LeaseTable,
         "__init__",
         _does_not_wait,
         ("two-workers", "repeated"),
@@ -120,7 +120,7 @@ MUTANTS: Final = (
     ),
     _mutant(
         "a late outcome counts (rule Q2)",
-        Delivery,
+        LeaseTable,
         "settle",
         _takes_any_ticket,
         ("late-settlement",),
@@ -128,7 +128,7 @@ MUTANTS: Final = (
     ),
     _mutant(
         "a worker whose stream breaks loses its messages at once (rule Q2)",
-        Delivery,
+        LeaseTable,
         "disconnect",
         _gives_back_at_once,
         ("two-workers",),
@@ -152,7 +152,7 @@ MUTANTS: Final = (
     ),
     _mutant(
         "the message behind one that is settled counts as settled, too",
-        Book,
+        PendingChanges,
         "settle",
         _settles_one_more,
         ("job-lost",),
@@ -168,7 +168,7 @@ MUTANTS: Final = (
     ),
     _mutant(
         "a dead letter is settled before it is posted (rule Q9)",
-        dead_letters.Postman,
+        dead_letters.DeadLetterWriter,
         "_post",
         _settles_before_it_posts,
         ("letter-lost",),
@@ -177,7 +177,7 @@ MUTANTS: Final = (
     ),
     _mutant(
         "workers pause when another one joins",
-        PartitionDelivery,
+        Dispatcher,
         "join",
         _stops_for_newcomers,
         ("paused",),

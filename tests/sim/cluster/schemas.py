@@ -24,8 +24,14 @@ from millpond.wire.errors import MillpondError
 from millpond.wire.schemas import framed
 from millpond_broker.schemas.checker import record_checks
 from millpond_broker.schemas.checker import registry as coordinators
-from millpond_broker.schemas.checker.messages import Judge, Learn, Stored, Verdict, Whole
-from millpond_broker.schemas.checker.values import Judging
+from millpond_broker.schemas.checker.messages import (
+    LoadSchema,
+    ResolvedSchema,
+    Stored,
+    ValidateBatch,
+    Verdict,
+)
+from millpond_broker.schemas.checker.values import Validator
 from tests.sim.cluster.nemesis import NETWORK, PROCESSES, Mix
 from tests.sim.cluster.run import HEAL_SECONDS, Plan, Run
 from tests.sim.cluster.sdk import SdkProcess, installed
@@ -49,22 +55,22 @@ class SetChecking:
     """Judges the schemas of this simulation: implements `Checking`."""
 
     def __init__(self) -> None:
-        self._judging = Judging()
+        self._judging = Validator()
 
-    async def read(self, schema: Whole, *, normalize: bool) -> Stored:
+    async def read(self, schema: ResolvedSchema, *, normalize: bool) -> Stored:
         del normalize
         await asyncio.sleep(CHECK_SECONDS)
         return Stored(schema.text, "")
 
-    async def compare(self, reader: Whole, writer: Whole) -> Sequence[str]:
+    async def compare(self, reader: ResolvedSchema, writer: ResolvedSchema) -> Sequence[str]:
         await asyncio.sleep(CHECK_SECONDS)
         return [] if _reads(reader.text, writer.text) else [f"{reader.text} lacks something"]
 
-    async def learn(self, question: Learn) -> None:
+    async def learn(self, question: LoadSchema) -> None:
         await asyncio.sleep(CHECK_SECONDS)
         self._judging.learn(question, lambda value, start: "" if value[start:] == GOOD else "it is bad")
 
-    async def judge(self, question: Judge) -> Verdict:
+    async def judge(self, question: ValidateBatch) -> Verdict:
         await asyncio.sleep(CHECK_SECONDS)
         return self._judging.judge(question)
 

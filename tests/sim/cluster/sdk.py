@@ -26,7 +26,7 @@ from millpond._transport import own_loop, process
 from millpond._transport.connection import Connection
 from millpond._transport.producer import pipeline
 from millpond._transport.tasks import Tasks
-from millpond._transport.worker import taking
+from millpond._transport.worker import message_source as taking
 from millpond.backup import writing
 from millpond.client import Client as SdkClient
 from millpond.wire.errors import ClusterUnavailable

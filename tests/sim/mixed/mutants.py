@@ -34,7 +34,7 @@ from millpond_broker.core.storage.compaction import Compaction
 from millpond_broker.core.transactions import machine, state
 from millpond_broker.core.transactions.log import LogTransactions
 from millpond_broker.replication.partition import Partition
-from millpond_broker.schedules.target_writer import Lane
+from millpond_broker.schedules.target_writer import TargetWriter
 from millpond_broker.serving import admin_topics, fetch
 from millpond_broker.storage import log_cleaning
 from millpond_broker.transactions.coordinator import Transactions
@@ -192,7 +192,7 @@ TRANSACTIONS: Final = (
     Mutant(
         "scheduled messages are posted again under another producer id (rule S1)",
         ("schedule-repeated",),
-        (around(Lane, "_send", _under_a_new_name),),
+        (around(TargetWriter, "_send", _under_a_new_name),),
         story("schedules", seconds=6, faults=("kill", "delay"), writers=0, scheduler_rests=0.03),
     ),
 )

@@ -16,7 +16,7 @@ from millpond_broker.core.metadata.commands import TruncationReport
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.peers.port import Peer, Purpose
-from millpond_broker.replication.replica_manager import Partitions
+from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import ClusterClock
 from tests.sim.cluster.ports import SimClock
 from tests.sim.loop import SimLoop, simulated
@@ -73,7 +73,7 @@ class Node:
         self.partitions = NoPartitions()
         self.membership = Membership(
             self.metadata,
-            cast("Partitions", self.partitions),
+            cast("ReplicaManager", self.partitions),
             self.heartbeats,
             broker_id,
             self.incarnation,

@@ -65,7 +65,7 @@ def test_an_answer_that_comes_late_tells_nothing_newer() -> None:
 def is_well(cluster: Cluster, *ids: int) -> bool:
     return all(
         cluster.nodes[key].heartbeats.unheard_seconds() < A_BEAT + UNHEARD_SECONDS_MAX
-        and cluster.nodes[key].heartbeats.touch.why_not_ready() is None
+        and cluster.nodes[key].heartbeats.readiness.why_not_ready() is None
         for key in ids
     )
 
@@ -81,7 +81,7 @@ def test_without_a_majority_every_broker_that_is_left_says_how_long_ago_it_knew(
         for key in (2, 3):
             heartbeats = cluster.nodes[key].heartbeats
             assert heartbeats.unheard_seconds() == pytest.approx(30.0, abs=1.0)
-            assert heartbeats.touch.why_not_ready() == "out of touch: no controller has answered for 30 s"
+            assert heartbeats.readiness.why_not_ready() == "out of touch: no controller has answered for 30 s"
         cluster.voters.elect(2)
         await until(lambda: is_well(cluster, 2, 3), 2.0)
 
@@ -100,7 +100,7 @@ def test_a_failover_of_the_controller_makes_no_broker_unready() -> None:
 
 
 def ready(cluster: Cluster, *ids: int) -> bool:
-    return all(cluster.nodes[key].heartbeats.touch.why_not_ready() is None for key in ids)
+    return all(cluster.nodes[key].heartbeats.readiness.why_not_ready() is None for key in ids)
 
 
 async def never_in(seconds: float, condition: Callable[[], bool]) -> bool:
@@ -120,7 +120,7 @@ def test_a_lagging_broker_knows_the_age_of_its_metadata() -> None:
         known = cluster.nodes[1].metadata
         await until(lambda: known.image.brokers[2].state is BrokerState.FENCED, 5.0)
         await asyncio.sleep(2.5)
-        assert cluster.nodes[3].heartbeats.touch.unheard_seconds() < A_BEAT, "it is answered"
+        assert cluster.nodes[3].heartbeats.readiness.unheard_seconds() < A_BEAT, "it is answered"
         assert cluster.nodes[3].heartbeats.unheard_seconds() == pytest.approx(2.5, abs=A_BEAT)
 
     play(story)

@@ -8,7 +8,7 @@ from millpond_broker.core.queues.progress import Progress
 from millpond_broker.core.queues.settings import QueueSettings
 from millpond_broker.queues import backlog as queue_backlogs
 from millpond_broker.queues.backlog import Backlogs
-from millpond_broker.queues.counters import Moved
+from millpond_broker.queues.counters import QueueCounters
 
 
 def test_what_retention_takes_from_a_queue_without_workers_is_counted(monkeypatch) -> None:
@@ -29,7 +29,7 @@ def test_what_retention_takes_from_a_queue_without_workers_is_counted(monkeypatc
 
 
 def test_nothing_is_kept_of_topics_that_were_deleted() -> None:
-    moved = {("g", b"here"): Moved(), ("g", b"deleted"): Moved()}
+    moved = {("g", b"here"): QueueCounters(), ("g", b"deleted"): QueueCounters()}
     metadata = SimpleNamespace(image=SimpleNamespace(topics={b"here": None}))
     backlogs = Backlogs(metadata, None, SimpleNamespace(moved=moved), None)
     backlogs._cut_to = {("g", b"here", 0): 5, ("g", b"deleted", 0): 5}

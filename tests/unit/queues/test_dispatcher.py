@@ -14,11 +14,11 @@ from millpond.wire.record import TopicPartition
 from millpond_broker.core.queues.leases import Settlement, Verdict
 from millpond_broker.core.queues.machine import LoadProgress, QueueMachine, StoreProgress
 from millpond_broker.core.queues.offsets import Range
-from millpond_broker.core.queues.progress import Again, Change
+from millpond_broker.core.queues.progress import Change, Redelivery
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 from millpond_broker.queues import dispatcher as module
 from millpond_broker.queues import worker_stream as work
-from millpond_broker.queues.dispatcher import Deliveries
+from millpond_broker.queues.dispatcher import Dispatchers
 from millpond_broker.queues.flush_timer import AWAITED_MS, NEEDED_MS
 from millpond_broker.queues.worker_stream import WorkerOptions, WorkSession
 from millpond_broker.replication.partition import Bounds
@@ -31,7 +31,7 @@ TOPIC = b"t" * 16
 
 class Leader:
     epoch_start = 0
-    reign = SimpleNamespace(leader_epoch=1)
+    term = SimpleNamespace(leader_epoch=1)
 
 
 class Partition:
@@ -105,7 +105,7 @@ async def broker():
 
     made = SimpleNamespace(has_lease=True)
     partitions = SimpleNamespace(find=lambda *_: partition, has_lease=lambda: made.has_lease)
-    made.deliveries = Deliveries(partitions, ask, None, SystemClock())
+    made.deliveries = Dispatchers(partitions, ask, None, SystemClock())
     running = asyncio.create_task(made.deliveries.run())
     await asyncio.sleep(0)
     yield made
@@ -287,7 +287,7 @@ async def test_dead_letters_that_a_leader_could_not_post_do_not_wait_for_a_worke
     loaded = await broker.deliveries._ask(LoadProgress(key, ((1, 0),), 10))
     assert await broker.deliveries.view("g", TOPIC, 0) is not None
     assert not broker.deliveries._running
-    dead = Change(again=((3, Again(5, reason="no", is_dead=True)),), leased_to=10)
+    dead = Change(again=((3, Redelivery(5, reason="no", is_dead=True)),), leased_to=10)
     await broker.deliveries._ask(StoreProgress(key, loaded.load, 1, dead))
     await broker.deliveries.view("g", TOPIC, 0)
     assert list(broker.deliveries._running) == [key]

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from millpond_broker.queues.flush_timer import AWAITED_MS, BUSY_MS, NEEDED_MS, Gathering
+from millpond_broker.queues.flush_timer import AWAITED_MS, BUSY_MS, NEEDED_MS, FlushTimer
 from tests.sim.loop import SimLoop, simulated
 
 
@@ -21,7 +21,7 @@ def due_at_ms(*hurries, steps=1):
     async def main():
         loop, clock = asyncio.get_running_loop(), LoopClock()
         await asyncio.sleep((1200 - clock.now_ms() % 1200) / 1000)
-        gathering, began_ms, found = Gathering(clock), clock.now_ms(), []
+        gathering, began_ms, found = FlushTimer(clock), clock.now_ms(), []
         for at_ms, interval_ms in hurries:
             loop.call_later(at_ms / 1000, gathering.hurry, interval_ms)
         await asyncio.sleep(0.013)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from millpond_broker.core.queues.delivery import Delivery
+from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Settlement, Terms, Verdict
 from millpond_broker.core.queues.offsets import Range
 from millpond_broker.core.queues.order import preferred
@@ -28,7 +28,7 @@ class Partition:
     """Worker `a` has it and has begun five messages, and `b` is to have it."""
 
     def __init__(self):
-        self.delivery = Delivery(Progress(), load=1, epoch_start=0, epoch_began=0.0, now=0.0, is_quiet=True)
+        self.delivery = LeaseTable(Progress(), load=1, epoch_start=0, epoch_began=0.0, now=0.0, is_quiet=True)
         self.delivery.advance(0, 100)
         self.a, self.b = Wants("a"), Wants("b")
         number = next(number for number in range(100) if preferred("ab", number, 100) == "b")

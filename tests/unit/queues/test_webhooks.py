@@ -17,8 +17,8 @@ import pytest
 
 from millpond.admin.queues import new_webhook_secret
 from millpond.wire.record import TopicPartition
-from millpond_broker.core.queues.book import Death
 from millpond_broker.core.queues.offsets import Range
+from millpond_broker.core.queues.pending_changes import Death
 from millpond_broker.core.queues.settings import QueueSettings
 from millpond_broker.core.queues.webhook import is_allowed
 from millpond_broker.queues import webhooks as module

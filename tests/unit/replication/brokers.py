@@ -35,7 +35,7 @@ from millpond_broker.peers.control_messages import Borrow, Question, Reply
 from millpond_broker.peers.port import Peer, PeerStream, PeerUnreachable, Purpose, StreamClosed
 from millpond_broker.peers.requests import ControlChannel
 from millpond_broker.replication.partition import Partition
-from millpond_broker.replication.replica_manager import Partitions, PartitionsOptions
+from millpond_broker.replication.replica_manager import ReplicaManager, ReplicaManagerOptions
 from millpond_broker.replication.scrubber import ScrubOptions
 from millpond_broker.storage.directory import DataDirectory, remove_log
 from millpond_broker.storage.group_commit import GroupCommit
@@ -104,7 +104,7 @@ class Node:
         self.has_lease = True
         self.ends: list[End] = []
         self.task: asyncio.Task[None] | None = None
-        self.partitions: Partitions
+        self.partitions: ReplicaManager
 
     # PeerStreams, as far as they are used
 
@@ -164,8 +164,8 @@ class Node:
         )
         self.directory = directory
         self.group_commit = GroupCommit(self.files, directory.partitions)
-        self.partitions = Partitions(
-            PartitionsOptions(
+        self.partitions = ReplicaManager(
+            ReplicaManagerOptions(
                 broker_id=self.broker_id,
                 incarnation=self.incarnation,
                 limits=AdmissionLimits(),

@@ -18,12 +18,12 @@ from millpond.wire.schemas import framed
 from millpond_broker.schemas.checker import kinds
 from millpond_broker.schemas.checker.messages import (
     Compare,
-    Judge,
-    Learn,
+    LoadSchema,
     Read,
+    ResolvedSchema,
     Stored,
+    ValidateBatch,
     Verdict,
-    Whole,
     answer_in,
     answer_line,
     question_in,
@@ -37,12 +37,12 @@ def ask(question: Any) -> Any:
     return answer_in(answer_line(kinds.answer(question)))
 
 
-def whole(kind: str, schema: object, *used: tuple[str, object]) -> Whole:
+def whole(kind: str, schema: object, *used: tuple[str, object]) -> ResolvedSchema:
     found: list[tuple[str, str, str]] = []
     for name, each in used:
-        found.append((name, *ask(Read(Whole(kind, _text(each), "", tuple(found)), normalize=False))))
-    stored = ask(Read(Whole(kind, _text(schema), "", tuple(found)), normalize=False))
-    return Whole(kind, *stored, tuple(found))
+        found.append((name, *ask(Read(ResolvedSchema(kind, _text(each), "", tuple(found)), normalize=False))))
+    stored = ask(Read(ResolvedSchema(kind, _text(schema), "", tuple(found)), normalize=False))
+    return ResolvedSchema(kind, *stored, tuple(found))
 
 
 def _text(schema: object) -> str:
@@ -119,7 +119,7 @@ def test_what_a_reader_cannot_read(kind: str, old: object, new: object, reason: 
 
 
 def test_schemas_that_are_used_count() -> None:
-    def holder(kind: str) -> Whole:
+    def holder(kind: str) -> ResolvedSchema:
         return whole("JSON", {"properties": {"m": {"$ref": "money"}}}, ("money", {"type": kind}))
 
     assert ask(Compare(holder("number"), holder("integer"))) == []
@@ -137,28 +137,30 @@ def test_schemas_that_are_used_count() -> None:
 def test_a_descriptor_is_printed_as_the_file_that_makes_it_again(module: Any) -> None:
     encoded = b64encode(module.DESCRIPTOR.serialized_pb).decode()
     used = tuple((name, "", b64encode(errors_pb2.DESCRIPTOR.serialized_pb).decode()) for name in uses(module))
-    text, descriptor = ask(Read(Whole("PROTOBUF", encoded, "", used), normalize=False))
+    text, descriptor = ask(Read(ResolvedSchema("PROTOBUF", encoded, "", used), normalize=False))
     assert "message " in text
-    assert ask(Read(Whole("PROTOBUF", text, "", used), normalize=False)) == Stored(text, descriptor)
+    assert ask(Read(ResolvedSchema("PROTOBUF", text, "", used), normalize=False)) == Stored(text, descriptor)
 
 
 def test_files_that_every_compiler_has_can_be_imported() -> None:
     text = 'syntax = "proto3"; import "google/protobuf/timestamp.proto"; message A { %s.Timestamp at = 1; }'
-    ask(Learn("s", 1, 11, whole("PROTOBUF", text % "google.protobuf")))
+    ask(LoadSchema("s", 1, 11, whole("PROTOBUF", text % "google.protobuf")))
     assert judge([framed(11, b"\x0a\x02\x08\x01", (0,)), framed(11, b"\x0a\x02\x08", (0,))]).wrong == (1,)
 
 
 def test_protobuf_with_empty_lines_in_a_comment() -> None:
     text = proto("\n/*\n  An event\n\n  of any kind\n*/\n\nmessage Event {}\n")
-    assert ask(Read(Whole("PROTOBUF", text), normalize=False)).text == text
+    assert ask(Read(ResolvedSchema("PROTOBUF", text), normalize=False)).text == text
 
 
 def test_an_optional_message_is_printed_as_it_was() -> None:
     text = proto("message A { optional B b = 1; } message B {}")
-    stored = ask(Read(Whole("PROTOBUF", text), normalize=False))
-    printed = ask(Read(Whole("PROTOBUF", stored.descriptor), normalize=False))
+    stored = ask(Read(ResolvedSchema("PROTOBUF", text), normalize=False))
+    printed = ask(Read(ResolvedSchema("PROTOBUF", stored.descriptor), normalize=False))
     assert "optional .a.B b = 1;" in printed.text
-    assert ask(Read(Whole("PROTOBUF", printed.text), normalize=False)).descriptor == stored.descriptor
+    assert (
+        ask(Read(ResolvedSchema("PROTOBUF", printed.text), normalize=False)).descriptor == stored.descriptor
+    )
 
 
 def uses(module: Any) -> list[str]:
@@ -169,19 +171,19 @@ def uses(module: Any) -> list[str]:
 def test_what_is_no_protobuf_is_soon_refused(text: str) -> None:
     began = time.process_time()
     with pytest.raises(InvalidSchema):
-        ask(Read(Whole("PROTOBUF", text), normalize=False))
+        ask(Read(ResolvedSchema("PROTOBUF", text), normalize=False))
     assert time.process_time() - began < 5
 
 
 def test_json_has_no_numbers_without_end_and_no_half_characters() -> None:
     for text in ('{"maximum": 1e999}', '{"title": "\\ud800"}', '{"maximum": NaN}'):
         with pytest.raises(InvalidSchema):
-            ask(Read(Whole("JSON", text), normalize=False))
+            ask(Read(ResolvedSchema("JSON", text), normalize=False))
 
 
 def judge(values: list[bytes | None], **more: Any) -> Verdict:
     options = {"latest": 0, "strange": (), "only_ids": False} | more
-    found = ask(Judge("s", 1, batch=bytes(encode_batch(values, 0).data), **options))
+    found = ask(ValidateBatch("s", 1, batch=bytes(encode_batch(values, 0).data), **options))
     assert isinstance(found, Verdict)
     return found
 
@@ -190,7 +192,7 @@ def test_values_are_judged_by_the_schemas_that_they_name() -> None:
     good, bad = b'{"a":1}', b'{"a":"x"}'
     values = [framed(8, good), None, framed(8, bad), good, bad, framed(9, good)]
     assert judge(values, latest=8).unknown == (8, 9)
-    ask(Learn("s", 1, 8, whole("JSON", integers())))
+    ask(LoadSchema("s", 1, 8, whole("JSON", integers())))
     assert judge(values, latest=8).unknown == (9,)
     found = judge(values, latest=8, strange=(9,))
     assert found.wrong == (2, 4, 5)
@@ -210,14 +212,14 @@ def test_values_are_judged_by_the_schemas_that_they_name() -> None:
     ids=["NaN", "UTF-16", "deep", "long"],
 )
 def test_a_strange_json_value_fails_by_itself_with_a_short_reason(value: bytes) -> None:
-    ask(Learn("s", 1, 12, whole("JSON", integers())))
+    ask(LoadSchema("s", 1, 12, whole("JSON", integers())))
     found = judge([framed(12, b"{}"), framed(12, value)])
     assert found.wrong == (1,)
     assert len(found.reason) < 1000
 
 
 def test_a_pattern_that_takes_for_ever_is_given_up() -> None:
-    ask(Learn("s", 1, 10, whole("JSON", {"type": "string", "pattern": "^(?=(a+)+b)(a+)+$"})))
+    ask(LoadSchema("s", 1, 10, whole("JSON", {"type": "string", "pattern": "^(?=(a+)+b)(a+)+$"})))
     began = time.process_time()
     assert judge([framed(10, json.dumps("a" * 5000).encode())]).wrong == (0,)
     assert time.process_time() - began < 5

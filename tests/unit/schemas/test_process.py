@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from millpond.wire.errors import BrokerNotReady, InvalidSchema
-from millpond_broker.schemas.checker.messages import Stored, Whole
+from millpond_broker.schemas.checker.messages import ResolvedSchema, Stored
 from millpond_broker.schemas.checker.process import ProcessChecking
 
 ANSWERS = """
@@ -35,7 +35,7 @@ async def test_what_ends_the_process_once_is_no_fault_of_the_question(tmp_path: 
     checking = ProcessChecking((sys.executable, "-S", "-c", ANSWERS), seconds_max=5)
     try:
         text = str(tmp_path / "ended")
-        assert await checking.read(Whole("JSON", text), normalize=False) == Stored(text, "")
+        assert await checking.read(ResolvedSchema("JSON", text), normalize=False) == Stored(text, "")
     finally:
         await checking.close()
 
@@ -43,12 +43,12 @@ async def test_what_ends_the_process_once_is_no_fault_of_the_question(tmp_path: 
 async def test_a_caller_who_gives_up_takes_nothing_from_others() -> None:
     checking = ProcessChecking((sys.executable, "-S", "-c", ANSWERS), seconds_max=5)
     try:
-        await checking.read(Whole("JSON", "first"), normalize=False)
+        await checking.read(ResolvedSchema("JSON", "first"), normalize=False)
         process = checking._process
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.05):
-                await checking.read(Whole("JSON", "slow"), normalize=False)
-        assert await checking.read(Whole("JSON", "next"), normalize=False) == Stored("next", "")
+                await checking.read(ResolvedSchema("JSON", "slow"), normalize=False)
+        assert await checking.read(ResolvedSchema("JSON", "next"), normalize=False) == Stored("next", "")
         assert checking._process is process
     finally:
         await checking.close()
@@ -58,12 +58,12 @@ async def test_the_next_question_gets_a_new_process() -> None:
     checking = ProcessChecking((sys.executable, "-S", "-c", ANSWERS), seconds_max=5)
     try:
         for text, reason in (("hang", "not checked within"), ("work", "takes too long"), ("die", "memory")):
-            assert await checking.read(Whole("JSON", "good"), normalize=False) == Stored("good", "")
+            assert await checking.read(ResolvedSchema("JSON", "good"), normalize=False) == Stored("good", "")
             checking._seconds_max = 0.2 if text == "hang" else 5
             with pytest.raises((InvalidSchema, BrokerNotReady), match=reason):
-                await checking.read(Whole("JSON", text), normalize=False)
+                await checking.read(ResolvedSchema("JSON", text), normalize=False)
             checking._seconds_max = 5
     finally:
         await checking.close()
     with pytest.raises(BrokerNotReady):  # none is started any more
-        await checking.read(Whole("JSON", "good"), normalize=False)
+        await checking.read(ResolvedSchema("JSON", "good"), normalize=False)

@@ -152,7 +152,7 @@ class Heartbeats:
         self._lease = lease
         self._digests = digests
         self._clock = host.clock
-        self.touch: Final = Readiness(host.clock, is_alone=host.streams is None)
+        self.readiness: Final = Readiness(host.clock, is_alone=host.streams is None)
         self._beat_here = beat_here
         self._client = (
             ControlClient(host.streams, host.metadata.controller_elsewhere) if host.streams else None
@@ -202,7 +202,7 @@ class Heartbeats:
     def unheard_seconds(self) -> float:
         """Return how outdated the metadata here may be: since the last answer, or since they fell behind."""
         behind = self._behind.since(self._metadata.image.version, self._clock.monotonic())
-        return max(self.touch.unheard_seconds(), behind)
+        return max(self.readiness.unheard_seconds(), behind)
 
     async def known_everywhere(self, version: int) -> None:
         """Wait until all other live brokers have this metadata version. The caller sets the time-out."""
@@ -262,7 +262,7 @@ class Heartbeats:
             if self._clock.boottime() - sent_at < SESSION_SECONDS:  # else this process was held up
                 self._clock.told(answer.time)
             in_session = answer.heard is HeartbeatResult.EXTENDED
-            self.touch.heard(_known_at(sent_at, by_itself=by_itself), in_session=in_session)
+            self.readiness.heard(_known_at(sent_at, by_itself=by_itself), in_session=in_session)
             if answer.heard is HeartbeatResult.EXTENDED:
                 self._lease.extend(sent_at, by_itself=by_itself)
             is_settled = broker.state is not BrokerState.FENCED or answer.heard is HeartbeatResult.FENCED

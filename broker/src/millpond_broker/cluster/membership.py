@@ -17,7 +17,7 @@ from millpond_broker.observe.logs import event
 from millpond_broker.peers.control_messages import Ping, Pong
 from millpond_broker.peers.port import PeerStreams
 from millpond_broker.peers.requests import Target, Unanswered, ask_once
-from millpond_broker.replication.replica_manager import Partitions
+from millpond_broker.replication.replica_manager import ReplicaManager
 
 _log: Final = logging.getLogger(__name__)
 
@@ -54,7 +54,7 @@ class Membership:
     """
 
     metadata: Metadata
-    partitions: Partitions
+    partitions: ReplicaManager
     heartbeats: Heartbeats
     broker_id: int
     incarnation: bytes

@@ -34,7 +34,7 @@ from millpond_broker.peers.control_messages import (
 from millpond_broker.peers.port import Peer, PeerStream
 from millpond_broker.peers.requests import ControlChannel
 from millpond_broker.replication.lag import LagReader
-from millpond_broker.replication.replica_manager import Partitions
+from millpond_broker.replication.replica_manager import ReplicaManager
 
 AnswerBootstrap = Callable[[Peer, BootstrapQuery], Reply]
 """Answers a query about the bootstrap of the cluster, also before this broker has metadata."""
@@ -70,11 +70,11 @@ class PeerRequests:
             Callable[[Coordinate | PostBatch | SchemaQuery | Transact], Awaitable[Reply]] | None
         ) = None
         self._lag_reader: LagReader | None = None
-        self._partitions: Partitions | None = None
+        self._partitions: ReplicaManager | None = None
         self._has_left = False
 
     def follow(
-        self, metadata: Metadata, controller: Controller, partitions: Partitions | None = None
+        self, metadata: Metadata, controller: Controller, partitions: ReplicaManager | None = None
     ) -> None:
         """Answer from these metadata, this controller and these partitions from now on."""
         self._metadata, self._controller, self._partitions = metadata, controller, partitions

@@ -15,7 +15,7 @@ from millpond_broker.core.replication.leader import Acks
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.peers.control_messages import Coordinated, PostBatch, Reply
 from millpond_broker.peers.others import OtherBrokers
-from millpond_broker.replication.replica_manager import Partitions
+from millpond_broker.replication.replica_manager import ReplicaManager
 
 POST_SECONDS_MAX: Final = 3.0
 """For one attempt, until all replicas in sync have the batch."""
@@ -25,7 +25,7 @@ class Outbox:
     """See the module."""
 
     def __init__(
-        self, metadata: Proposing, partitions: Partitions, others: OtherBrokers, *, broker_id: int
+        self, metadata: Proposing, partitions: ReplicaManager, others: OtherBrokers, *, broker_id: int
     ) -> None:
         self._metadata = metadata
         self._partitions = partitions

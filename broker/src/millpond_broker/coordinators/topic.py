@@ -15,7 +15,7 @@ from millpond_broker.core.cluster.internal_topics import InternalTopic, new_inte
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.observe.logs import event
 from millpond_broker.replication.partition import Partition
-from millpond_broker.replication.replica_manager import Partitions
+from millpond_broker.replication.replica_manager import ReplicaManager
 
 _log: Final = logging.getLogger(__name__)
 
@@ -51,7 +51,7 @@ class Coordinators(Generic[H]):
     def __init__(
         self,
         topic: InternalTopic,
-        partitions: Partitions,
+        partitions: ReplicaManager,
         metadata: Proposing,
         start: Callable[[Partition], H],
         broker_id: int,

@@ -23,7 +23,7 @@ Ask = Callable[[Sequence[Inquiry]], Awaitable[Sequence[Outcome | None]]]
 """Asks the coordinators. None means that there was no answer."""
 
 
-class Undecided:
+class TransactionInquiry:
     """See the module. Inquiries that are the same but for their times and `is_abandoned` are one."""
 
     def __init__(self, clock: Clock, ask: Ask) -> None:

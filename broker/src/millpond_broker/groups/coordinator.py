@@ -52,7 +52,7 @@ from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.peers.port import PeerStreams
 from millpond_broker.replication.partition import Partition
-from millpond_broker.replication.replica_manager import Partitions
+from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import Clock, chore
 
 _log: Final = logging.getLogger(__name__)
@@ -327,7 +327,7 @@ class Groups:
 
     def __init__(
         self,
-        partitions: Partitions,
+        partitions: ReplicaManager,
         metadata: Proposing,
         clock: Clock,
         broker_id: int,

@@ -25,7 +25,7 @@ from millpond_broker.peers.control_messages import LagQuery, LagReply
 from millpond_broker.peers.port import PeerStreams
 from millpond_broker.peers.requests import ControlClient, Target, Unanswered
 from millpond_broker.replication.lag import LagReader
-from millpond_broker.replication.replica_manager import Partitions
+from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import Clock
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ class LagMonitor:
         self,
         coordinators: Callable[[], Iterable[GroupCoordinator]],
         topics: Callable[[], Topics],
-        partitions: Partitions,
+        partitions: ReplicaManager,
         metadata: Proposing,
         *,
         broker_id: int,

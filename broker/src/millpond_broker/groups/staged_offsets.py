@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 
 from millpond.wire.errors import MillpondError
-from millpond_broker.coordinators.transaction_inquiry import POLL_SECONDS, Ask, Undecided
+from millpond_broker.coordinators.transaction_inquiry import POLL_SECONDS, Ask, TransactionInquiry
 from millpond_broker.core.groups.requests import EndStaged
 from millpond_broker.core.groups.state import Group
 from millpond_broker.core.transactions.requests import Inquiry
@@ -26,7 +26,7 @@ class StagedOffsets:
     ) -> None:
         """`groups`: as they are now, at each look. `serve`: carries out a request."""
         self._groups = groups
-        self._undecided = Undecided(clock, ask)
+        self._undecided = TransactionInquiry(clock, ask)
         self._serve = serve
         self._lost: dict[tuple[str, str], None] = {}
 

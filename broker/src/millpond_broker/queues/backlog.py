@@ -17,16 +17,16 @@ from millpond.wire.errors import MillpondError, QueueFull
 from millpond.wire.header import parse_header
 from millpond_broker.core.metadata.commands import QUEUE_SETTINGS_LEVEL, SetQueue
 from millpond_broker.core.metadata.image import MetadataImage
-from millpond_broker.core.queues.delivery import Delivery
+from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.progress import Progress
 from millpond_broker.core.queues.settings import QueueSettings, day_of, is_dead_letters, queue_topic
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.observe.logs import event
-from millpond_broker.queues.counters import Moved
-from millpond_broker.queues.dispatcher import Deliveries
+from millpond_broker.queues.counters import QueueCounters
+from millpond_broker.queues.dispatcher import Dispatchers
 from millpond_broker.replication.lag import hidden_in
 from millpond_broker.replication.partition import Partition
-from millpond_broker.replication.replica_manager import Partitions
+from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import Clock
 
 _log: Final = logging.getLogger(__name__)
@@ -48,7 +48,7 @@ class _Read(NamedTuple):
     """A state as the coordinator had it, during one leadership."""
 
     leader: object
-    delivery: Delivery
+    delivery: LeaseTable
     read_at: float
 
 
@@ -66,7 +66,7 @@ class Backlogs:
     """See the module. `run` is its task."""
 
     def __init__(
-        self, metadata: Proposing, partitions: Partitions, deliveries: Deliveries, clock: Clock
+        self, metadata: Proposing, partitions: ReplicaManager, deliveries: Dispatchers, clock: Clock
     ) -> None:
         self._metadata = metadata
         self._partitions = partitions
@@ -126,7 +126,7 @@ class Backlogs:
             if group not in topic.queues or topic.queues[group].seen_day < today:
                 await self._metadata.propose(SetQueue(topic.topic_id, group, (("seen", str(today)),)))
 
-    def state(self, group: str, partition: Partition, *, age_s: float = READ_SECONDS) -> Delivery | None:
+    def state(self, group: str, partition: Partition, *, age_s: float = READ_SECONDS) -> LeaseTable | None:
         """How far a group is in a partition, as of up to this many seconds ago. None: not known yet."""
         place = (group, partition.topic_id, partition.name.partition)
         running = self._deliveries.running(*place)
@@ -173,7 +173,7 @@ class Backlogs:
         if lost := sum(
             part.end - part.start - hidden(*part) for part in progress.settled.missing(start, end)
         ):
-            self._deliveries.moved.setdefault(place, Moved()).cut += lost
+            self._deliveries.moved.setdefault(place, QueueCounters()).cut += lost
             event(_log, logging.WARNING, "messages_cut", group=group, log=str(partition.name), messages=lost)
 
     def groups_of(self, topic_id: bytes) -> Iterator[tuple[str, QueueSettings]]:

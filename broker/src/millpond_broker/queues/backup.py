@@ -15,10 +15,10 @@ from millpond_broker.core.queues.machine import Key, Loaded, LoadProgress, ReadP
 from millpond_broker.core.queues.messages import Request, decode_reply, encode_reply
 from millpond_broker.core.queues.restoring import steps_of
 from millpond_broker.core.replication.leader import Acks
-from millpond_broker.queues.dispatcher import Deliveries
+from millpond_broker.queues.dispatcher import Dispatchers
 from millpond_broker.replication.partition import Bounds, Partition
 from millpond_broker.replication.partition_port import WaitingCaller
-from millpond_broker.replication.replica_manager import Partitions
+from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.storage.replica import parse_restored
 
 BATCHES_MAX: Final = 1000
@@ -30,9 +30,9 @@ class Restoring:
 
     def __init__(
         self,
-        partitions: Partitions,
+        partitions: ReplicaManager,
         ask: Callable[[Request], Awaitable[Loaded | None]],
-        deliveries: Deliveries,
+        deliveries: Dispatchers,
     ) -> None:
         """`ask`: the coordinators of work queues."""
         self._partitions = partitions
@@ -53,7 +53,7 @@ class Restoring:
 
     def _append(self, partition: Partition, data: bytes) -> None:
         log, leader = partition.leading()
-        batches = parse_restored(data, leader.reign.leader_epoch)
+        batches = parse_restored(data, leader.term.leader_epoch)
         if len(batches.headers) > BATCHES_MAX:
             raise InvalidRequest(
                 reason=f"{len(batches.headers)} batches in a request; {BATCHES_MAX} are allowed"
@@ -111,8 +111,8 @@ class Restoring:
         partition = self._open(bytes.fromhex(topic_id), number)
         log, leader = partition.leading()
         epochs = [*log.epochs.entries()]
-        if not epochs or epochs[-1][0] < leader.reign.leader_epoch:
-            epochs.append((leader.reign.leader_epoch, leader.epoch_start))
+        if not epochs or epochs[-1][0] < leader.term.leader_epoch:
+            epochs.append((leader.term.leader_epoch, leader.epoch_start))
         try:
             wanted = decode_reply(stored)
         except (ValueError, TypeError, LookupError) as error:

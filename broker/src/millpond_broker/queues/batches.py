@@ -10,7 +10,7 @@ from typing import Final
 
 from millpond.wire.batch import decode_batch
 from millpond.wire.errors import MillpondError
-from millpond_broker.core.queues.delivery import Delivery
+from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Lease
 from millpond_broker.core.queues.offsets import Range
 from millpond_broker.replication.partition import Partition
@@ -31,7 +31,7 @@ class SentBatches:
         self._read = Range(0, 0)
         self._fresh = b""
 
-    def read(self, delivery: Delivery, now: float, bytes_max: int) -> int:
+    def read(self, delivery: LeaseTable, now: float, bytes_max: int) -> int:
         """Read what was never leased. Up to where it may be leased now."""
         first = end = delivery.next_offset
         self._fresh = b""

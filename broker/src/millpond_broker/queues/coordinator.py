@@ -28,7 +28,7 @@ from millpond_broker.observe.logs import event
 from millpond_broker.peers.control_messages import Coordinate, Coordinated, Reply
 from millpond_broker.peers.others import ASK_SECONDS_MAX, OtherBrokers
 from millpond_broker.replication.partition import Partition
-from millpond_broker.replication.replica_manager import Partitions
+from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import Clock
 
 _log: Final = logging.getLogger(__name__)
@@ -82,7 +82,7 @@ class Queues:
 
     def __init__(
         self,
-        partitions: Partitions,
+        partitions: ReplicaManager,
         metadata: Metadata,
         clock: Clock,
         *,

@@ -8,7 +8,7 @@ from millpond_broker.core.queues.progress import Change
 
 
 @dataclass(slots=True)
-class Moved:
+class QueueCounters:
     """What this broker has done with the messages of a group, since it started."""
 
     settled: int = 0

@@ -1,8 +1,8 @@
 """Dead letters: messages that no worker could handle go to `<topic>.dlq`, each exactly once (rule Q9).
 
 The topic is made when it is first needed. It may be led by another broker. A letter has the key, the value
-and the headers of the message, and headers that say where it is from and why it is here. `Postman` posts
-those of one queue in one partition.
+and the headers of the message, and headers that say where it is from and why it is here. `DeadLetterWriter`
+posts those of one queue in one partition.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from millpond_broker.coordinators.outbox import POST_SECONDS_MAX, Outbox
 from millpond_broker.core.access.rules import is_tenant
 from millpond_broker.core.cluster.admin_requests import new_topic
 from millpond_broker.core.queues.dead_letter import Message, letter_batch
-from millpond_broker.core.queues.delivery import Delivery
+from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.letters import Letter
 from millpond_broker.core.queues.progress import Posting
 from millpond_broker.metadata.proposer import Metadata
@@ -141,7 +141,7 @@ class _Messages:
         return Record(*self._source.name, offset, 0, None, None, NO_HEADERS)
 
 
-class Postman:
+class DeadLetterWriter:
     """Posts the dead letters of one queue in one partition, in order (rule Q9). `run` is its task."""
 
     def __init__(
@@ -165,7 +165,7 @@ class Postman:
         """There are letters."""
         self._has_some.set()
 
-    async def run(self, delivery: Delivery) -> None:
+    async def run(self, delivery: LeaseTable) -> None:
         """Post until cancelled. The topic of the letters may be about to open."""
         retry_s = RETRY_SECONDS
         while True:
@@ -188,7 +188,7 @@ class Postman:
                 retry_s = RETRY_SECONDS
             self._wake()
 
-    async def _post(self, delivery: Delivery, found: Sequence[Letter]) -> None:
+    async def _post(self, delivery: LeaseTable, found: Sequence[Letter]) -> None:
         letters, posting = delivery.letters, delivery.letters.posting
         if posting is not None:
             try:

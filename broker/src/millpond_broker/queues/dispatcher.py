@@ -1,6 +1,6 @@
 """Deliveries of work queues: one for each group and partition that this broker leads (rules Q1 to Q3).
 
-`core/queues/delivery.py` decides who gets what. A `PartitionDelivery` loads its state from the coordinator,
+`core/queues/lease_table.py` decides who gets what. A `Dispatcher` loads its state from the coordinator,
 stores its changes there one after the other, and wakes workers that can take something.
 """
 
@@ -15,22 +15,22 @@ from weakref import WeakKeyDictionary
 
 from millpond.wire.errors import BrokerNotReady, MillpondError, NotLeader, Outcome
 from millpond_broker.core.metadata.commands import FEATURE_LEVEL, LETTERS_LEVEL, RECEIPTS_LEVEL
-from millpond_broker.core.queues.book import Death
-from millpond_broker.core.queues.delivery import Delivery
+from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.machine import Key, Loaded, LoadProgress, ReadProgress, StoreProgress
 from millpond_broker.core.queues.messages import Request
+from millpond_broker.core.queues.pending_changes import Death
 from millpond_broker.core.queues.progress import Change
 from millpond_broker.core.queues.rate import Bucket
 from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings
 from millpond_broker.observe.logs import event
 from millpond_broker.queues.batches import Keys
-from millpond_broker.queues.counters import Moved
-from millpond_broker.queues.dead_letters import DeadLetters, Postman
-from millpond_broker.queues.flush_timer import AWAITED_MS, BUSY_MESSAGES, BUSY_MS, NEEDED_MS, Gathering
+from millpond_broker.queues.counters import QueueCounters
+from millpond_broker.queues.dead_letters import DeadLetters, DeadLetterWriter
+from millpond_broker.queues.flush_timer import AWAITED_MS, BUSY_MESSAGES, BUSY_MS, NEEDED_MS, FlushTimer
 from millpond_broker.queues.ordering import OFFER_SECONDS, Taker, Turns
 from millpond_broker.queues.rates import Rates
 from millpond_broker.replication.partition import Partition
-from millpond_broker.replication.replica_manager import Partitions
+from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import Clock
 
 _log: Final = logging.getLogger(__name__)
@@ -49,7 +49,7 @@ Died = Callable[[Partition, str, Sequence[Death]], None]
 """Told of messages of a group that have failed for good."""
 
 
-class PartitionDelivery:
+class Dispatcher:
     """See the module. `run` is its task, and ends with the leadership or after a time without workers."""
 
     def __init__(
@@ -68,7 +68,7 @@ class PartitionDelivery:
         unleased_from: int | None = None,
         is_quiet: bool = False,
         has_letters: bool = True,
-        moved: Moved | None = None,
+        moved: QueueCounters | None = None,
         died: Died = lambda _partition, _group, _deaths: None,
     ) -> None:
         """`has_lease`: whether this broker may act as a leader. `settings`: those of the queue now.
@@ -79,10 +79,10 @@ class PartitionDelivery:
         """
         self.partition: Final = partition
         self.leader: Final = partition.leading()[1]
-        self.delivery: Delivery | None = None
+        self.delivery: LeaseTable | None = None
         self.key: Final[Key] = (group, partition.topic_id.hex(), partition.name.partition)
         self._ask = ask
-        self._postman = Postman(
+        self._postman = DeadLetterWriter(
             partition, group, letters, wake=self.wake, may_join=lambda: level() >= LETTERS_LEVEL
         )
         self._clock = clock
@@ -93,7 +93,7 @@ class PartitionDelivery:
         self._wake = asyncio.Event()
         self._has_changes = asyncio.Event()
         self._is_superseded = False
-        self.gathering: Final = Gathering(clock)
+        self.gathering: Final = FlushTimer(clock)
         self._has_lease = has_lease
         self._level = level
         self._settings = settings
@@ -103,7 +103,7 @@ class PartitionDelivery:
         self._has_room_at = 0.0
         """When it has room again."""
         self._turns: Final = Turns(partition.name.partition, self._takers, count)
-        self.moved: Final = moved or Moved()
+        self.moved: Final = moved or QueueCounters()
         self._died = died
         self._has_letters = has_letters
         self.unleased_from = self.leader.epoch_start if unleased_from is None else unleased_from
@@ -164,7 +164,7 @@ class PartitionDelivery:
         elif delivery.book.has_changes:
             self._store_soon(delivery)
 
-    def _store_soon(self, delivery: Delivery) -> None:
+    def _store_soon(self, delivery: LeaseTable) -> None:
         self._has_changes.set()
         pending = delivery.book.pending
         if delivery.is_urgent or pending.again:
@@ -216,7 +216,7 @@ class PartitionDelivery:
         while self._is_leading:
             log, _ = self.partition.leading()
             epochs = [*log.epochs.entries()]
-            epoch = self.leader.reign.leader_epoch
+            epoch = self.leader.term.leader_epoch
             if not epochs or epochs[-1][0] < epoch:
                 epochs.append((epoch, self.leader.epoch_start))
             try:
@@ -237,9 +237,9 @@ class PartitionDelivery:
             return True
         return False
 
-    def make(self, loaded: Loaded) -> Delivery:
+    def make(self, loaded: Loaded) -> LeaseTable:
         """Who works on what, as the coordinator knows it."""
-        delivery = Delivery(
+        delivery = LeaseTable(
             loaded.progress,
             load=loaded.load,
             epoch_start=self.unleased_from,
@@ -305,7 +305,7 @@ class PartitionDelivery:
             for task in working:
                 task.cancel()
 
-    async def _wait_for_lease(self, delivery: Delivery) -> None:
+    async def _wait_for_lease(self, delivery: LeaseTable) -> None:
         """Lease nothing until a controller answers this broker again. If the leadership lasts, nobody else
         has led meanwhile, and what is known here is still true (Q3). Workers come back and name what they
         have.
@@ -327,7 +327,7 @@ class PartitionDelivery:
             timer.cancel()
         self._wake.clear()
 
-    def _offer(self, delivery: Delivery, messages: int, now: float) -> None:
+    def _offer(self, delivery: LeaseTable, messages: int, now: float) -> None:
         """Wake as many workers as there are messages, in turn. In order, one gets all."""
         in_order = delivery.is_in_order
         if messages > 0 and in_order and self._turns.offer(delivery, now):
@@ -363,7 +363,7 @@ class PartitionDelivery:
         if self._bucket is not None:
             self._bucket.take(messages)
 
-    async def _store(self, delivery: Delivery) -> None:
+    async def _store(self, delivery: LeaseTable) -> None:
         """Store steps, one after the other. Each is repeated until its outcome is known (rule Q1)."""
         settled = self.moved.settled
         while self._is_leading:
@@ -410,12 +410,12 @@ class PartitionDelivery:
         return False
 
 
-class Deliveries:
+class Dispatchers:
     """All deliveries of this broker."""
 
     def __init__(
         self,
-        partitions: Partitions,
+        partitions: ReplicaManager,
         ask: Ask,
         letters: DeadLetters,
         clock: Clock,
@@ -428,7 +428,7 @@ class Deliveries:
         died: Died = lambda _partition, _group, _deaths: None,
     ) -> None:
         """`settings`: those of a topic's group now. `level`: the cluster's feature level. `rates`: None: no
-        limits. `count`: the partitions of a topic. `has_letters`, `died`: as in `PartitionDelivery`.
+        limits. `count`: the partitions of a topic. `has_letters`, `died`: as in `Dispatcher`.
         """
         self._has_letters = has_letters
         self._count = count
@@ -440,8 +440,8 @@ class Deliveries:
         self._ask = ask
         self._letters = letters
         self._clock = clock
-        self._running: dict[Key, PartitionDelivery] = {}
-        self.moved: Final[dict[tuple[str, bytes, int], Moved]] = {}
+        self._running: dict[Key, Dispatcher] = {}
+        self.moved: Final[dict[tuple[str, bytes, int], QueueCounters]] = {}
         """By group, topic id and partition."""
         self.unleased_from: WeakKeyDictionary[object, dict[str, tuple[int, bool]]] = WeakKeyDictionary()
         """Where deliveries have ended, and whether no worker had anything then: by leadership and group."""
@@ -452,7 +452,7 @@ class Deliveries:
         async with asyncio.TaskGroup() as self._tasks:
             await asyncio.Event().wait()
 
-    def of(self, group: str, topic_id: bytes, number: int) -> PartitionDelivery:
+    def of(self, group: str, topic_id: bytes, number: int) -> Dispatcher:
         """The delivery of a partition that this broker leads. Raises why it does not."""
         found = self._find(group, topic_id, number)
         if self._running.get(found.key) is not found:
@@ -462,7 +462,7 @@ class Deliveries:
             self._tasks.create_task(self._run(found), name=f"deliver {found.partition.name} to {group}")
         return found
 
-    async def view(self, group: str, topic_id: bytes, number: int) -> Delivery:
+    async def view(self, group: str, topic_id: bytes, number: int) -> LeaseTable:
         """Who works on what, only to look at. Nothing begins for it, unless there are dead letters that the
         leader before could not post. Raises as `of`.
         """
@@ -477,7 +477,7 @@ class Deliveries:
             self.of(group, topic_id, number)
         return delivery
 
-    def _find(self, group: str, topic_id: bytes, number: int) -> PartitionDelivery:
+    def _find(self, group: str, topic_id: bytes, number: int) -> Dispatcher:
         """The one that runs, or a new one."""
         partition = self._partitions.find(topic_id, number)
         _, leader = partition.leading()
@@ -491,7 +491,7 @@ class Deliveries:
         rates, more = self._rates, {}
         if rates is not None:
             more["bucket"] = lambda rate, now: rates.find(group, topic_id, rate, now)
-        return PartitionDelivery(
+        return Dispatcher(
             partition,
             group,
             self._ask,
@@ -509,10 +509,10 @@ class Deliveries:
             moved=self.moved.get((group, topic_id, number)),
         )
 
-    def __iter__(self) -> Iterator[PartitionDelivery]:
+    def __iter__(self) -> Iterator[Dispatcher]:
         return iter([*self._running.values()])
 
-    def running(self, group: str, topic_id: bytes, number: int) -> Delivery | None:
+    def running(self, group: str, topic_id: bytes, number: int) -> LeaseTable | None:
         """The delivery state (which worker has which records), if one is running and has been loaded."""
         found = self._running.get((group, topic_id.hex(), number))
         return None if found is None else found.delivery
@@ -522,7 +522,7 @@ class Deliveries:
         found = {key[:2]: None for key, delivery in self._running.items() if delivery.has_workers}
         return [(group, bytes.fromhex(topic_id)) for group, topic_id in found]
 
-    async def _run(self, delivery: PartitionDelivery) -> None:
+    async def _run(self, delivery: Dispatcher) -> None:
         try:
             await delivery.run()
         except Exception as error:  # a fault in one delivery must not end the broker, which has others

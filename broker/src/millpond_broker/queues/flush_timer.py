@@ -23,7 +23,7 @@ AWAITED_MS: Final = 10
 """The interval if a client is waiting for an outcome, or messages are to be redelivered."""
 
 
-class Gathering:
+class FlushTimer:
     """The wait before each step of one partition."""
 
     def __init__(self, clock: Clock) -> None:

@@ -16,10 +16,10 @@ from millpond_broker.core.queues.administration import describe
 from millpond_broker.core.queues.settings import day_of, queue_topic
 from millpond_broker.observe.metrics import Gauge
 from millpond_broker.queues.backlog import Backlogs
-from millpond_broker.queues.dispatcher import Deliveries
+from millpond_broker.queues.dispatcher import Dispatchers
 from millpond_broker.replication.lag import hidden_in, lag_at
 from millpond_broker.replication.partition import Partition
-from millpond_broker.replication.replica_manager import Partitions
+from millpond_broker.replication.replica_manager import ReplicaManager
 
 AGE_SECONDS: Final = 60.0
 """How old the counts of queues without workers may be."""
@@ -32,7 +32,7 @@ Name = tuple[str, str]
 class QueueGauges:
     """See the module."""
 
-    def __init__(self, backlogs: Backlogs, partitions: Partitions, deliveries: Deliveries) -> None:
+    def __init__(self, backlogs: Backlogs, partitions: ReplicaManager, deliveries: Dispatchers) -> None:
         self._backlogs = backlogs
         self._partitions = partitions
         self._deliveries = deliveries

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Final, Protocol
 
 from millpond.wire.errors import MillpondError
-from millpond_broker.core.queues.delivery import Delivery
+from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Answer
 from millpond_broker.core.queues.order import preferred
 
@@ -56,7 +56,7 @@ class Turns:
         self._stays_until = 0.0
         """Before which its owner keeps it, because that took too long."""
 
-    def offer(self, delivery: Delivery, now: float) -> bool:
+    def offer(self, delivery: LeaseTable, now: float) -> bool:
         """Wake the worker that is to have the partition, and the one that has it. False: neither wants
         messages, or the first one does not come for them.
         """
@@ -66,7 +66,7 @@ class Turns:
         credit = [taker.ready() for taker in wanted if taker is not None]
         return any(credit)
 
-    def _preferred(self, delivery: Delivery) -> Taker | None:
+    def _preferred(self, delivery: LeaseTable) -> Taker | None:
         """The worker that is to have the partition."""
         if delivery.members != self._chosen_of:
             self._chosen_of = delivery.members
@@ -74,7 +74,7 @@ class Turns:
             self._chosen = preferred(delivery.workers, self._number, partitions) or ""
         return self._takers.get(self._chosen)
 
-    def may_take(self, delivery: Delivery, taker: Taker, now: float) -> bool:
+    def may_take(self, delivery: LeaseTable, taker: Taker, now: float) -> bool:
         """A worker leaves the partition to the one that is to have it, if that one wants it."""
         first = self._preferred(delivery)
         if first is taker and delivery.owner != taker.worker and not delivery.is_free:

@@ -8,18 +8,18 @@ from types import TracebackType
 from typing import Final, Self
 
 from millpond.wire.errors import MillpondError
-from millpond_broker.core.queues.delivery import Delivery
+from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Answer
-from millpond_broker.queues.dispatcher import PartitionDelivery
+from millpond_broker.queues.dispatcher import Dispatcher
 from millpond_broker.queues.flush_timer import AWAITED_MS
 
 _numbers: Final = count(1)
 
 
-class Visit:
+class ReceiptCall:
     """See the module. A `Taker` for as long as it is entered. The caller has the deadline."""
 
-    def __init__(self, delivery: PartitionDelivery, messages_max: int = 0) -> None:
+    def __init__(self, delivery: Dispatcher, messages_max: int = 0) -> None:
         """`messages_max`: how many messages it waits for."""
         self.worker = f"call #{next(_numbers)}"
         self.caller: Final = (self, 0)
@@ -39,7 +39,7 @@ class Visit:
     ) -> None:
         self._delivery.leave(self)
 
-    async def loaded(self) -> Delivery:
+    async def loaded(self) -> LeaseTable:
         """Wait until its state is there."""
         while self._delivery.delivery is None:
             await self.move()

@@ -22,7 +22,7 @@ from millpond_broker.core.queues.administration import (
     describe,
     list_records,
 )
-from millpond_broker.core.queues.delivery import Delivery
+from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Changed, Settled, Settlement, Verdict
 from millpond_broker.core.queues.offsets import Range
 from millpond_broker.core.queues.settings import is_dead_letters, settings_of
@@ -38,16 +38,16 @@ from millpond_broker.queues.backup import Restoring
 from millpond_broker.queues.batches import DUE_BYTES, DUE_MAX, SentBatches
 from millpond_broker.queues.coordinator import Queues
 from millpond_broker.queues.dead_letters import DeadLetters
-from millpond_broker.queues.dispatcher import Deliveries, PartitionDelivery
+from millpond_broker.queues.dispatcher import Dispatcher, Dispatchers
 from millpond_broker.queues.metrics import QueueGauges
 from millpond_broker.queues.rates import Rates
-from millpond_broker.queues.receipt_calls import Visit
+from millpond_broker.queues.receipt_calls import ReceiptCall
 from millpond_broker.queues.registry import QueueRegistry
 from millpond_broker.queues.transactions import JoinedMessages
 from millpond_broker.queues.webhooks import Webhooks
 from millpond_broker.queues.worker_stream import CHUNK_BYTES, Leased, WorkSession
 from millpond_broker.replication.lag import hidden_in
-from millpond_broker.replication.replica_manager import Partitions
+from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import Clock, chore
 from millpond_broker.transactions.markers import Marker
 
@@ -83,7 +83,7 @@ class WorkQueues:
     def __init__(
         self,
         metadata: Metadata,
-        partitions: Partitions,
+        partitions: ReplicaManager,
         others: OtherBrokers,
         clock: Clock,
         *,
@@ -108,7 +108,7 @@ class WorkQueues:
         """The queue groups of all topics, and their settings."""
         letters = DeadLetters(metadata, outbox, clock, new_id=new_id, new_producer_id=new_producer_id)
         self._webhooks = Webhooks(metadata, clock, new_id=new_id, networks=webhook_networks)
-        self._deliveries = Deliveries(
+        self._deliveries = Dispatchers(
             partitions,
             self.registry.ask,
             letters,
@@ -167,7 +167,7 @@ class WorkQueues:
         if len(settle) + len(reopen) > RANGES_MAX:
             raise InvalidRequest(reason=f"more than {RANGES_MAX} ranges in one request")
         found = self._deliveries.of(*queue)
-        async with Visit(found) as visit:
+        async with ReceiptCall(found) as visit:
             await visit.loaded()  # the name is the group's then
             if reopen and is_dead_letters(self._metadata.image, queue.topic_id):
                 await self._tell_workers(queue.group, queue.topic_id)
@@ -193,7 +193,7 @@ class WorkQueues:
         """Hand out messages to a caller without a stream, and say whether there may be more."""
         self._check_level()
         found = self._deliveries.of(*queue)
-        async with Visit(found, max(1, wanted.messages_max)) as visit:
+        async with ReceiptCall(found, max(1, wanted.messages_max)) as visit:
             until = self._clock.monotonic() + wanted.wait_s
             (await visit.loaded()).look_ahead(self._clock.monotonic())
             found.wake()
@@ -215,7 +215,7 @@ class WorkQueues:
                         await visit.move()
 
     async def _hand_out(
-        self, found: PartitionDelivery, delivery: Delivery, visit: Visit, room: int, wanted: Wanted
+        self, found: Dispatcher, delivery: LeaseTable, visit: ReceiptCall, room: int, wanted: Wanted
     ) -> list[Leased]:
         now, now_ms, sent = self._clock.monotonic(), self._clock.now_ms(), SentBatches(found.partition)
         lease_s, leased = wanted.lease_s or delivery.lease_s, list[Leased]()
@@ -262,7 +262,7 @@ class WorkQueues:
     async def settle(self, queue: Queue, settlements: Sequence[Settlement]) -> list[Settled]:
         """Take outcomes of messages that were received. They are durable."""
         self._check_level()
-        async with Visit(self._deliveries.of(*queue)) as visit:
+        async with ReceiptCall(self._deliveries.of(*queue)) as visit:
             named = [each._replace(caller=(visit, each.caller)) for each in settlements]
             receiving.settle(await visit.loaded(), named, self._clock.now_ms())
             return [each for each in await visit.answers(len(named)) if isinstance(each, Settled)]
@@ -270,7 +270,7 @@ class WorkQueues:
     async def begin(self, queue: Queue, offset: int) -> None:
         """A group that has never been in the partition begins at this offset. That is durable."""
         self._check_level()
-        async with Visit(self._deliveries.of(*queue)) as visit:
+        async with ReceiptCall(self._deliveries.of(*queue)) as visit:
             delivery = await visit.loaded()
             bounds = self._partitions.find(queue.topic_id, queue.number).stable_bounds()
             delivery.advance(bounds.log_start, bounds.high_watermark)
@@ -282,7 +282,7 @@ class WorkQueues:
     ) -> Sequence[Range]:
         """Put off the deadline of messages that were received. Return those that the caller no longer had."""
         self._check_level()
-        async with Visit(self._deliveries.of(*queue)) as visit:
+        async with ReceiptCall(self._deliveries.of(*queue)) as visit:
             delivery = await visit.loaded()
             now, now_ms = self._clock.monotonic(), self._clock.now_ms()
             receiving.extend(

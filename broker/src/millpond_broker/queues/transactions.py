@@ -7,14 +7,14 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from millpond.wire.errors import MillpondError
-from millpond_broker.coordinators.transaction_inquiry import POLL_SECONDS, Ask, Undecided
+from millpond_broker.coordinators.transaction_inquiry import POLL_SECONDS, Ask, TransactionInquiry
 from millpond_broker.core.queues import joining
 from millpond_broker.core.queues.leases import Settled
 from millpond_broker.core.queues.offsets import Range
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.core.transactions.requests import Inquiry
-from millpond_broker.queues.dispatcher import Deliveries, PartitionDelivery
-from millpond_broker.queues.receipt_calls import Visit
+from millpond_broker.queues.dispatcher import Dispatcher, Dispatchers
+from millpond_broker.queues.receipt_calls import ReceiptCall
 from millpond_broker.system import Clock
 from millpond_broker.transactions.markers import Marker
 
@@ -25,16 +25,16 @@ END_SECONDS_MAX = 5.0
 class JoinedMessages:
     """See the module. `run` is its task: it asks about transactions of whose end nobody has told."""
 
-    def __init__(self, deliveries: Deliveries, clock: Clock, ask: Ask) -> None:
+    def __init__(self, deliveries: Dispatchers, clock: Clock, ask: Ask) -> None:
         self._deliveries = deliveries
         self._clock = clock
-        self._undecided = Undecided(clock, ask)
+        self._undecided = TransactionInquiry(clock, ask)
 
     async def join(
-        self, found: PartitionDelivery, transaction: Transaction, held: Sequence[tuple[int, Range]]
+        self, found: Dispatcher, transaction: Transaction, held: Sequence[tuple[int, Range]]
     ) -> Sequence[Range]:
         """Messages become part of a transaction. Return those that the caller no longer had."""
-        async with Visit(found) as visit:
+        async with ReceiptCall(found) as visit:
             joining.join(await visit.loaded(), visit.caller, transaction, held)
             (answer,) = await visit.answers()
             assert isinstance(answer, Settled), "it names what was lost"
@@ -43,7 +43,7 @@ class JoinedMessages:
     async def end(self, marker: Marker) -> None:
         """A transaction has ended, for the queue of a group. Returns when that is stored."""
         assert marker.group, "it is about messages"
-        async with Visit(self._deliveries.of(marker.group, marker.topic_id, marker.partition)) as visit:
+        async with ReceiptCall(self._deliveries.of(marker.group, marker.topic_id, marker.partition)) as visit:
             answers = joining.end(
                 await visit.loaded(),
                 visit.caller,

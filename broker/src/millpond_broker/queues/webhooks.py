@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from millpond_broker.core.queues.book import Death
+from millpond_broker.core.queues.pending_changes import Death
 from millpond_broker.core.queues.settings import QueueSettings, queue_topic
 from millpond_broker.core.queues.webhook import Dead, Network, body, signature
 from millpond_broker.metadata.proposer import Proposing

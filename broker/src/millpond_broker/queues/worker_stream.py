@@ -14,12 +14,12 @@ from typing import Final, NamedTuple
 
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError
 from millpond_broker.access.quotas import Hold
-from millpond_broker.core.queues.delivery import Delivery
+from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Answer, Lease, Settled, Settlement, Terms, Verdict
 from millpond_broker.core.queues.offsets import Range
 from millpond_broker.observe.logs import event
 from millpond_broker.queues.batches import DUE_BYTES, DUE_MAX, SentBatches
-from millpond_broker.queues.dispatcher import Deliveries, PartitionDelivery
+from millpond_broker.queues.dispatcher import Dispatcher, Dispatchers
 from millpond_broker.system import Clock
 
 _log: Final = logging.getLogger(__name__)
@@ -92,7 +92,7 @@ class PartitionWork:
     """A worker's part in one partition: a `Taker`."""
 
     def __init__(
-        self, session: WorkSession, handle: int, delivery: PartitionDelivery, start: Start, *, may_bury: bool
+        self, session: WorkSession, handle: int, delivery: Dispatcher, start: Start, *, may_bury: bool
     ) -> None:
         self.session = session
         self.may_bury = may_bury
@@ -150,7 +150,7 @@ class WorkSession:
 
     def __init__(
         self,
-        deliveries: Deliveries,
+        deliveries: Dispatchers,
         clock: Clock,
         is_redriven: Callable[[str, bytes], bool] = lambda _group, _topic_id: False,
     ) -> None:
@@ -247,7 +247,7 @@ class WorkSession:
         delivery.settle(work.worker, settlement, self.clock.now_ms())
 
     def hurry(self, interval_ms: int) -> None:
-        """The worker may wait until its outcomes are stored; see `Gathering.hurry`."""
+        """The worker may wait until its outcomes are stored; see `FlushTimer.hurry`."""
         for work in self._works.values():
             delivery = work.delivery.delivery
             if delivery is not None and delivery.book.pending:
@@ -409,7 +409,7 @@ class WorkSession:
                 work.delivery.wake()  # others may take the rest
         return found
 
-    def _leased(self, work: PartitionWork, delivery: Delivery, leases: Sequence[Lease]) -> list[Leased]:
+    def _leased(self, work: PartitionWork, delivery: LeaseTable, leases: Sequence[Lease]) -> list[Leased]:
         found = []
         ttl_ms = delivery.settings.ttl_ms if delivery.has_letters else None  # dead letters do not expire
         for lease in leases:

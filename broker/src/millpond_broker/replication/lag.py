@@ -12,7 +12,7 @@ from millpond.wire.errors import CorruptBatch, MillpondError
 from millpond_broker.core.groups.lag import Lag, ReadPosition
 from millpond_broker.core.replication.leader import Leader
 from millpond_broker.replication.partition import Partition
-from millpond_broker.replication.replica_manager import Partitions
+from millpond_broker.replication.replica_manager import ReplicaManager
 
 BATCHES_MAX: Final = 2
 """Decoded for one position: the rest of the first batch may have been removed by compaction."""
@@ -119,7 +119,7 @@ class LagReader:
     partition, since a reader that goes on within a batch would have that batch read from disk each time.
     """
 
-    def __init__(self, partitions: Partitions) -> None:
+    def __init__(self, partitions: ReplicaManager) -> None:
         self._partitions = partitions
         self._known: dict[tuple[bytes, int], tuple[Leader[Any], _SameTime | None]] = {}
         """With the leadership in which it was read: under another one the records may be others."""

@@ -194,13 +194,13 @@ class Partition:
         known = max(self.known_high_watermark, log.high_watermark)
         self.known_high_watermark = max(log.log_start, min(known, log.durable_end))
 
-    def lead(self, log: Log, reign: LeaderTerm) -> None:
+    def lead(self, log: Log, term: LeaderTerm) -> None:
         """Lead the partition in one leader epoch. The log records the epoch with its first batch (rule 1)."""
-        self._step_down(NotLeader(topic=reign.topic, partition=reign.partition, outcome=Outcome.UNKNOWN))
+        self._step_down(NotLeader(topic=term.topic, partition=term.partition, outcome=Outcome.UNKNOWN))
         self._enter(State.LEADING, None)
-        self.last_epoch = reign.leader_epoch
+        self.last_epoch = term.leader_epoch
         self.leader = Leader(
-            reign,
+            term,
             log_start=log.log_start,
             log_end=log.log_end,
             durable_end=log.durable_end,
@@ -258,7 +258,7 @@ class Partition:
             following.end()
         if leader is not None:
             self.known_high_watermark = leader.high_watermark
-            self.known_in_epoch = leader.reign.leader_epoch
+            self.known_in_epoch = leader.term.leader_epoch
             told = copy(error)
             told.outcome = Outcome.UNKNOWN  # the batches may have been replicated (rule 8)
             for answer in leader.retire():
@@ -334,7 +334,7 @@ class Partition:
     def _append(self, log: Log, leader: Leader[AckReceiver], batch: Batch) -> int:
         began = self._clock.monotonic()
         try:
-            appended = log.append((batch,), leader.reign.leader_epoch)
+            appended = log.append((batch,), leader.term.leader_epoch)
         except (StorageFull, StorageFailed) as error:
             if log.failure is None:
                 self._host.cannot_write(self)
@@ -395,7 +395,7 @@ class Partition:
 
     def altered(self, wanted: WantedIsr, outcome: AlterOutcome) -> None:
         """Handle the controller's answer to a request to change the ISR."""
-        if self.leader is not None and self.leader.reign.leader_epoch == wanted.leader_epoch:
+        if self.leader is not None and self.leader.term.leader_epoch == wanted.leader_epoch:
             self._do(self.leader.altered(wanted, outcome, self._monotonic_ms()))
 
     def tick(self) -> None:
@@ -421,7 +421,7 @@ class Partition:
 
     def lost(self, sender: Member, leader_epoch: int, session: int) -> None:
         """The stream of a follower's session was closed."""
-        if self.leader is not None and self.leader.reign.leader_epoch == leader_epoch:
+        if self.leader is not None and self.leader.term.leader_epoch == leader_epoch:
             self._do(self.leader.lost(sender, session, self._monotonic_ms()))
 
     def is_in_sync(self, follower: int) -> bool:
@@ -524,7 +524,7 @@ class Partition:
     def diverged_at(self, offset: int, leader_epoch: int) -> int | None:
         """See `LeaderEpochs`. Raises NotLeader, also if the epoch is later than that of this leadership."""
         log, leader = self.leading()
-        if leader_epoch > leader.reign.leader_epoch:
+        if leader_epoch > leader.term.leader_epoch:
             raise NotLeader(topic=self.name.topic, partition=self.name.partition)
         return log.epochs.diverged_at(offset, leader_epoch, log.log_start, log.log_end)
 

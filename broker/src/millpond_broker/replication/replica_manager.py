@@ -76,7 +76,7 @@ TICK_SECONDS: Final = 0.25
 
 
 @dataclass(frozen=True, kw_only=True)
-class PartitionsOptions:
+class ReplicaManagerOptions:
     """Settings that all partitions of a broker share."""
 
     broker_id: int
@@ -93,12 +93,12 @@ def _may_lose_replicas(before: TopicImage | None, after: TopicImage | None) -> b
     return before is not None and (after is None or after.partitions is not before.partitions)
 
 
-class Partitions:
+class ReplicaManager:
     """The replicas on this broker, by (topic id, number). `run` is its task."""
 
     def __init__(
         self,
-        options: PartitionsOptions,
+        options: ReplicaManagerOptions,
         files: Files,
         directory: DataDirectory,
         group_commit: GroupCommit,
@@ -453,7 +453,7 @@ class Partitions:
             return
         me = self._me()
         assert me is not None, "only a registered broker leads"
-        reign = LeaderTerm(
+        term = LeaderTerm(
             topic=partition.name.topic,
             partition=partition.name.partition,
             broker_id=me.broker_id,
@@ -462,7 +462,7 @@ class Partitions:
             waits_for_sync=partition.options.waits_for_sync,
             committed=committed,
         )
-        partition.lead(log, reign)
+        partition.lead(log, term)
 
     def _follow(self, partition: Partition, log: Log, state: PartitionImage) -> None:
         me = self._me()

@@ -30,8 +30,8 @@ from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import Gauge
 from millpond_broker.replication.partition import Partition
-from millpond_broker.replication.replica_manager import Partitions
-from millpond_broker.schedules.dispatcher import Posting
+from millpond_broker.replication.replica_manager import ReplicaManager
+from millpond_broker.schedules.dispatcher import Dispatcher
 from millpond_broker.schedules.log import ScheduledLog, Stored
 from millpond_broker.schedules.pace import Pace
 from millpond_broker.system import Clock, chore
@@ -108,7 +108,7 @@ class ScheduleCoordinator:
         self._released_to = 0
         self._metadata = metadata
         self._clock = clock
-        self._posting = Posting(
+        self._posting = Dispatcher(
             self.host,
             clock=clock,
             image=lambda: metadata.image,
@@ -382,7 +382,7 @@ class Schedules:
 
     def __init__(
         self,
-        partitions: Partitions,
+        partitions: ReplicaManager,
         metadata: Proposing,
         clock: Clock,
         *,

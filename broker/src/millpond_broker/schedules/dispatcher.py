@@ -16,7 +16,7 @@ from millpond_broker.core.schedules.machine import Batch, Target
 from millpond_broker.core.schedules.messages import Message
 from millpond_broker.schedules.log import ScheduledLog
 from millpond_broker.schedules.pace import Pace
-from millpond_broker.schedules.target_writer import TOGETHER_MESSAGES, Lane
+from millpond_broker.schedules.target_writer import TOGETHER_MESSAGES, TargetWriter
 from millpond_broker.system import Clock
 
 TICK_MS: Final = 100
@@ -27,7 +27,7 @@ RIPEN_MESSAGES: Final = 2000
 """That become due in one go: some milliseconds' work."""
 
 
-class Posting:
+class Dispatcher:
     """The messages of one coordinator. `run` is its task, and begins when the state is loaded."""
 
     def __init__(
@@ -48,7 +48,7 @@ class Posting:
         self._new_producer_id = new_producer_id
         self._pace = pace
         pace.join(log.messages.pending)
-        self._lanes: dict[int, Lane] = {}
+        self._lanes: dict[int, TargetWriter] = {}
         self._next_look_ms = 0
         self._is_sooner = asyncio.Event()
 
@@ -99,8 +99,8 @@ class Posting:
                     found = pending.ripen(self._clock.now_ms(), RIPEN_MESSAGES)
                     await asyncio.sleep(0)
 
-    def _lane(self, target: Target, number: int) -> Lane:
-        return Lane(
+    def _lane(self, target: Target, number: int) -> TargetWriter:
+        return TargetWriter(
             self._log,
             target,
             number,

@@ -67,7 +67,7 @@ class Due(NamedTuple):
     size: int
 
 
-class Lane:
+class TargetWriter:
     """See the module. `run` ends when nothing is due, and can be called again."""
 
     def __init__(

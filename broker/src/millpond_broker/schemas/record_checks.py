@@ -14,7 +14,7 @@ from millpond_broker.core.schemas.subjects import subject_of
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.observe.metrics import Gauge
 from millpond_broker.peers.control_messages import SchemaQuery
-from millpond_broker.schemas.checker.messages import Judge, Learn, Verdict, Whole
+from millpond_broker.schemas.checker.messages import LoadSchema, ResolvedSchema, ValidateBatch, Verdict
 from millpond_broker.schemas.checker.process import Checking, ProcessChecking
 from millpond_broker.schemas.registry import SchemaRegistry
 from millpond_broker.system import Clock
@@ -75,7 +75,7 @@ class RecordChecks:
         since = int(began / LEARNT_SECONDS)
         latest, learnt = await self._latest_of(subject, began - FRESH_SECONDS), set[int]()
         while True:
-            question = Judge(subject, since, latest, tuple(sorted(strange)), only_ids, batch)
+            question = ValidateBatch(subject, since, latest, tuple(sorted(strange)), only_ids, batch)
             try:
                 verdict = await self._checking.judge(question)
                 learnt.update(verdict.unknown)
@@ -86,7 +86,7 @@ class RecordChecks:
                     if schema is None:
                         strange.add(schema_id)
                     else:
-                        await self._checking.learn(Learn(subject, since, schema_id, schema))
+                        await self._checking.learn(LoadSchema(subject, since, schema_id, schema))
             except InvalidSchema as error:
                 raise InvalidRecord(reason=f"topic {topic.name!r}: {error.reason}") from None
             if verdict.unknown:
@@ -116,7 +116,7 @@ class RecordChecks:
         counts["checked"] += verdict.checked
         counts["refused"] += len(verdict.wrong)
 
-    async def _look(self, subject: str, schema_id: int) -> tuple[int, Whole | None]:
+    async def _look(self, subject: str, schema_id: int) -> tuple[int, ResolvedSchema | None]:
         """As `SchemaRegistry.look`, but whatever keeps it from answering is not the batch's fault, which is
         not written: raises BrokerNotReady.
         """

@@ -28,8 +28,8 @@ from millpond_broker.observe.metrics import Gauge
 from millpond_broker.peers.control_messages import Coordinated, Reply, SchemaQuery
 from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.replication.partition import Partition
-from millpond_broker.replication.replica_manager import Partitions
-from millpond_broker.schemas.checker.messages import Whole, whole_in
+from millpond_broker.replication.replica_manager import ReplicaManager
+from millpond_broker.schemas.checker.messages import ResolvedSchema, whole_in
 from millpond_broker.schemas.checker.process import Checking, ProcessChecking
 from millpond_broker.system import Clock
 
@@ -68,7 +68,7 @@ class SchemaRegistry:
 
     def __init__(
         self,
-        partitions: Partitions,
+        partitions: ReplicaManager,
         metadata: Proposing,
         clock: Clock,
         *,
@@ -178,7 +178,7 @@ class SchemaRegistry:
 
     # --- for brokers that check values --------------------------------------------------------------------
 
-    async def look(self, query: SchemaQuery) -> tuple[int, Whole | None]:
+    async def look(self, query: SchemaQuery) -> tuple[int, ResolvedSchema | None]:
         """The id of the latest schema of a subject, 0 without any, and the schema that was asked for; None:
         it has none with this id. The broker that has the registry answers. Raises BrokerNotReady.
         """
@@ -207,7 +207,7 @@ class SchemaRegistry:
         """The schema as it is stored, if it is valid."""
         check_schema(schema)
 
-        def resolved(schemas: Schemas) -> tuple[Schema, Whole]:
+        def resolved(schemas: Schemas) -> tuple[Schema, ResolvedSchema]:
             references = tuple(
                 each if each.version else each._replace(version=schemas.latest(each.subject))
                 for each in schema.references
@@ -250,7 +250,7 @@ class SchemaRegistry:
         return reasons[:REASONS_MAX]
 
 
-def found_in(schemas: Schemas, query: SchemaQuery) -> tuple[int, Whole | None]:
+def found_in(schemas: Schemas, query: SchemaQuery) -> tuple[int, ResolvedSchema | None]:
     """See `SchemaRegistry.look`."""
     subject, schema_id = query.subject, query.id
     versions = schemas.subjects.get(subject, {})
@@ -260,10 +260,10 @@ def found_in(schemas: Schemas, query: SchemaQuery) -> tuple[int, Whole | None]:
     return latest, whole_of(schemas, schemas.schema(schema_id)) if is_there else None
 
 
-def whole_of(schemas: Schemas, schema: Schema, *, is_new: bool = False) -> Whole:
+def whole_of(schemas: Schemas, schema: Schema, *, is_new: bool = False) -> ResolvedSchema:
     """A schema with all that it uses. Raises InvalidSchema."""
     used = schemas.used_by(schema, is_new=is_new)
-    return Whole(
+    return ResolvedSchema(
         schema.kind,
         schema.text,
         schema.descriptor,

@@ -37,7 +37,7 @@ from millpond_broker.metadata.feed import Feed
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.replication.cleaner import PassResult
 from millpond_broker.replication.partition import Partition
-from millpond_broker.replication.replica_manager import Partitions
+from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.serving.admin_replicas import Replicas
 
 C = TypeVar("C", bound=Command)
@@ -59,7 +59,7 @@ class Topics:
     def __init__(
         self,
         metadata: Proposing,
-        local: Partitions,
+        local: ReplicaManager,
         feed: Feed,
         *,
         new_id: Callable[[], bytes],

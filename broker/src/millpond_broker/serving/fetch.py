@@ -21,7 +21,7 @@ from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.replication.follower_reads import read_as_follower
 from millpond_broker.replication.lag import hidden_in
 from millpond_broker.replication.partition import Bounds, Partition
-from millpond_broker.replication.replica_manager import Partitions
+from millpond_broker.replication.replica_manager import ReplicaManager
 
 SUBSCRIPTIONS_MAX: Final = 20_000
 """The limit for one stream; it is higher than the number of partitions on a broker."""
@@ -109,7 +109,7 @@ class Subscription:
 class FetchSession:
     """The subscriptions of one stream. One task may handle requests while another calls `take`."""
 
-    def __init__(self, partitions: Partitions, limits: FetchLimits, metrics: BrokerMetrics) -> None:
+    def __init__(self, partitions: ReplicaManager, limits: FetchLimits, metrics: BrokerMetrics) -> None:
         self._partitions = partitions
         self._limits = limits
         self._metrics = metrics

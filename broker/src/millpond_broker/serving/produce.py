@@ -19,7 +19,7 @@ from millpond_broker.core.replication.leader import Acks
 from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.observe.recent_batches import WrittenBatch
 from millpond_broker.replication.partition import Key, Partition
-from millpond_broker.replication.replica_manager import Partitions
+from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.schemas.record_checks import RecordChecks
 from millpond_broker.system import Clock
 
@@ -134,7 +134,7 @@ class ProduceSession:
 
     def __init__(
         self,
-        partitions: Partitions,
+        partitions: ReplicaManager,
         backlog: Backlog,
         clock: Clock,
         metrics: BrokerMetrics,

@@ -33,7 +33,7 @@ from millpond_broker.peers.control_messages import Coordinated, Reply, Transact
 from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.peers.port import PeerStreams
 from millpond_broker.replication.partition import Partition
-from millpond_broker.replication.replica_manager import Partitions
+from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import Clock
 from millpond_broker.transactions.markers import EndMessages, Marker, Markers, decoded
 from millpond_broker.transactions.open_transactions import OpenTransactions
@@ -296,7 +296,7 @@ class Transactions:
 
     def __init__(
         self,
-        partitions: Partitions,
+        partitions: ReplicaManager,
         metadata: Proposing,
         clock: Clock,
         *,

@@ -19,7 +19,7 @@ from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.peers.control_messages import Transact
 from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.replication.partition import AckReceiver
-from millpond_broker.replication.replica_manager import Partitions
+from millpond_broker.replication.replica_manager import ReplicaManager
 
 MARK_SECONDS_MAX: Final = 2.0
 """For all replicas in sync to have the markers. The rest is told again."""
@@ -48,7 +48,7 @@ class Markers:
     def __init__(
         self,
         metadata: Proposing,
-        partitions: Partitions,
+        partitions: ReplicaManager,
         others: OtherBrokers,
         *,
         broker_id: int,

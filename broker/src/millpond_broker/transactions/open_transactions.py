@@ -26,7 +26,7 @@ from millpond_broker.core.transactions.requests import Inquiry, Outcome
 from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import Gauge
 from millpond_broker.replication.partition import Partition
-from millpond_broker.replication.replica_manager import Partitions
+from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import Clock, is_idle
 
 _log: Final = logging.getLogger(__name__)
@@ -66,7 +66,7 @@ class OpenTransaction:
 class OpenTransactions:
     """See the module. `run` is its task."""
 
-    def __init__(self, partitions: Partitions, clock: Clock, ask: Ask) -> None:
+    def __init__(self, partitions: ReplicaManager, clock: Clock, ask: Ask) -> None:
         self._partitions = partitions
         self._clock = clock
         self._ask = ask

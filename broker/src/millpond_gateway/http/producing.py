@@ -21,7 +21,7 @@ from millpond_gateway.http.operations import (
     Timestamp,
     TopicName,
 )
-from millpond_gateway.http.sending import Columns, Result, Sending, Way, send_one
+from millpond_gateway.http.sending import Columns, Result, Sending, SendOptions, send_one
 from millpond_gateway.http.values import CONTENT_TYPE, Text, bytes_of, headers_of, utf8_column, value_of
 
 Value = Annotated[
@@ -125,7 +125,7 @@ async def produce_many(gateway: Gateway, call: Call) -> Results | Response:
     messages: list[NewMessage] | list[TextMessage] = call.body if isinstance(call.body, list) else [call.body]
     if isinstance(messages[0], TextMessage):
         sending = Sending(gateway, call.path.topic, _texts(messages), call.key)
-        await sending.send(Way(), range(len(messages)))
+        await sending.send(SendOptions(), range(len(messages)))
     else:
         sending = await _send(gateway, call, messages)
     if not sending.errors:
@@ -158,13 +158,13 @@ async def _send(gateway: Gateway, call: Call, messages: list[NewMessage]) -> Sen
     )
     sending = Sending(gateway, call.path.topic, columns, call.key)
     # A call of the SDK has one partition, priority and time to live for all of its messages.
-    indexes: dict[Way, list[int]] = {}
+    indexes: dict[SendOptions, list[int]] = {}
     later = []
     for index, message in enumerate(messages):
         if is_for_later(message):
             later.append(index)
         else:
-            way = Way(message.partition, message.priority, message.ttl)
+            way = SendOptions(message.partition, message.priority, message.ttl)
             indexes.setdefault(way, []).append(index)
     if later and call.key is not None:
         what = "an Idempotency-Key is for messages that are sent at once; the others can have an id"

@@ -52,7 +52,7 @@ class Columns(NamedTuple):
     timestamps: list[int | None] | None = None
 
 
-class Way(NamedTuple):
+class SendOptions(NamedTuple):
     """What the messages of one call of the SDK have in common."""
 
     partition: int | None = None
@@ -97,7 +97,7 @@ class Sending:
         else:
             self.results[index] = Result(id=made.id, at=round(1000 * made.at.timestamp()))
 
-    async def send(self, way: Way, indexes: Sequence[int], number: int = 0) -> None:
+    async def send(self, way: SendOptions, indexes: Sequence[int], number: int = 0) -> None:
         """Send the messages with these indexes. `number` tells several calls for one request apart."""
 
         def chosen(column: list[Any] | None) -> list[Any] | None:

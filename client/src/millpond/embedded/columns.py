@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from millpond.embedded.partition import PendingAppend
-from millpond.embedded.sending import Way
+from millpond.embedded.sending import SendOptions
 from millpond.wire.batch import ANONYMOUS, Batch, Producer, encode_batch
 from millpond.wire.errors import MillpondError, Outcome, PartialDelivery, RecordTooLarge
 from millpond.wire.partitioner import partition_for
@@ -63,7 +63,7 @@ class Column:
 
 
 def columns_of(
-    pairs: Sequence[Pair], keyless: int, partitions: int, bytes_max: int, way: Way
+    pairs: Sequence[Pair], keyless: int, partitions: int, bytes_max: int, way: SendOptions
 ) -> dict[int, Column]:
     """Sort records by place. Those without a key go to the partition `keyless`.
 

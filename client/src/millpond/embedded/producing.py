@@ -19,7 +19,7 @@ from typing import Final, Self
 from millpond._core.durations import Duration
 from millpond.embedded.columns import Column, Pair, columns_of
 from millpond.embedded.queue import Queue
-from millpond.embedded.sending import Way, at_once, later
+from millpond.embedded.sending import SendOptions, at_once, later
 from millpond.embedded.settings import Settings, stored_settings
 from millpond.embedded.shield import Shield
 from millpond.embedded.spool import DIRECTORY, MORE_DIRECTORY, framed
@@ -123,7 +123,7 @@ class Producer:
         """Let a record enter the queue later, exactly once; see `Queue.schedule`."""
         self._shield.run(self._produce, [(key, value)], later(delay, at, priority, ttl))
 
-    def _produce(self, pairs: Sequence[Pair], way: Way) -> None:
+    def _produce(self, pairs: Sequence[Pair], way: SendOptions) -> None:
         with self._turn:
             if self._is_closed:
                 raise ClientClosed(what="producer")

@@ -24,7 +24,7 @@ from millpond.embedded.logs import close_logs, open_log_whole
 from millpond.embedded.offsets import GroupOffsets
 from millpond.embedded.partition import Partition, PendingAppend, RawRecord
 from millpond.embedded.retention import needs_of
-from millpond.embedded.sending import Way, at_once, later
+from millpond.embedded.sending import SendOptions, at_once, later
 from millpond.embedded.settings import load_settings
 from millpond.embedded.shield import Arrivals, Shield
 from millpond.embedded.spool import POLL_SECONDS, Intake
@@ -257,7 +257,7 @@ class Queue:
         """
         self._shield.run(self._produce_many, [(key, value)], later(delay, at, priority, ttl))
 
-    def _produce_many(self, pairs: Sequence[Pair], way: Way) -> list[tuple[int, int]]:
+    def _produce_many(self, pairs: Sequence[Pair], way: SendOptions) -> list[tuple[int, int]]:
         with self._call():
             bytes_max = self._config.record_bytes_max
             if way.priority != "normal" and self._config.cleanup_policy != "delete":

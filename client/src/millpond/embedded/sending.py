@@ -17,7 +17,7 @@ DUE: Final = "due"
 """Header of a message that waits: its time in ms since 1970, and its priority, with a space in between."""
 
 
-class Way(NamedTuple):
+class SendOptions(NamedTuple):
     """What the records of one call have in common."""
 
     place: int | None = None
@@ -26,20 +26,22 @@ class Way(NamedTuple):
     priority: str = "normal"
 
 
-PLAIN: Final = Way()
+PLAIN: Final = SendOptions()
 
 
-def at_once(priority: str | None, ttl: Duration | None) -> Way:
+def at_once(priority: str | None, ttl: Duration | None) -> SendOptions:
     """The way of records that are delivered from now on. Raises TypeError and ValueError."""
     if priority is None and ttl is None:
         return PLAIN
     priority = _checked(priority)
-    return Way(place_of(priority), None if ttl is None else Headers([_expiry(_now_ms(), ttl)]), priority)
+    return SendOptions(
+        place_of(priority), None if ttl is None else Headers([_expiry(_now_ms(), ttl)]), priority
+    )
 
 
 def later(
     delay: Duration | None, at: int | datetime | None, priority: str | None, ttl: Duration | None
-) -> Way:
+) -> SendOptions:
     """The way of a record that waits for its time. Raises TypeError and ValueError."""
     now_ms = _now_ms()
     if delay is not None and at is None:
@@ -52,7 +54,7 @@ def later(
         raise ValueError(f"{at if delay is None else delay} is more than ten years ahead")
     priority = _checked(priority)
     due = DUE, f"{due_ms} {priority}".encode()
-    return Way(SCHEDULED, Headers([due] if ttl is None else [due, _expiry(due_ms, ttl)]), priority)
+    return SendOptions(SCHEDULED, Headers([due] if ttl is None else [due, _expiry(due_ms, ttl)]), priority)
 
 
 def has_expired(headers: Headers) -> bool:

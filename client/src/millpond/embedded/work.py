@@ -39,7 +39,7 @@ from millpond.wire.errors import (
     OperationTimeout,
 )
 from millpond_broker.core.queues.dead_letter import letter_batch
-from millpond_broker.core.queues.delivery import AWAY_SECONDS, LEADER_LEASE_SECONDS, Delivery
+from millpond_broker.core.queues.lease_table import AWAY_SECONDS, LEADER_LEASE_SECONDS, LeaseTable
 from millpond_broker.core.queues.leases import Lease, Settled, Settlement, Terms, Verdict
 from millpond_broker.core.queues.machine import LoadProgress, StoreProgress
 from millpond_broker.core.queues.offsets import Range
@@ -179,7 +179,7 @@ class Group:
 
     def _load(
         self, logs: Mapping[int, Partition], begun: Sequence[Begun], terms: Terms
-    ) -> dict[int, Delivery]:
+    ) -> dict[int, LeaseTable]:
         """`begun`: what the last process was at. `terms`: of the first worker, which are taken for those of
         that process, too.
         """
@@ -197,7 +197,7 @@ class Group:
         ][: terms.concurrency]  # it took others, and had not begun with them
         deliveries = {}
         for number, found in loaded.items():
-            delivery = Delivery(
+            delivery = LeaseTable(
                 found.progress,
                 load=found.load,
                 epoch_start=ends[number],

@@ -15,7 +15,7 @@ from millpond_broker.core.queues.machine import (
 )
 from millpond_broker.core.queues.messages import decode_reply, decode_request, encode_reply, encode_request
 from millpond_broker.core.queues.offsets import Range
-from millpond_broker.core.queues.progress import Again, Change
+from millpond_broker.core.queues.progress import Change, Redelivery
 
 KEY = ("emails", "ab" * 16, 3)
 
@@ -31,9 +31,9 @@ def ask(machine, request):
 CHANGE = Change(
     (Range(0, 3), Range(5, 6)),
     (
-        (4, Again(9, 1000, 2, 1, "no")),
-        (7, Again(10, 2000, is_out=True)),
-        (8, Again(11, is_out=True, transaction=(16, 3))),
+        (4, Redelivery(9, 1000, 2, 1, "no")),
+        (7, Redelivery(10, 2000, is_out=True)),
+        (8, Redelivery(11, is_out=True, transaction=(16, 3))),
     ),
     100,
     reopened=(Range(5, 6),),

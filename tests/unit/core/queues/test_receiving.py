@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from millpond_broker.core.queues import receiving
 from millpond_broker.core.queues.administration import State, list_records
-from millpond_broker.core.queues.delivery import Delivery
+from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Received, Settlement, Verdict
 from millpond_broker.core.queues.offsets import Range
 from millpond_broker.core.queues.settings import QueueSettings
-from tests.unit.core.queues.test_delivery import MS, Queue
+from tests.unit.core.queues.test_lease_table import MS, Queue
 
 LEASE_SECONDS = 30.0
 
@@ -35,7 +35,7 @@ def settled(queue, lease, offset, verdict=Verdict.ACK, **facts):
 
 
 def after_a_fail_over(queue):
-    queue.delivery = Delivery(
+    queue.delivery = LeaseTable(
         queue.progress.copy(),
         load=2,
         epoch_start=100,

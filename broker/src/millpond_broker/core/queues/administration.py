@@ -8,15 +8,15 @@ from enum import Enum, auto
 from itertools import islice
 from typing import Final, NamedTuple
 
-from millpond_broker.core.queues.delivery import Delivery
+from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Changed, Terms
 from millpond_broker.core.queues.offsets import OFFSET_MAX, OffsetSet, Range
 from millpond_broker.core.queues.progress import (
     OTHER_REASONS,
     REASON_CHARACTERS_MAX,
     REASONS_MAX,
-    Again,
     Change,
+    Redelivery,
 )
 
 LISTED_MAX: Final = 10_000
@@ -81,7 +81,7 @@ def _none(_start: int, _end: int) -> int:
 
 
 def describe(
-    delivery: Delivery,
+    delivery: LeaseTable,
     now_ms: int,
     end: int | None = None,
     *,
@@ -124,7 +124,7 @@ def describe(
 
 
 def list_records(
-    delivery: Delivery, state: State, now_ms: int, start: int, limit: int, *, reason: str = ""
+    delivery: LeaseTable, state: State, now_ms: int, start: int, limit: int, *, reason: str = ""
 ) -> list[Listed]:
     """Records in this state from offset `start` on, whose latest failure has this text in its reason."""
     found = _listed(delivery, state, now_ms, start, has_failed=bool(reason))
@@ -132,7 +132,7 @@ def list_records(
 
 
 def change(
-    delivery: Delivery, caller: object, settle: Iterable[Range], reopen: Iterable[Range], now: float
+    delivery: LeaseTable, caller: object, settle: Iterable[Range], reopen: Iterable[Range], now: float
 ) -> None:
     """Settle records regardless of who holds them, and reopen settled ones. `Changed` reports when this is
     stored. Records to which the change does not apply are skipped.
@@ -142,7 +142,7 @@ def change(
     delivery.look_ahead(now)
 
 
-def begin(delivery: Delivery, caller: object, offset: int) -> None:
+def begin(delivery: LeaseTable, caller: object, offset: int) -> None:
     """A group that has never been here begins at this offset, whenever its first worker comes (rule Q11).
     `Changed` reports when this is stored.
     """
@@ -150,7 +150,7 @@ def begin(delivery: Delivery, caller: object, offset: int) -> None:
     delivery.book.pending.answers.append(Changed(caller, settled, 0))
 
 
-def _settle(delivery: Delivery, records: OffsetSet) -> int:
+def _settle(delivery: LeaseTable, records: OffsetSet) -> int:
     book, progress = delivery.book, delivery.book.progress
     records.discard(delivery.high_watermark, OFFSET_MAX)
     if delivery.is_closed:
@@ -165,7 +165,7 @@ def _settle(delivery: Delivery, records: OffsetSet) -> int:
     return found.count
 
 
-def _finish(delivery: Delivery, records: OffsetSet) -> int:
+def _finish(delivery: LeaseTable, records: OffsetSet) -> int:
     """Dead letters are dealt with, whether they were opened again or not."""
     book = delivery.book
     records.discard(0, delivery.log_start)
@@ -178,7 +178,7 @@ def _finish(delivery: Delivery, records: OffsetSet) -> int:
     return found.count
 
 
-def _reopen(delivery: Delivery, records: OffsetSet) -> int:
+def _reopen(delivery: LeaseTable, records: OffsetSet) -> int:
     book, progress = delivery.book, delivery.book.progress
     records.discard(0, delivery.log_start)
     # What was never leased is not opened again, but leased when its turn comes.
@@ -200,7 +200,7 @@ def _reopen(delivery: Delivery, records: OffsetSet) -> int:
     return found.count
 
 
-def _close_up_to(delivery: Delivery, end: int) -> None:
+def _close_up_to(delivery: LeaseTable, end: int) -> None:
     """Of dead letters the group gets only those that are opened again: all others count as settled."""
     book = delivery.book
     if end > delivery.next_offset:
@@ -215,13 +215,13 @@ def _close_up_to(delivery: Delivery, end: int) -> None:
 # --- what is where ------------------------------------------------------------------------------------
 
 
-def _open_to(delivery: Delivery, end: int | None = None) -> int:
+def _open_to(delivery: LeaseTable, end: int | None = None) -> int:
     """Up to where records can belong to the group."""
     last = delivery.next_offset if delivery.is_closed else delivery.high_watermark
     return last if end is None else min(last, end)
 
 
-def _who_has_what(delivery: Delivery, now_ms: int) -> tuple[dict[int, str], list[int]]:
+def _who_has_what(delivery: LeaseTable, now_ms: int) -> tuple[dict[int, str], list[int]]:
     """Return the held records and the waiting ones. In ordered delivery, workers hold the latter too."""
     held, waiting = _held(delivery), _waiting(delivery, now_ms)
     if delivery.is_in_order:
@@ -237,7 +237,7 @@ def _who_has_what(delivery: Delivery, now_ms: int) -> tuple[dict[int, str], list
     return held, waiting
 
 
-def _held_up(delivery: Delivery, held: Mapping[int, str], waiting: Sequence[int]) -> list[int]:
+def _held_up(delivery: LeaseTable, held: Mapping[int, str], waiting: Sequence[int]) -> list[int]:
     """Records that their worker does not begin, because an earlier one with the same key waits (rule Q7)."""
     if not waiting or not held:
         return []
@@ -261,7 +261,7 @@ def _held_up(delivery: Delivery, held: Mapping[int, str], waiting: Sequence[int]
     return found
 
 
-def _held(delivery: Delivery) -> dict[int, str]:
+def _held(delivery: LeaseTable) -> dict[int, str]:
     """Return the worker that holds each record, by offset. The name is empty for a receipt. After a leader
     change, a record counts once its worker has named it: most of those that are doubtful were never leased.
     """
@@ -272,7 +272,7 @@ def _held(delivery: Delivery) -> dict[int, str]:
     return held
 
 
-def _waiting(delivery: Delivery, now_ms: int) -> list[int]:
+def _waiting(delivery: LeaseTable, now_ms: int) -> list[int]:
     """Records that wait for their next attempt."""
     known = {
         offset: entry
@@ -292,7 +292,7 @@ def _offsets(*parts: Iterable[int]) -> OffsetSet:
     return OffsetSet((offset, offset + 1) for part in parts for offset in sorted(part))
 
 
-def _reasons(dead: Mapping[str, int], again: Iterable[Again]) -> dict[str, int]:
+def _reasons(dead: Mapping[str, int], again: Iterable[Redelivery]) -> dict[str, int]:
     found = Counter(dead)
     found.update(
         entry.reason[:REASON_CHARACTERS_MAX] for entry in again if entry.failures and not entry.is_out
@@ -304,7 +304,7 @@ def _reasons(dead: Mapping[str, int], again: Iterable[Again]) -> dict[str, int]:
 
 
 def _listed(
-    delivery: Delivery, state: State, now_ms: int, start: int, *, has_failed: bool
+    delivery: LeaseTable, state: State, now_ms: int, start: int, *, has_failed: bool
 ) -> Iterator[Listed]:
     progress = delivery.book.progress
     held, waiting = _who_has_what(delivery, now_ms)
@@ -330,7 +330,7 @@ def _listed(
             offsets = _missing(Range(max(start, progress.head), _open_to(delivery)), progress.settled, busy)
     for offset in offsets:
         if offset >= start:
-            entry = delivery.book.latest(offset) or Again(0)
+            entry = delivery.book.latest(offset) or Redelivery(0)
             yield Listed(
                 offset,
                 entry.failures,

@@ -7,7 +7,7 @@ from typing import Final
 
 from millpond.wire.batch import Batch, Producer, encode_batch
 from millpond.wire.record import Headers, Record
-from millpond_broker.core.queues.progress import Again, Posting
+from millpond_broker.core.queues.progress import Posting, Redelivery
 
 REASON_CHARACTERS_MAX: Final = 1000
 
@@ -15,7 +15,7 @@ Message = Record[bytes | None, bytes | None]
 
 
 def letter_batch(
-    letters: Sequence[tuple[Message, Again]], group: str, posting: Posting, now_ms: int
+    letters: Sequence[tuple[Message, Redelivery]], group: str, posting: Posting, now_ms: int
 ) -> Batch:
     """Return dead letters as one batch. With the same `posting`, a log recognises it as the same one."""
     keys = [message.key for message, _ in letters]
@@ -28,7 +28,7 @@ def letter_batch(
     )
 
 
-def _headers(message: Message, group: str, again: Again) -> Headers:
+def _headers(message: Message, group: str, again: Redelivery) -> Headers:
     why = {
         "group": group,
         "topic": message.topic,

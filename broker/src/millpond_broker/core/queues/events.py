@@ -39,7 +39,7 @@ class ProgressChanged(NamedTuple):
     settled_starts: tuple[int, ...] = ()
     settled_ends: tuple[int, ...] = ()
     again: tuple[int, ...] = ()
-    """Offsets of records that are to be leased again, with the fields of `progress.Again`."""
+    """Offsets of records that are to be leased again, with the fields of `progress.Redelivery`."""
     tickets: tuple[int, ...] = ()
     due_ms: tuple[int, ...] = ()
     failures: tuple[int, ...] = ()

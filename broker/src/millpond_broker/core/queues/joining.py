@@ -9,15 +9,15 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator
 
-from millpond_broker.core.queues.delivery import Delivery
+from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Settled, Settlement, Tried, Verdict
 from millpond_broker.core.queues.offsets import OffsetSet, Range
-from millpond_broker.core.queues.progress import Again
+from millpond_broker.core.queues.progress import Redelivery
 from millpond_broker.core.transactions.log import Transaction
 
 
 def join(
-    delivery: Delivery, caller: object, transaction: Transaction, held: Iterable[tuple[int, Range]]
+    delivery: LeaseTable, caller: object, transaction: Transaction, held: Iterable[tuple[int, Range]]
 ) -> None:
     """Messages, with their tickets, are part of a transaction from now on. `Settled` says when that is
     stored, and names what the caller no longer had.
@@ -27,20 +27,20 @@ def join(
         lost.add(*records)
         for part, tried in [*delivery.take_back(ticket, records), *_out(delivery, ticket, records)]:
             lost.discard(*part)
-            entry = Again(ticket, 0, tried.failures, tried.deaths, is_out=True, transaction=transaction)
+            entry = Redelivery(ticket, 0, tried.failures, tried.deaths, is_out=True, transaction=transaction)
             book.again(part, entry)
             delivery.receipts.add(part, ticket, math.inf)
     book.pending.answers.append(Settled(caller, tuple(lost)))
 
 
-def _out(delivery: Delivery, ticket: int, records: Range) -> Iterator[tuple[Range, Tried]]:
+def _out(delivery: LeaseTable, ticket: int, records: Range) -> Iterator[tuple[Range, Tried]]:
     for part in delivery.receipts.held(ticket, records):
         known = delivery.book.latest(part.start)
         assert known is not None, "it is out"
         yield part, Tried(known.failures, known.deaths)
 
 
-def joined(delivery: Delivery) -> dict[Transaction, list[tuple[int, Range]]]:
+def joined(delivery: LeaseTable) -> dict[Transaction, list[tuple[int, Range]]]:
     """The messages of transactions, with their tickets."""
     found: dict[Transaction, list[tuple[int, Range]]] = {}
     for offset in sorted(delivery.receipts.joined):
@@ -52,7 +52,7 @@ def joined(delivery: Delivery) -> dict[Transaction, list[tuple[int, Range]]]:
 
 
 def end(
-    delivery: Delivery, caller: object, transaction: Transaction, now_ms: int, *, is_committed: bool
+    delivery: LeaseTable, caller: object, transaction: Transaction, now_ms: int, *, is_committed: bool
 ) -> int:
     """The transaction has ended: its messages are settled, or given back without a failure. Return how many
     answers say that it is stored.

@@ -9,18 +9,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import islice
 
-from millpond_broker.core.queues.book import Book
 from millpond_broker.core.queues.offsets import Range
-from millpond_broker.core.queues.progress import Again, Posting
+from millpond_broker.core.queues.pending_changes import PendingChanges
+from millpond_broker.core.queues.progress import Posting, Redelivery
 
-Letter = tuple[int, Again]
+Letter = tuple[int, Redelivery]
 """The offset of a message, and why it is dead."""
 
 
 class Letters:
     """See the module."""
 
-    def __init__(self, book: Book) -> None:
+    def __init__(self, book: PendingChanges) -> None:
         self._book = book
         self._waiting: dict[int, int] = {}
         """Offsets by ticket, in order."""
@@ -35,7 +35,7 @@ class Letters:
         """Of all that wait, in the order in which they go."""
         return list(self._waiting.values())
 
-    def add(self, offset: int, entry: Again) -> None:
+    def add(self, offset: int, entry: Redelivery) -> None:
         """It is stored that this record is one."""
         self._waiting[entry.ticket] = offset
 

@@ -14,7 +14,7 @@ from millpond.wire.errors import InvalidRequest, MillpondError, NotLeader
 from millpond_broker.core.coordination import Decision, Event
 from millpond_broker.core.queues import events as e
 from millpond_broker.core.queues.offsets import Range
-from millpond_broker.core.queues.progress import Again, Change, Posting, Progress
+from millpond_broker.core.queues.progress import Change, Posting, Progress, Redelivery
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 
 ROWS_MAX: Final = 50
@@ -211,7 +211,7 @@ def changed(key: Key, step: int, change: Change) -> list[e.ProgressChanged | e.P
     """A change as events. There is a second one if the first has no fields for all of it."""
     offsets = tuple(offset for offset, _ in change.again)
     *columns, are_out, transactions = (
-        zip(*(entry for _, entry in change.again), strict=True) if offsets else [()] * len(Again._fields)
+        zip(*(entry for _, entry in change.again), strict=True) if offsets else [()] * len(Redelivery._fields)
     )
     starts = tuple(part.start for part in change.settled)
     ends = tuple(part.end for part in change.settled)
@@ -241,7 +241,7 @@ def changed(key: Key, step: int, change: Change) -> list[e.ProgressChanged | e.P
 def change_of(event: e.ProgressChanged, rest: e.ProgressExtended | None = None) -> Change:
     """The change that the events were made of."""
     columns = event.tickets, event.due_ms, event.failures, event.deaths, event.reasons, event.are_dead
-    again = dict(zip(event.again, map(Again, *columns), strict=True))
+    again = dict(zip(event.again, map(Redelivery, *columns), strict=True))
     for offset in () if rest is None else rest.are_out:
         again[offset] = again[offset]._replace(is_out=True)
     if rest is not None:

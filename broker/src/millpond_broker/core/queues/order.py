@@ -8,7 +8,7 @@ from typing import Final
 
 from millpond.wire.partitioner import partition_for
 from millpond_broker.core.queues.leases import Worker
-from millpond_broker.core.queues.progress import Again
+from millpond_broker.core.queues.progress import Redelivery
 
 SUSPECT_DEATHS: Final = 2
 """A message that this many workers have died with runs when nothing else does, one at a time (rule Q6)."""
@@ -39,7 +39,7 @@ def _weight(partition: int, name: str) -> int:
 
 def begun(
     worker: Worker,
-    latest: Callable[[int], Again | None],
+    latest: Callable[[int], Redelivery | None],
     key_of: Callable[[int], object],
     *,
     is_strict: bool,

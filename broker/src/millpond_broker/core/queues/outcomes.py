@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from millpond_broker.core.queues.book import Book, Death
 from millpond_broker.core.queues.leases import RETRIES_SECONDS, Settled, Settlement, Tried, Verdict
 from millpond_broker.core.queues.offsets import OffsetSet, Range
 from millpond_broker.core.queues.order import SUSPECT_DEATHS
-from millpond_broker.core.queues.progress import Again
+from millpond_broker.core.queues.pending_changes import Death, PendingChanges
+from millpond_broker.core.queues.progress import Redelivery
 from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings
 from millpond_broker.core.queues.waiting import Waiting
 
@@ -23,7 +23,7 @@ class Outcomes:
     """Decides what becomes of records after their lease. They belong to no worker any more."""
 
     def __init__(
-        self, book: Book, waiting: Waiting, jitter: Callable[[], float], *, has_letters: bool
+        self, book: PendingChanges, waiting: Waiting, jitter: Callable[[], float], *, has_letters: bool
     ) -> None:
         self.settings: QueueSettings = DEFAULTS
         self._book = book
@@ -113,7 +113,7 @@ class Outcomes:
         ticket = self._book.new_ticket()
         for offset in range(*records):  # those that fail together do not come back together
             wait_s = listed_s * (0.9 + 0.2 * self._jitter()) if delay_s is None else delay_s
-            entry = Again(ticket, now_ms + round(1000 * wait_s), failures, deaths, reason)
+            entry = Redelivery(ticket, now_ms + round(1000 * wait_s), failures, deaths, reason)
             self._book.again(Range(offset, offset + 1), entry)
         return False
 
@@ -146,12 +146,12 @@ class Outcomes:
             book.count_dead(records, reason)
         else:
             for offset in range(*records):  # each has its own ticket, in the order of which they are posted
-                entry = Again(book.new_ticket(), 0, failures, deaths, reason, is_dead=True)
+                entry = Redelivery(book.new_ticket(), 0, failures, deaths, reason, is_dead=True)
                 book.again(Range(offset, offset + 1), entry)
 
     def give_back(self, records: Range, tried: Tried, due_ms: int = 0) -> None:
         """They come again, without a failure more."""
-        entry = Again(self._book.new_ticket(), due_ms, tried.failures, tried.deaths)
+        entry = Redelivery(self._book.new_ticket(), due_ms, tried.failures, tried.deaths)
         known = self._book.latest(records.start) if records.end - records.start == 1 else None
         if known is not None and not known.is_out:  # in order, it was leased before its time
             entry = entry._replace(due_ms=max(due_ms, known.due_ms), reason=known.reason)

@@ -19,7 +19,7 @@ REASON_CHARACTERS_MAX: Final = 200
 OTHER_REASONS: Final = "other"
 
 
-class Again(NamedTuple):
+class Redelivery(NamedTuple):
     """A record that was leased and is to be leased again."""
 
     ticket: int
@@ -58,7 +58,7 @@ class Change(NamedTuple):
 
     settled: Sequence[Range] = ()
     """For good: these are never leased again."""
-    again: Sequence[tuple[int, Again]] = ()
+    again: Sequence[tuple[int, Redelivery]] = ()
     """By offset."""
     leased_to: int = 0
     """Records from this offset on were never leased. Stored before any below it is."""
@@ -85,7 +85,7 @@ class Progress:
     leased_to: int = 0
     settled: OffsetSet = field(default_factory=OffsetSet)
     """From `head` on."""
-    again: dict[int, Again] = field(default_factory=dict)
+    again: dict[int, Redelivery] = field(default_factory=dict)
     posting: Posting | None = None
     reopened: OffsetSet = field(default_factory=OffsetSet)
     """Not settled any more, and not leased since."""

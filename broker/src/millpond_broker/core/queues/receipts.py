@@ -10,8 +10,8 @@ import math
 from collections.abc import Iterable
 from typing import Final
 
-from millpond_broker.core.queues.book import Book
 from millpond_broker.core.queues.offsets import OffsetSet, Range
+from millpond_broker.core.queues.pending_changes import PendingChanges
 
 SPARE_MAX: Final = 1000
 """Deadlines of records that are settled, besides as many as are out."""
@@ -20,7 +20,7 @@ SPARE_MAX: Final = 1000
 class Receipts:
     """See the module. Times are those of a monotonic clock: a time of day that jumps ends none early."""
 
-    def __init__(self, book: Book, now: float, now_ms: int, *, not_before: float = 0.0) -> None:
+    def __init__(self, book: PendingChanges, now: float, now_ms: int, *, not_before: float = 0.0) -> None:
         """`not_before`: until then no deadline counts."""
         self._out: dict[int, tuple[int, float]] = {}
         """Ticket and deadline by offset, until there is an outcome."""

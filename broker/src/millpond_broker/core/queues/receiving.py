@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from millpond_broker.core.queues.delivery import Delivery
+from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Lease, Received, Settled, Settlement, Tried
 from millpond_broker.core.queues.offsets import OffsetSet, Range
-from millpond_broker.core.queues.progress import Again
+from millpond_broker.core.queues.progress import Redelivery
 
 
 def receive(
-    delivery: Delivery,
+    delivery: LeaseTable,
     caller: object,
     records_max: int,
     lease_s: float,
@@ -32,7 +32,7 @@ def receive(
         is_last = delivery.outcomes.is_last(Tried(known.failures, known.deaths, may_bury=may_bury))
         lease = Lease(book.new_ticket(), records, known.failures, known.deaths, is_last=is_last)
         due_ms = now_ms + round(1000 * lease_s)
-        book.again(records, Again(lease.ticket, due_ms, known.failures, known.deaths, is_out=True))
+        book.again(records, Redelivery(lease.ticket, due_ms, known.failures, known.deaths, is_out=True))
         delivery.receipts.add(records, lease.ticket, now + lease_s)
         if not may_bury:
             delivery.receipts.not_to_bury.update(range(*records))
@@ -43,7 +43,7 @@ def receive(
     return leases
 
 
-def settle(delivery: Delivery, settlements: Iterable[Settlement], now_ms: int) -> None:
+def settle(delivery: LeaseTable, settlements: Iterable[Settlement], now_ms: int) -> None:
     """Take outcomes. Each has its own answer, `Settled`."""
     for settlement in settlements:
         parts = delivery.receipts.held(settlement.ticket, settlement.records)
@@ -57,7 +57,7 @@ def settle(delivery: Delivery, settlements: Iterable[Settlement], now_ms: int) -
 
 
 def extend(
-    delivery: Delivery,
+    delivery: LeaseTable,
     caller: object,
     held: Iterable[tuple[int, Range]],
     lease_s: float,

@@ -86,7 +86,7 @@ class Leader(Generic[W]):
 
     def __init__(
         self,
-        reign: LeaderTerm,
+        term: LeaderTerm,
         *,
         log_start: int,
         log_end: int,
@@ -100,17 +100,17 @@ class Leader(Generic[W]):
         `first_offset` is that of the first existing batch, by default the log start. `settled_below`: how far
         this log may lack tombstones (rule 43).
         """
-        self.reign = reign
-        me = Member(reign.broker_id, reign.broker_epoch)
-        self.in_sync = InSync(me, reign.leader_epoch, reign.committed)
+        self.term = term
+        me = Member(term.broker_id, term.broker_epoch)
+        self.in_sync = InSync(me, term.leader_epoch, term.committed)
         # The log end at the beginning of this epoch. The high watermark has no meaning before it reaches it
         # (rule 1).
         self.epoch_start: Final = log_end
         first_offset = log_start if first_offset is None else first_offset
         own_end = self._own_end(log_end, durable_end)
         self._ends = Ends(first_offset, log_start, log_end, own_end, high_watermark, settled_below)
-        self._followers = Followers(reign.leader_epoch, waits_for_sync=reign.waits_for_sync, ends=self._ends)
-        self._append_times = AppendTimes(reign.replica_lag_ms_max, now_ms)
+        self._followers = Followers(term.leader_epoch, waits_for_sync=term.waits_for_sync, ends=self._ends)
+        self._append_times = AppendTimes(term.replica_lag_ms_max, now_ms)
         self._for_own_end: Waiters[W] = Waiters()
         self._for_high_watermark: Waiters[W] = Waiters()
         # Log starts that all in-sync replicas must reach, by waiting caller; as many as trim the log
@@ -142,7 +142,7 @@ class Leader(Generic[W]):
     def replica_ends(self) -> dict[int, int]:
         """Return how far each replica is, by broker id."""
         ends = {follower.broker_id: follower.end for follower in self._followers}
-        return {self.reign.broker_id: self._ends.own_end, **ends}
+        return {self.term.broker_id: self._ends.own_end, **ends}
 
     def settle(self, settled_below: int) -> None:
         """Compaction is about to remove tombstones below this offset from the leader's log (rule 43)."""
@@ -176,8 +176,8 @@ class Leader(Generic[W]):
             )
         if in_sync < committed.min_insync:
             raise NotEnoughReplicas(
-                topic=self.reign.topic,
-                partition=self.reign.partition,
+                topic=self.term.topic,
+                partition=self.term.partition,
                 in_sync=in_sync,
                 needed=committed.min_insync,
                 reason=self._followers.write_errors(),
@@ -229,8 +229,8 @@ class Leader(Generic[W]):
     def too_few(self) -> NotEnoughReplicasAfterAppend:
         """The error for batches that are in the log while the ISR has become too small (rule 8)."""
         return NotEnoughReplicasAfterAppend(
-            topic=self.reign.topic,
-            partition=self.reign.partition,
+            topic=self.term.topic,
+            partition=self.term.partition,
             in_sync=len(self.in_sync.maximal),
             needed=self.in_sync.committed.min_insync,
         )
@@ -287,13 +287,13 @@ class Leader(Generic[W]):
         """Whether a follower lags too far behind (rule 9)."""
         if follower.end >= self._ends.log_end:
             return False  # a follower of an idle partition cannot lag
-        return now_ms - self._append_times.at_ms(follower.end) > self.reign.replica_lag_ms_max
+        return now_ms - self._append_times.at_ms(follower.end) > self.term.replica_lag_ms_max
 
     def _own_end(self, log_end: int, durable_end: int) -> int:
-        return durable_end if self.reign.waits_for_sync else log_end
+        return durable_end if self.term.waits_for_sync else log_end
 
     def _set_replicas(self) -> None:
-        self._followers.set_replicas(self.in_sync.committed.replicas - {self.reign.broker_id})
+        self._followers.set_replicas(self.in_sync.committed.replicas - {self.term.broker_id})
 
     # --- followers ------------------------------------------------------------------------------------
 

@@ -14,12 +14,12 @@ from avro.name import Names
 from avro.schema import make_avsc_object
 
 from millpond.wire.errors import InvalidSchema
-from millpond_broker.schemas.checker.messages import Stored, Whole
+from millpond_broker.schemas.checker.messages import ResolvedSchema, Stored
 from millpond_broker.schemas.checker.texts import compact, json_of
 from millpond_broker.schemas.checker.values import Checker
 
 
-def read(schema: Whole, *, normalize: bool) -> Stored:
+def read(schema: ResolvedSchema, *, normalize: bool) -> Stored:
     """Return what is stored. Raises InvalidSchema."""
     value = json_of(schema.text)
     _parsed(schema)
@@ -38,7 +38,7 @@ def read(schema: Whole, *, normalize: bool) -> Stored:
     return Stored(compact(value, normalize=normalize), "")
 
 
-def compare(reader: Whole, writer: Whole) -> Sequence[str]:
+def compare(reader: ResolvedSchema, writer: ResolvedSchema) -> Sequence[str]:
     """Return why the reader cannot read what the writer has written."""
     checker: Any = ReaderWriterCompatibilityChecker()  # type: ignore[no-untyped-call]  # it has no types here
     found = checker.get_compatibility(_parsed(reader), _parsed(writer))
@@ -53,7 +53,7 @@ def _told(message: str) -> str:
     return f"field {message!r} is new and has no default" if message.isidentifier() else message
 
 
-def checker(schema: Whole) -> Checker:
+def checker(schema: ResolvedSchema) -> Checker:
     """What checks values."""
     named: dict[str, Any] = {}
     for _, text, _ in schema.used:
@@ -72,7 +72,7 @@ def checker(schema: Whole) -> Checker:
     return check
 
 
-def _parsed(schema: Whole) -> Any:
+def _parsed(schema: ResolvedSchema) -> Any:
     names = Names()
     try:
         for _, text, _ in schema.used:

@@ -11,7 +11,7 @@ from urllib.parse import urljoin
 import jsonschema_rs
 
 from millpond.wire.errors import InvalidSchema
-from millpond_broker.schemas.checker.messages import Stored, Whole
+from millpond_broker.schemas.checker.messages import ResolvedSchema, Stored
 from millpond_broker.schemas.checker.texts import compact, json_of
 from millpond_broker.schemas.checker.values import Checker
 
@@ -34,7 +34,7 @@ _VALUES: Final = json.JSONDecoder(parse_constant=_refuse_constant)
 """Python reads NaN and Infinity, and consumers in other languages do not."""
 
 
-def read(schema: Whole, *, normalize: bool) -> Stored:
+def read(schema: ResolvedSchema, *, normalize: bool) -> Stored:
     """Return what is stored. Raises InvalidSchema."""
     value = json_of(schema.text)
     if not isinstance(value, dict | bool):
@@ -43,7 +43,7 @@ def read(schema: Whole, *, normalize: bool) -> Stored:
     return Stored(compact(value, normalize=normalize), "")
 
 
-def validator(schema: Whole) -> Any:
+def validator(schema: ResolvedSchema) -> Any:
     """What checks values. Raises InvalidSchema."""
     value = json_of(schema.text)
     make = jsonschema_rs.validator_for if _has_draft(value) else jsonschema_rs.Draft7Validator
@@ -53,7 +53,7 @@ def validator(schema: Whole) -> Any:
         raise InvalidSchema(reason=str(error).partition("\n")[0]) from None
 
 
-def checker(schema: Whole) -> Checker:
+def checker(schema: ResolvedSchema) -> Checker:
     """What checks values."""
     its = validator(schema)
 
@@ -74,7 +74,7 @@ def checker(schema: Whole) -> Checker:
     return check
 
 
-def compare(reader: Whole, writer: Whole) -> Sequence[str]:
+def compare(reader: ResolvedSchema, writer: ResolvedSchema) -> Sequence[str]:
     """Return which parts of the reader refuse what the writer allows."""
     new, old = json_of(reader.text), json_of(writer.text)
     old = _spelled_out(old, new)
@@ -117,7 +117,7 @@ def _has_draft(value: Any) -> bool:
     return isinstance(value, dict) and "$schema" in value
 
 
-def _registry(schema: Whole) -> Any:
+def _registry(schema: ResolvedSchema) -> Any:
     value = json_of(schema.text)
     own = value.get("$id") if isinstance(value, dict) else None
     base = own if isinstance(own, str) and "://" in own else ""

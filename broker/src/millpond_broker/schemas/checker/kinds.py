@@ -6,11 +6,18 @@ import importlib
 from typing import Any, Final
 
 from millpond.wire.errors import InvalidSchema
-from millpond_broker.schemas.checker.messages import Answer, Compare, Judge, Learn, Question, Read
-from millpond_broker.schemas.checker.values import Judging
+from millpond_broker.schemas.checker.messages import (
+    Answer,
+    Compare,
+    LoadSchema,
+    Question,
+    Read,
+    ValidateBatch,
+)
+from millpond_broker.schemas.checker.values import Validator
 
 MODULES: Final = {"JSON": "json_schema", "AVRO": "avro", "PROTOBUF": "protobuf"}
-_judging: Final = Judging()
+_judging: Final = Validator()
 
 
 def answer(question: Question) -> Answer:
@@ -19,10 +26,10 @@ def answer(question: Question) -> Answer:
         if isinstance(question, Read):
             stored: Answer = _module(question.schema.kind).read(question.schema, normalize=question.normalize)
             return stored
-        if isinstance(question, Learn):
+        if isinstance(question, LoadSchema):
             _judging.learn(question, _module(question.schema.kind).checker(question.schema))
             return []
-        return _judging.judge(question) if isinstance(question, Judge) else _compare(question)
+        return _judging.judge(question) if isinstance(question, ValidateBatch) else _compare(question)
     except RecursionError:
         raise InvalidSchema(reason="it is nested too deeply") from None
     except MemoryError:

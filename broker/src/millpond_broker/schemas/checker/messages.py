@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from millpond.wire.errors import InvalidSchema
 
 
-class Whole(NamedTuple):
+class ResolvedSchema(NamedTuple):
     """A schema with all that it uses: name, text and descriptor of each, after those that it uses itself."""
 
     kind: str
@@ -22,7 +22,7 @@ class Whole(NamedTuple):
 class Read(NamedTuple):
     """Asks whether a schema is valid, and for the form in which it is stored."""
 
-    schema: Whole
+    schema: ResolvedSchema
     normalize: bool
 
 
@@ -36,11 +36,11 @@ class Stored(NamedTuple):
 class Compare(NamedTuple):
     """Asks for the reasons why readers with one schema cannot read what was written with another."""
 
-    reader: Whole
-    writer: Whole
+    reader: ResolvedSchema
+    writer: ResolvedSchema
 
 
-class Learn(NamedTuple):
+class LoadSchema(NamedTuple):
     """Says what a schema is that values may name. `place` is where it counts, and `since` has to be the same
     in questions: others are asked for it again.
     """
@@ -48,10 +48,10 @@ class Learn(NamedTuple):
     place: str
     since: int
     id: int
-    schema: Whole
+    schema: ResolvedSchema
 
 
-class Judge(NamedTuple):
+class ValidateBatch(NamedTuple):
     """Asks which values of a batch do not match the schemas that count in a place."""
 
     place: str
@@ -65,7 +65,7 @@ class Judge(NamedTuple):
 
 
 class Verdict(NamedTuple):
-    """The answer to `Judge`. With `unknown` ids the others are not judged yet."""
+    """The answer to `ValidateBatch`. With `unknown` ids the others are not judged yet."""
 
     unknown: tuple[int, ...]
     wrong: tuple[int, ...] = ()
@@ -76,14 +76,14 @@ class Verdict(NamedTuple):
     """How many records the batch has."""
 
 
-Question = Read | Compare | Learn | Judge
+Question = Read | Compare | LoadSchema | ValidateBatch
 Answer = Stored | Verdict | Sequence[str]
 
 
 def question_line(question: Question) -> bytes:
     """Encode a question."""
-    if isinstance(question, Judge):
-        return _line({"Judge": (*question[:-1], b64encode(question.batch).decode())})
+    if isinstance(question, ValidateBatch):
+        return _line({"ValidateBatch": (*question[:-1], b64encode(question.batch).decode())})
     return _line({type(question).__name__: question})
 
 
@@ -92,18 +92,18 @@ def question_in(line: bytes) -> Question:
     ((name, values),) = json.loads(line).items()
     if name == "Read":
         return Read(whole_in(values[0]), values[1])
-    if name == "Learn":
-        return Learn(values[0], values[1], values[2], whole_in(values[3]))
-    if name == "Judge":
+    if name == "LoadSchema":
+        return LoadSchema(values[0], values[1], values[2], whole_in(values[3]))
+    if name == "ValidateBatch":
         place, since, latest, strange, only_ids, batch = values
-        return Judge(place, since, latest, tuple(strange), only_ids, b64decode(batch))
+        return ValidateBatch(place, since, latest, tuple(strange), only_ids, b64decode(batch))
     return Compare(*map(whole_in, values))
 
 
-def whole_in(values: list[Any]) -> Whole:
+def whole_in(values: list[Any]) -> ResolvedSchema:
     """Decode a schema."""
     kind, text, descriptor, used = values
-    return Whole(kind, text, descriptor, tuple(tuple(each) for each in used))
+    return ResolvedSchema(kind, text, descriptor, tuple(tuple(each) for each in used))
 
 
 def answer_line(answer: Answer | InvalidSchema) -> bytes:

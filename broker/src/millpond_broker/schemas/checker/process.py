@@ -16,13 +16,13 @@ from millpond.wire.errors import BrokerNotReady, InvalidSchema
 from millpond_broker.schemas.checker.messages import (
     Answer,
     Compare,
-    Judge,
-    Learn,
+    LoadSchema,
     Question,
     Read,
+    ResolvedSchema,
     Stored,
+    ValidateBatch,
     Verdict,
-    Whole,
     answer_in,
     question_line,
 )
@@ -39,18 +39,18 @@ LINE_BYTES_MAX: Final = 64 << 20
 class Checking(Protocol):
     """Judges schemas."""
 
-    async def read(self, schema: Whole, *, normalize: bool) -> Stored:
+    async def read(self, schema: ResolvedSchema, *, normalize: bool) -> Stored:
         """The form in which a schema is stored. Raises InvalidSchema."""
 
-    async def compare(self, reader: Whole, writer: Whole) -> Sequence[str]:
+    async def compare(self, reader: ResolvedSchema, writer: ResolvedSchema) -> Sequence[str]:
         """Why readers with one schema cannot read what was written with another; none: they can. Raises
         InvalidSchema.
         """
 
-    async def learn(self, question: Learn) -> None:
+    async def learn(self, question: LoadSchema) -> None:
         """Tell a schema that values may name. Raises InvalidSchema."""
 
-    async def judge(self, question: Judge) -> Verdict:
+    async def judge(self, question: ValidateBatch) -> Verdict:
         """Which values do not match. Raises InvalidSchema."""
 
     async def close(self) -> None:
@@ -78,20 +78,20 @@ class ProcessChecking:
         """
         self._is_closed = False
 
-    async def read(self, schema: Whole, *, normalize: bool) -> Stored:
+    async def read(self, schema: ResolvedSchema, *, normalize: bool) -> Stored:
         answer = await self._ask_about_schemas(Read(schema, normalize))
         assert isinstance(answer, Stored), "it answers what it was asked"
         return answer
 
-    async def compare(self, reader: Whole, writer: Whole) -> Sequence[str]:
+    async def compare(self, reader: ResolvedSchema, writer: ResolvedSchema) -> Sequence[str]:
         answer = await self._ask_about_schemas(Compare(reader, writer))
         assert not isinstance(answer, Stored | Verdict), "likewise"
         return answer
 
-    async def learn(self, question: Learn) -> None:
+    async def learn(self, question: LoadSchema) -> None:
         await self._ask_about_values(question)
 
-    async def judge(self, question: Judge) -> Verdict:
+    async def judge(self, question: ValidateBatch) -> Verdict:
         answer = await self._ask_about_values(question)
         assert isinstance(answer, Verdict), "likewise"
         return answer

@@ -22,7 +22,7 @@ from grpc_tools import protoc
 
 from millpond.wire.errors import InvalidSchema
 from millpond.wire.schemas import position_in
-from millpond_broker.schemas.checker.messages import Stored, Whole
+from millpond_broker.schemas.checker.messages import ResolvedSchema, Stored
 from millpond_broker.schemas.checker.proto_changes import reasons
 from millpond_broker.schemas.checker.proto_text import printed
 from millpond_broker.schemas.checker.values import Checker
@@ -36,7 +36,7 @@ _NO_ERROR: Final = re.compile(r"warning:|^WARNING: All log messages|^[IW]\d{4} "
 _PATH: Final = re.compile(r"(?!/)(?:(?!\.{1,2}/)[^/\\\x00]+/)*[^/\\\x00]+")
 
 
-def read(schema: Whole, *, normalize: bool) -> Stored:
+def read(schema: ResolvedSchema, *, normalize: bool) -> Stored:
     """Return what is stored. The text may also be a serialized FileDescriptorProto in base64, which is what
     Confluent's client for Python sends. Raises InvalidSchema.
     """
@@ -53,12 +53,12 @@ def read(schema: Whole, *, normalize: bool) -> Stored:
     return Stored(text if is_same else schema.text, descriptor)
 
 
-def compare(reader: Whole, writer: Whole) -> Sequence[str]:
+def compare(reader: ResolvedSchema, writer: ResolvedSchema) -> Sequence[str]:
     """Return why the reader cannot read what the writer has written."""
     return reasons(_with_used(writer), _with_used(reader))
 
 
-def checker(schema: Whole) -> Checker:
+def checker(schema: ResolvedSchema) -> Checker:
     """What checks values. Raises InvalidSchema."""
     pool = DescriptorPool()
     files = [(name, _decoded(descriptor)) for name, _, descriptor in schema.used]
@@ -111,18 +111,18 @@ def _built_in(name: str) -> bytes:
     raise InvalidSchema(reason=f"it imports {name!r}, which is not among its references")
 
 
-def _own_name(schema: Whole) -> str:
+def _own_name(schema: ResolvedSchema) -> str:
     own, names = OWN_NAME, {name for name, _, _ in schema.used}
     while own in names:
         own = f"_{own}"
     return own
 
 
-def _with_used(schema: Whole) -> list[pb.FileDescriptorProto]:
+def _with_used(schema: ResolvedSchema) -> list[pb.FileDescriptorProto]:
     return [_decoded(schema.descriptor), *(_decoded(descriptor) for _, _, descriptor in schema.used)]
 
 
-def compiled(text: str, schema: Whole) -> pb.FileDescriptorProto:
+def compiled(text: str, schema: ResolvedSchema) -> pb.FileDescriptorProto:
     """What protoc makes of a text. `schema` has those that it uses. Raises InvalidSchema."""
     names = [name for name, _, _ in schema.used]
     own = _own_name(schema)

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from millpond.wire.batch import decode_batch, parse_batch
 from millpond.wire.errors import InvalidSchema, MillpondError
 from millpond.wire.schemas import Framed, unframed
-from millpond_broker.schemas.checker.messages import Judge, Learn, Verdict
+from millpond_broker.schemas.checker.messages import LoadSchema, ValidateBatch, Verdict
 
 Checker = Callable[[bytes, int], str]
 """Says why a value, whose own bytes begin there, does not match; empty: it does."""
@@ -24,19 +24,19 @@ class _Learnt(NamedTuple):
     check: Checker
 
 
-class Judging:
+class Validator:
     """Knows schemas, and judges values by them."""
 
     def __init__(self) -> None:
         self._learnt: dict[tuple[str, int], _Learnt] = {}
 
-    def learn(self, question: Learn, check: Checker) -> None:
+    def learn(self, question: LoadSchema, check: Checker) -> None:
         """Know a schema from now on."""
         if len(self._learnt) >= LEARNT_MAX:
             self._learnt.clear()  # those that are still used are told again
         self._learnt[question.place, question.id] = _Learnt(question.since, question.schema.kind, check)
 
-    def judge(self, question: Judge) -> Verdict:
+    def judge(self, question: ValidateBatch) -> Verdict:
         """Return what is wrong with a batch. Raises InvalidSchema if it has no values."""
         try:
             batch = parse_batch(question.batch)
@@ -72,7 +72,9 @@ def _short(reason: str) -> str:
     return reason if len(reason) <= REASON_CHARACTERS_MAX else f"{reason[:half]} … {reason[-half:]}"
 
 
-def _why_not(question: Judge, value: bytes, head: Framed | None, known: Mapping[int, _Learnt | None]) -> str:
+def _why_not(
+    question: ValidateBatch, value: bytes, head: Framed | None, known: Mapping[int, _Learnt | None]
+) -> str:
     """Why a value does not match; empty: it does."""
     schema_id, start = (question.latest, 0) if head is None else head
     learnt = known.get(schema_id)

@@ -5,8 +5,8 @@ and returns messages (`take`). It has one session per leading broker. Times are 
 clock. Its policies, each with a bound:
 
 - Adaptive linger: a batch that is not full is sent at once while fewer than `NAGLE_MESSAGES` messages of its
-  session are unanswered, or none if it is small, and after `NAGLE_SECONDS` at the latest. An idle producer thus
-  sends without delay, and a busy one fills its batches.
+  session are unanswered, or none if it is small, and after `NAGLE_SECONDS` at the latest. An idle producer
+  thus sends without delay, and a busy one fills its batches.
 - After a refusal, a partition queue pauses, up to a second if refusals repeat, or until the metadata of its
   partition change. A broker whose stream was lost is retried after similar pauses.
 - A session is closed if it has unanswered attempts and received no answer for `stall_s`.

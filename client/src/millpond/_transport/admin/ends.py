@@ -64,8 +64,8 @@ async def _wait(
     *,
     until: float,
 ) -> Logs:
-    """Ask until no transaction is open in what was written. Give up at the time `until`, or after OPEN_SECONDS if
-    they hold up no other records.
+    """Ask until no transaction is open in what was written. Give up at the time `until`, or after
+    OPEN_SECONDS if they hold up no other records.
     """
     pause, patience = POLL_SECONDS, min(until, connection.loop.time() + OPEN_SECONDS)
     while True:

@@ -15,9 +15,9 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, Final
 
-from millpond._core.worker.desk import AHEAD_SECONDS as GIVE_BACK_SECONDS
-from millpond._core.worker.desk import SOON_SECONDS
 from millpond._core.worker.messages import Message, Settlement
+from millpond._core.worker.prefetcher import AHEAD_SECONDS as GIVE_BACK_SECONDS
+from millpond._core.worker.prefetcher import SOON_SECONDS
 from millpond._transport import process
 from millpond._transport.runner.handlers import Handlers, Slot, Source, Work
 from millpond._transport.runner.job import call_surrounded, end_forked_child, finished, is_unfinished

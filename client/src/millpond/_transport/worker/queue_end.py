@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from millpond._core.cluster_view import TopicView
 from millpond._core.queue_lanes import dead_letters_of, lanes, topics_of
-from millpond._core.worker.desk import Desk
+from millpond._core.worker.prefetcher import Prefetcher
 from millpond._transport.admin import work
 from millpond._transport.admin.ends import find_ends
 from millpond._transport.admin.metadata import catch_up
@@ -102,7 +102,7 @@ class QueueEnd:
 
 
 async def queue_end(
-    connection: Connection, group: str, topics: Sequence[str], desk: Desk, *, stops: bool
+    connection: Connection, group: str, topics: Sequence[str], desk: Prefetcher, *, stops: bool
 ) -> QueueEnd:
     """Ask the leaders where the topics and their companions end now. A worker that `stops` there waits for
     open transactions.

@@ -15,9 +15,9 @@ from typing import Any, Final, NamedTuple
 import grpc.aio
 
 from millpond._core.queue_lanes import dead_letters_of, topics_of
-from millpond._core.worker.desk import AHEAD_SECONDS, Desk
 from millpond._core.worker.lane import HUNGRY_SECONDS, Lane, Leased, Partition, Request, Settled, Stream
 from millpond._core.worker.messages import Verdict
+from millpond._core.worker.prefetcher import AHEAD_SECONDS, Prefetcher
 from millpond._core.worker.ready import Now
 from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond._transport.connection import Connection
@@ -75,13 +75,13 @@ class Options(NamedTuple):
     """The dead letters of the topics are wanted instead."""
 
 
-class Working:
+class WorkerStreams:
     """The streams of one worker. `progress` is called whenever messages have come or outcomes are durable."""
 
     def __init__(
         self,
         connection: Connection,
-        desk: Desk,
+        desk: Prefetcher,
         topics: Sequence[str],
         options: Options,
         progress: Callable[[], None],

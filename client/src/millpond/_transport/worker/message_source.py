@@ -9,8 +9,8 @@ from functools import partial
 from typing import Any, Final
 
 from millpond._core.consumer.record_batch import Reading
-from millpond._core.worker.desk import Desk
 from millpond._core.worker.messages import Message
+from millpond._core.worker.prefetcher import Prefetcher
 from millpond._transport.connection import Connection
 from millpond._transport.runner import forks
 from millpond._transport.runner.handlers import Handlers, Work
@@ -18,7 +18,7 @@ from millpond._transport.runner.running import made
 from millpond._transport.runner.waiters import Waiters
 from millpond._transport.tasks import Tasks
 from millpond._transport.worker.queue_end import queue_end
-from millpond._transport.worker.streams import Options, Working
+from millpond._transport.worker.streams import Options, WorkerStreams
 from millpond._transport.worker.watchdog import Pulse, unwatch, watch
 
 DURABLE_SECONDS: Final = 10.0
@@ -45,7 +45,7 @@ class _Loop:
         asyncio.run_coroutine_threadsafe(done(), self._loop).result(timeout)
 
 
-class Taking:
+class MessageSource:
     """See the module. A `Source` for handlers."""
 
     def __init__(
@@ -63,7 +63,7 @@ class Taking:
         self._group = options.group
         self._loop = connection.loop
         self._thread = threading.get_ident()
-        self._desk = Desk(
+        self._desk = Prefetcher(
             concurrency,
             reading,
             loop=_Loop(self._loop),
@@ -76,7 +76,7 @@ class Taking:
         self._desk.outcomes = connection.telemetry.counters.outcomes
         self.take: Callable[[], Message[Any, Any] | None] = partial(self._desk.take, self._loop.time)
         """A message, if there is one: what is called most."""
-        self._working = Working(connection, self._desk, topics, options, self._progress)
+        self._working = WorkerStreams(connection, self._desk, topics, options, self._progress)
         self._waiters = Waiters(self._loop)
         self._running: dict[Handlers, None] = {}
         self._changed = asyncio.Event()

@@ -10,9 +10,9 @@ import pytest
 
 from millpond._core.consumer import record_batch
 from millpond._core.consumer.record_batch import Reading
-from millpond._core.worker.desk import Desk
 from millpond._core.worker.key_order import KeyOrder
 from millpond._core.worker.lane import Leased, Partition, Settled, Stream
+from millpond._core.worker.prefetcher import Prefetcher
 from millpond._core.worker.ready import Now
 from millpond.errors import LeaseLost, UnsupportedFormat
 from millpond.wire.batch import encode_batch
@@ -37,7 +37,9 @@ class Worker:
     def __init__(self, *priorities, concurrency=1, order="none") -> None:
         weights = {name: WEIGHTS[name] for name in priorities or ("normal",)}
         reading = Reading(None, None, deliver_bad=True)
-        self.desk = Desk(concurrency, reading, loop=Loop(), wake=lambda: None, weights=weights, order=order)
+        self.desk = Prefetcher(
+            concurrency, reading, loop=Loop(), wake=lambda: None, weights=weights, order=order
+        )
         self.ends = dict.fromkeys(weights, 0)
         for lane in self.desk.lanes:
             stream = lane.streams[1] = Stream(lane, 1, 0.0)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from millpond_broker.core.queues import book
-from millpond_broker.core.queues import delivery as module
-from millpond_broker.core.queues.book import Book
-from millpond_broker.core.queues.delivery import AWAY_SECONDS, SILENCE_SECONDS_MIN, Delivery
+from millpond_broker.core.queues import lease_table as module
+from millpond_broker.core.queues import pending_changes as book
+from millpond_broker.core.queues.lease_table import AWAY_SECONDS, SILENCE_SECONDS_MIN, LeaseTable
 from millpond_broker.core.queues.leases import Settlement, Terms, Verdict
 from millpond_broker.core.queues.letters import Letters
 from millpond_broker.core.queues.offsets import OffsetSet, Range
 from millpond_broker.core.queues.order import preferred
+from millpond_broker.core.queues.pending_changes import PendingChanges
 from millpond_broker.core.queues.progress import Progress
 from millpond_broker.core.queues.rate import Bucket
 from millpond_broker.core.queues.settings import QueueSettings
@@ -24,7 +24,7 @@ class Queue:
     """A delivery whose changes are stored at once."""
 
     def __init__(self, messages: int = 100, **options) -> None:
-        self.delivery = Delivery(Progress(), load=1, epoch_start=0, epoch_began=0.0, now=0.0, **options)
+        self.delivery = LeaseTable(Progress(), load=1, epoch_start=0, epoch_began=0.0, now=0.0, **options)
         self.delivery.advance(0, messages)
         self.now = 0.0
         self.progress = self.delivery._progress
@@ -201,7 +201,7 @@ def test_several_dead_letters_go_together_and_the_next_leader_posts_the_same_one
     queue.settle(queue.take()[0], Verdict.REJECT)
     queue.delivery.advance(4, 100)  # retention removes some of them before it is known that they are posted
     queue.store()
-    following = Letters(Book(queue.progress.copy(), load=2))
+    following = Letters(PendingChanges(queue.progress.copy(), load=2))
     assert [offset for offset, _ in following.next()] == [1, 2, 3]
     assert following.posting == (7, 1, 3)
     letters.posted(letters.next())

@@ -13,7 +13,14 @@ from typing import Final, NamedTuple
 
 from millpond_broker.core.queues.leases import Answer
 from millpond_broker.core.queues.offsets import OffsetSet, Range
-from millpond_broker.core.queues.progress import OTHER_REASONS, REASONS_MAX, Again, Change, Posting, Progress
+from millpond_broker.core.queues.progress import (
+    OTHER_REASONS,
+    REASONS_MAX,
+    Change,
+    Posting,
+    Progress,
+    Redelivery,
+)
 from millpond_broker.core.queues.progress import REASON_CHARACTERS_MAX as COUNTED_CHARACTERS_MAX
 
 TICKETS_OF_LOAD: Final = 1 << 32
@@ -38,7 +45,7 @@ class Step:
     """What is stored together, and who waits for it."""
 
     settled: list[Range] = field(default_factory=list)
-    again: dict[int, Again] = field(default_factory=dict)
+    again: dict[int, Redelivery] = field(default_factory=dict)
     answers: list[Answer] = field(default_factory=list)
     leased_to: int = 0
     posting: Posting | None = None
@@ -50,7 +57,7 @@ class Step:
     deaths: list[Death] = field(default_factory=list)
     """To be reported to any listener."""
     settling: int = 0
-    """The number of records that were settled with `Book.settle`."""
+    """The number of records that were settled with `PendingChanges.settle`."""
 
     def __bool__(self) -> bool:
         # Whatever else there is comes with something settled.
@@ -73,7 +80,7 @@ class Step:
         )
 
 
-class Book:
+class PendingChanges:
     """See the module."""
 
     def __init__(self, progress: Progress, load: int) -> None:
@@ -98,7 +105,7 @@ class Book:
         if is_finished and self.progress.is_closed:
             self.pending.finished.append(records)
 
-    def again(self, records: Range, entry: Again) -> None:
+    def again(self, records: Range, entry: Redelivery) -> None:
         """Records that were leased belong to nobody, or to the holder of a receipt."""
         entry = entry._replace(reason=entry.reason[:REASON_CHARACTERS_MAX])
         again = self.pending.again
@@ -113,7 +120,7 @@ class Book:
             reason = OTHER_REASONS
         dead[reason] = dead.get(reason, 0) + records.end - records.start
 
-    def latest(self, offset: int) -> Again | None:
+    def latest(self, offset: int) -> Redelivery | None:
         """What is known of a record that was leased before, or will be with the next steps."""
         for step in self.unstored():
             if offset in step.again:

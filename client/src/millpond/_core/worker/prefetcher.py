@@ -1,7 +1,7 @@
 """What a worker has on its desk: messages to be handled, by priority, and outcomes to be sent.
 
-`Desk` says how many messages to ask for and which one is next. `Lane` has the streams by which they come.
-Times are seconds of the clock that it is told.
+`Prefetcher` says how many messages to ask for and which one is next. `Lane` has the streams by which they
+come. Times are seconds of the clock that it is told.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ AHEAD_MAX: Final = 20_000
 PLAIN: Final = {"normal": 1.0}
 
 
-class Desk:
+class Prefetcher:
     """See the module. `wake` is called when there are outcomes to send, in any thread."""
 
     def __init__(

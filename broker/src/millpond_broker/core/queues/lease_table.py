@@ -11,13 +11,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
-from millpond_broker.core.queues.book import Book, Death
 from millpond_broker.core.queues.leases import Held, Lease, Settlement, Terms, Tried, Worker
 from millpond_broker.core.queues.letters import Letters
 from millpond_broker.core.queues.offsets import OFFSET_MAX, OffsetSet, Range
 from millpond_broker.core.queues.order import SUSPECT_DEATHS, begun
 from millpond_broker.core.queues.outcomes import Outcomes
-from millpond_broker.core.queues.progress import Again, Change, Progress
+from millpond_broker.core.queues.pending_changes import Death, PendingChanges
+from millpond_broker.core.queues.progress import Change, Progress, Redelivery
 from millpond_broker.core.queues.receipts import Receipts
 from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings
 from millpond_broker.core.queues.waiting import Waiting
@@ -39,7 +39,7 @@ REOPENED_MAX: Final = 1_000
 """Reopened records that get a ticket in one step."""
 
 
-class Delivery:
+class LeaseTable:
     """One queue group in one partition, for as long as one leadership lasts."""
 
     def __init__(
@@ -60,7 +60,7 @@ class Delivery:
         leader before it leased anything from that offset on. `has_letters`: whether records can become dead
         letters, and are none yet. `is_quiet`: no worker can have anything.
         """
-        self.book: Final = Book(progress, load)
+        self.book: Final = PendingChanges(progress, load)
         self.letters: Final = Letters(self.book)
         self._doubtful_until = (
             now if is_quiet else max(now, epoch_began + LEADER_LEASE_SECONDS) + AWAY_SECONDS
@@ -388,7 +388,9 @@ class Delivery:
         self.look_ahead(now)
         return leases
 
-    def pick(self, records_max: int, now: float, end: int | None) -> Iterator[tuple[Range, Again, float]]:
+    def pick(
+        self, records_max: int, now: float, end: int | None
+    ) -> Iterator[tuple[Range, Redelivery, float]]:
         """Records that belong to nobody, with what is known of them, and for how long they have to wait."""
         while records_max > 0 and self.has_due(now):
             offset, due_at = self.waiting.pop()
@@ -406,7 +408,7 @@ class Delivery:
         if end > self._next:
             records = Range(self._next, end)
             self._move_to(end)
-            yield records, Again(0), 0.0
+            yield records, Redelivery(0), 0.0
 
     def look_ahead(self, now: float) -> None:
         """Have it stored how far records may be leased, before that is reached."""
@@ -435,7 +437,7 @@ class Delivery:
             if room <= 0:
                 break
             records = Range(start, min(end, start + room))
-            self.book.again(records, Again(self.book.new_ticket()))
+            self.book.again(records, Redelivery(self.book.new_ticket()))
             room -= records.end - records.start
             self._opened_last = records.end - 1
 
@@ -490,7 +492,7 @@ class Delivery:
         if self.doubtful and now >= self._doubtful_until:
             for part in self.doubtful:
                 for offset in range(*part):
-                    before = self._progress.again.get(offset, Again(0))
+                    before = self._progress.again.get(offset, Redelivery(0))
                     self.book.pending.again[offset] = before._replace(ticket=self.book.new_ticket())
             self.doubtful = OffsetSet()
         if self._progress.reopened and self.workers:
@@ -562,7 +564,7 @@ class Delivery:
         return self.book.pending.leased_to > 0 and self._progress.leased_to <= self._next
 
     def changes(self) -> Change | None:
-        """The next step to store: see `Book.changes`."""
+        """The next step to store: see `PendingChanges.changes`."""
         return self.book.changes()
 
     def stored(self, now: float, now_ms: int) -> Sequence[Death]:
