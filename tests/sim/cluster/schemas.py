@@ -22,8 +22,8 @@ from millpond.client import Client as SdkClient
 from millpond.wire.batch import decode_batch
 from millpond.wire.errors import MillpondError
 from millpond.wire.schemas import framed
-from millpond_broker.schemas.checker import record_checks
-from millpond_broker.schemas.checker import registry as coordinators
+from millpond_broker.schemas import record_checks
+from millpond_broker.schemas import registry as coordinators
 from millpond_broker.schemas.checker.messages import (
     LoadSchema,
     ResolvedSchema,

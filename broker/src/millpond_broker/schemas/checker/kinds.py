@@ -46,7 +46,7 @@ def _compare(question: Compare) -> Answer:
 
 def _module(kind: str) -> Any:
     try:
-        return importlib.import_module(f"millpond_broker.schemas.{MODULES[kind]}")
+        return importlib.import_module(f"{__package__}.{MODULES[kind]}")
     except ImportError as error:
         reason = f"this broker lacks {error.name}; install it with pip install 'millpond[schemas]'"
         raise InvalidSchema(reason=reason) from None
