@@ -168,11 +168,11 @@ compare: $(VENV)/.installed-dev ## this product beside Kafka, NATS, Redis and Ra
 	$(BIN)/python $(PIP_INSTALL) 'redis[hiredis]>=5.2,<8' 'nats-py>=2.10,<3' 'pika>=1.3,<2'
 	PATH="$(CURDIR)/.peers:$$PATH:$(CURDIR)/.peers/conda/bin" $(BIN)/python -m tests.bench.compare $(if $(QUICK),--quick) $(COMPARE_ARGS)
 
-figures: compare ## measure what docs/comparison.md has, and write it there: half an hour, on a quiet machine
+figures: compare ## measure what docs/about/comparison.md has, and write it there: half an hour, on a quiet machine
 	$(BIN)/python -m tests.bench.targets
 	$(BIN)/python -m tests.bench.compare.page
 
-docs: $(VENV)/.installed-dev ## regenerate docs/configuration.md and docs/reference/ from the code
+docs: $(VENV)/.installed-dev ## regenerate docs/reference/configuration.md and docs/reference/ from the code
 	$(BIN)/python docs/configuration.py
 	$(BIN)/python docs/reference.py
 

@@ -1,4 +1,4 @@
-"""Generates docs/configuration.md from the dataclasses that define the settings: `make docs`."""
+"""Generates docs/reference/configuration.md from the dataclasses that define the settings: `make docs`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pathlib import Path
 from millpond_broker import config
 from millpond_broker.core.metadata.topic_config import TopicConfig
 
-PAGE = Path(__file__).with_name("configuration.md")
+PAGE = Path(__file__).with_name("reference") / "configuration.md"
 
 HEAD = """# Configuration
 

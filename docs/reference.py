@@ -11,7 +11,7 @@ from typing import Any, Final, TypeAlias
 
 import griffe
 
-DIRECTORY: Final = Path(__file__).with_name("reference")
+DIRECTORY: Final = Path(__file__).with_name("reference") / "api"
 SOURCES: Final = Path(__file__).parents[1] / "client" / "src"
 Found: TypeAlias = Any
 """A class, function or attribute, as griffe has it. Which attributes it has depends on what it is."""
@@ -56,13 +56,13 @@ PAGES: Final = (
     Page(
         "client",
         "Connecting",
-        "More in the [guide](../guide.md); for encryption and tokens, see [security](../security.md).",
+        "More in the [quickstart](../../start/quickstart.md); for encryption and tokens, see [security](../../operate/security.md).",
         (Part("client.connect", "millpond"), Part("client.Client", "client"), Part("stats.ClientStats")),
     ),
     Page(
         "producer",
         "Producing",
-        "More in the [guide](../guide.md) and under [transactions](../transactions.md).",
+        "More under [producing](../../use/producing.md) and [transactions](../../use/transactions.md).",
         (
             Part("producer.Producer", "producer", made="client.producer"),
             Part("producer.BoundTopic", "topic", shows=("send", "enqueue", "send_nowait", "send_many")),
@@ -78,7 +78,7 @@ PAGES: Final = (
     Page(
         "consumer",
         "Consuming",
-        "More in the [guide](../guide.md) and under [tables](../tables.md).",
+        "More under [consuming](../../use/consuming.md) and [tables](../../use/tables.md).",
         (
             Part("consumer.Consumer", "consumer", made="client.consumer"),
             Part("group_consumer.GroupConsumer", "consumer", made="client.consumer", own=True),
@@ -92,7 +92,7 @@ PAGES: Final = (
     Page(
         "worker",
         "Work queues",
-        "More under [workers](../workers.md).",
+        "More under [workers](../../use/work-queues.md).",
         (
             Part("worker.Worker", "worker", made="client.worker"),
             Part(
@@ -100,7 +100,7 @@ PAGES: Final = (
                 "message",
                 shows=("id", "attempt", "error", "ack", "nack", "reject", "release", "outcome", "reason"),
             ),
-            Part("queue_admin.Backoff", made="millpond.Backoff"),
+            Part("admin.queues.Backoff", made="millpond.Backoff"),
             Part("receipts.Receipts", "client.receipts"),
             Part("receipts.Received", "message", own=True),
             Part("receipts.Outcome"),
@@ -112,40 +112,40 @@ PAGES: Final = (
         "All of it is on `client.admin`, and most of it on the [command line](../cli.md) as well.",
         (
             Part("admin.Admin", ADMIN, title="Topics, brokers and offsets", own=True),
-            Part("rebalancing.RebalanceAdmin", ADMIN, title="Moving replicas"),
-            Part("transaction_admin.TransactionAdmin", ADMIN, title="Transactions"),
+            Part("admin.rebalance.RebalanceAdmin", ADMIN, title="Moving replicas"),
+            Part("admin.transactions.TransactionAdmin", ADMIN, title="Transactions"),
         ),
-        ("admin", "rebalancing", "transaction_admin"),
+        ("admin", "admin.rebalance", "admin.transactions"),
     ),
     Page(
         "admin-queues",
         "Administration: groups, queues and messages",
-        "All of it is on `client.admin`. More under [queues](../queues.md) and [tracing](../tracing.md).",
+        "All of it is on `client.admin`. More under [queues](../../use/work-queues.md) and [tracing](../../use/tracing.md).",
         (
-            Part("group_admin.GroupAdmin", ADMIN, title="Consumer groups"),
-            Part("queue_admin.QueueAdmin", ADMIN, title="Work queues"),
-            Part("queue_contents.QueueContents", ADMIN, title="Messages of work queues", own=True),
+            Part("admin.groups.GroupAdmin", ADMIN, title="Consumer groups"),
+            Part("admin.queues.QueueAdmin", ADMIN, title="Work queues"),
+            Part("admin.queue_contents.QueueContents", ADMIN, title="Messages of work queues", own=True),
             Part("schedules.ScheduleAdmin", ADMIN, title="Scheduled messages"),
-            Part("message_trace.MessageTraces", ADMIN, title="Where a message is", own=True),
-            Part("trace_search.TraceSearch", ADMIN, title="Recorded traces"),
+            Part("admin.trace.MessageTraces", ADMIN, title="Where a message is", own=True),
+            Part("admin.traces.TraceSearch", ADMIN, title="Recorded traces"),
         ),
-        ("group_admin", "queue_admin", "queue_contents", "schedules", "message_trace", "trace_search"),
+        ("admin.groups", "admin.queues", "admin.queue_contents", "schedules", "admin.trace", "admin.traces"),
     ),
     Page(
         "admin-rights",
         "Administration: rights and schemas",
-        "All of it is on `client.admin`. More under [rights](../rights.md) and [schemas](../schemas.md).",
+        "All of it is on `client.admin`. More under [rights](../../operate/rights.md) and [schemas](../../use/schemas.md).",
         (
-            Part("access_admin.AccessAdmin", ADMIN, title="Tokens and users"),
-            Part("rights_admin.RightsAdmin", ADMIN, title="Rules, tenants and quotas"),
-            Part("schema_admin.SchemaAdmin", ADMIN, title="Schemas"),
+            Part("admin.access.AccessAdmin", ADMIN, title="Tokens and users"),
+            Part("admin.rights.RightsAdmin", ADMIN, title="Rules, tenants and quotas"),
+            Part("admin.schemas.SchemaAdmin", ADMIN, title="Schemas"),
         ),
-        ("access_admin", "rights_admin", "schema_admin"),
+        ("admin.access", "admin.rights", "admin.schemas"),
     ),
     Page(
         "serde",
         "Serializers with schemas",
-        "More under [schemas](../schemas.md).",
+        "More under [schemas](../../use/schemas.md).",
         (
             Part("serde.JsonSchema", "serde", made="millpond.serde.JsonSchema", shows=("prepare",)),
             Part("serde.Avro", "serde", made="millpond.serde.Avro", shows=("prepare",)),
@@ -157,7 +157,7 @@ PAGES: Final = (
     Page(
         "tracing",
         "Tracing",
-        "More under [tracing](../tracing.md).",
+        "More under [tracing](../../use/tracing.md).",
         (
             Part("tracing.Tracing", made="millpond.tracing.Tracing", shows=("sample",)),
             Part("tracing.continuing", "millpond.tracing"),
@@ -167,7 +167,7 @@ PAGES: Final = (
         "backup",
         "Backup and restore",
         "The command line has them as `millpond backup` and `millpond restore`: see"
-        " [the manual](../backup.md).",
+        " [the manual](../../operate/backup.md).",
         (
             Part("backup.store.opened", "millpond.backup"),
             Part("backup.writing.back_up", "millpond.backup"),
@@ -180,7 +180,7 @@ PAGES: Final = (
     Page(
         "embedded",
         "The queue in your process",
-        "More under [embedded queue](../embedded.md).",
+        "More under [embedded queue](../../use/embedded.md).",
         (
             Part("embedded.opening.open", "embedded"),
             Part("embedded.queue.Queue", "queue"),
@@ -194,7 +194,7 @@ PAGES: Final = (
     Page(
         "testing",
         "Clusters for your tests",
-        "More in the [guide](../guide.md#in-your-tests).",
+        "More under [testing](../../use/testing.md).",
         (
             Part("testing.cluster.LocalCluster", "cluster", made="millpond.testing.LocalCluster"),
             Part("testing.messages.message", "millpond.testing"),

@@ -1,4 +1,4 @@
-"""docs/formats.md tells the numbers that are really written."""
+"""docs/reference/formats.md tells the numbers that are really written."""
 
 import re
 from pathlib import Path
@@ -13,7 +13,7 @@ from millpond_broker.metadata import command_codec, journal
 from millpond_broker.rpc.peers import handshake
 from millpond_broker.storage import directory
 
-PAGE = Path(__file__).parents[2] / "docs/formats.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/formats.md"
 
 WRITTEN = {
     "data directory": directory.LAYOUT,

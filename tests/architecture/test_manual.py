@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").glob("*.md"), *(ROOT / "docs/reference").glob("*.md")])
+PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
 BROKER = ROOT / "broker/src/millpond_broker"
 
 _LINK = re.compile(r"\]\((?!https?:)([^)#\s]*)(?:#([^)\s]+))?\)")
@@ -63,7 +63,12 @@ def test_operators_find_what_the_log_of_a_broker_has_to_report():
     sources = "".join(path.read_text() for path in BROKER.rglob("*.py"))
     errors = set(re.findall(r'event\(\s*_log,\s*logging\.(?:ERROR|CRITICAL),\s*"(\w+)"', sources))
     assert len(errors) > 10
-    section = (ROOT / "docs/operations.md").read_text().split("\n## Words in the log\n")[1].split("\n## ")[0]
+    section = (
+        (ROOT / "docs/operate/operations.md")
+        .read_text()
+        .split("\n## Words in the log\n")[1]
+        .split("\n## ")[0]
+    )
     rows = [line.split(" | ")[0] for line in section.splitlines() if line.startswith("| `")]
     told = {word for row in rows[1:] for word in re.findall(r"`(\w+)`", row)} - {"kind"}
     assert errors - told == set()

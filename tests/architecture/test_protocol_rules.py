@@ -1,11 +1,11 @@
-"""The rules that comments, tests and pages cite by number are those of docs/protocol.md."""
+"""The rules that comments, tests and pages cite by number are those of docs/internals/protocol.md."""
 
 import re
 from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-RULE_BOOK = ROOT / "docs/protocol.md"
+RULE_BOOK = ROOT / "docs/internals/protocol.md"
 
 CITING_ROOTS = ("client", "broker", "proto", "tests", "deploy", "docs")
 CITING_SUFFIXES = frozenset({".py", ".proto", ".md", ".yml"})
@@ -38,13 +38,13 @@ def citations() -> dict[str, set[str]]:
 
 
 def rules() -> list[str]:
-    """The numbers that docs/protocol.md explains."""
+    """The numbers that docs/internals/protocol.md explains."""
     return _HEADING.findall(RULE_BOOK.read_text(encoding="utf-8"))
 
 
 def test_every_rule_that_is_cited_is_explained() -> None:
     unknown = {number: sorted(paths) for number, paths in citations().items() if number not in rules()}
-    assert not unknown, f"not in docs/protocol.md: {unknown}"
+    assert not unknown, f"not in docs/internals/protocol.md: {unknown}"
 
 
 def test_every_rule_that_is_explained_is_kept_by_code_and_held_by_a_test() -> None:

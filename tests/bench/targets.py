@@ -1,7 +1,7 @@
 """What people ask of such a system, beside what this one does: `python -m tests.bench.targets`.
 
 All brokers and clients share the machine's cores, and every record is on disk before it is acknowledged. The
-table is printed, and written to `targets.json`, from which `make figures` fills docs/comparison.md.
+table is printed, and written to `targets.json`, from which `make figures` fills docs/about/comparison.md.
 """
 
 from __future__ import annotations

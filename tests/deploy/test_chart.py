@@ -182,6 +182,6 @@ def test_with_tls_every_gateway_serves_it_under_a_name_of_the_certificate(tmp_pa
         told["MILLPOND_BOOTSTRAP"],
     ):
         assert address.replace("$(POD_NAME)", "*").partition(":")[0] in names
-    manual = (CHART.parents[2] / "docs" / "kubernetes.md").read_text(encoding="utf-8")
+    manual = (CHART.parents[2] / "docs/operate/kubernetes.md").read_text(encoding="utf-8")
     in_manual = set(re.findall(r"\b(millpond[\w.-]*):\d{4}\b", manual))
     assert {"millpond", "millpond-gateway"} <= in_manual <= set(names)

@@ -257,7 +257,7 @@ def _tell_exposure(config: Config) -> None:
     if has_peer_port and not is_encrypted and not Address.parse(config.cluster.peer_listen).is_local:
         found.append("brokers can connect to each other without encryption")
     if found:
-        event(_log, logging.WARNING, "not_protected", reason="; ".join(found), see="docs/security.md")
+        event(_log, logging.WARNING, "not_protected", reason="; ".join(found), see="docs/operate/security.md")
 
 
 def _cluster_setup(

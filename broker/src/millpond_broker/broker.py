@@ -76,7 +76,7 @@ name of another proposer: if two proposers numbered their proposals under one na
 ROLE: Final = "broker"
 LOGS_AT_ONCE: Final = 8
 """How many logs are opened, truncated or closed concurrently. Most of that time is spent on syncs, which the
-file system combines; more concurrency gains nothing (docs/decisions.md)."""
+file system combines; more concurrency gains nothing (docs/internals/decisions.md)."""
 REGAIN_SECONDS_MAX: Final = 5.0
 """How long a broker with a new disk waits for its vote before it is ready. A rolling restart should not go on
 with one voter less, but clients must not wait for long."""

@@ -1,4 +1,4 @@
-# docs/kubernetes.md explains how to install, update and grow a cluster. values.schema.json checks this file.
+# docs/operate/kubernetes.md explains how to install, update and grow a cluster. values.schema.json checks this file.
 
 image:
   repository: millpond # build it with deploy/docker/Dockerfile, and push it to your registry
@@ -17,7 +17,7 @@ broker:
   # How many of them hold the cluster's metadata: the first ones. Leave it as it was at the first start, also when the
   # cluster grows; `millpond cluster add-voter` adds some.
   voters: 3
-  # Settings as in docs/configuration.md, by section. Addresses, id, voters and files are set by the chart.
+  # Settings as in docs/reference/configuration.md, by section. Addresses, id, voters and files are set by the chart.
   config: {}
   #  limits: {partitions_max: 8192}
   storage:
@@ -45,7 +45,7 @@ broker:
 
 # Encryption, for brokers and all gateways.
 tls:
-  # A Secret with the keys tls.crt, tls.key and ca.crt. docs/kubernetes.md has the names that its certificate needs.
+  # A Secret with the keys tls.crt, tls.key and ca.crt. docs/operate/kubernetes.md has the names that its certificate needs.
   secretName: ""
   # Have cert-manager make that Secret, with all the names: {name: my-authority, kind: ClusterIssuer}.
   issuerRef: {}

@@ -1,4 +1,4 @@
-"""Fills the tables of docs/comparison.md with what was measured: `make figures`.
+"""Fills the tables of docs/about/comparison.md with what was measured: `make figures`.
 
 `compare.json` and `targets.json` have the figures.
 """
@@ -17,7 +17,7 @@ from tests.bench.compare.report import figure
 from tests.bench.compare.settings import SETTINGS, WORKS
 from tests.bench.compare.systems import OURS, YARDSTICKS
 
-PAGE: Final = Path(__file__).parents[3] / "docs" / "comparison.md"
+PAGE: Final = Path(__file__).parents[3] / "docs/about/comparison.md"
 COMPARED: Final = Path("compare.json")
 Measured = Mapping[str, Any]
 

@@ -1,4 +1,4 @@
-"""`millpond backup --data-dir`, as docs/backup.md describes it."""
+"""`millpond backup --data-dir`, as docs/operate/backup.md describes it."""
 
 import asyncio
 import os
@@ -24,7 +24,7 @@ from tests.integration.cluster import test_disasters as disasters
 from tests.integration.cluster.conftest import healed
 from tests.integration.cluster.test_disasters import millpond
 
-MANUAL = Path(__file__).parents[3] / "docs" / "backup.md"
+MANUAL = Path(__file__).parents[3] / "docs/operate/backup.md"
 
 
 def data_of(cluster, broker=1):

@@ -15,7 +15,7 @@ from millpond.errors import InternalError
 from millpond.testing import LocalCluster
 from tests.integration.cluster.conftest import HEALED_SECONDS, controller_of, healed
 
-RUNBOOK = Path(__file__).parents[3] / "docs" / "operations.md"
+RUNBOOK = Path(__file__).parents[3] / "docs/operate/operations.md"
 VALUES = sorted(b"%d" % number for number in range(300))
 
 

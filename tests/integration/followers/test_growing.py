@@ -1,4 +1,6 @@
-"""Clusters that grow, and whose voters are replaced, while records are written: docs/operations.md, tried."""
+"""Clusters that grow, and whose voters are replaced, while records are written: docs/operate/operations.md,
+tried.
+"""
 
 from __future__ import annotations
 

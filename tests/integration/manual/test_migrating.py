@@ -14,7 +14,7 @@ import pytest
 
 from millpond.testing import LocalCluster
 
-PAGE = (Path(__file__).parents[3] / "docs" / "migrating.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs/connect/migrating.md").read_text()
 BLOCKS = re.findall(r"^```(\w*)\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
 FILES = {named[1]: body for _, body in BLOCKS if (named := re.match(r"# (\w+\.py)\n", body))}
 COMMANDS = [body for language, body in BLOCKS if not language]
@@ -60,7 +60,9 @@ def test_the_programs_of_others_are_python():
     others = [body for language, body in BLOCKS if language == "python" and body not in FILES.values()]
     assert len(others) == 4
     for body in others:
-        compile(body, "docs/migrating.md", "exec", flags=0x2000)  # await at the top, as in asyncio's shell
+        compile(
+            body, "docs/connect/migrating.md", "exec", flags=0x2000
+        )  # await at the top, as in asyncio's shell
 
 
 def test_consumers_get_what_producers_have_sent(place):

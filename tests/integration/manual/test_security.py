@@ -11,7 +11,7 @@ from pathlib import Path
 
 from millpond._local.ports import is_taken
 
-PAGE = Path(__file__).parents[3] / "docs" / "security.md"
+PAGE = Path(__file__).parents[3] / "docs/operate/security.md"
 COMMANDS = re.findall(r"^```\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL)
 PORTS = re.compile(r"127\.0\.0\.1:7(?=\d70|\d71|\d72|\$)")
 """The first digit of every port of the page."""

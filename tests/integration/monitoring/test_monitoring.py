@@ -22,7 +22,7 @@ from millpond_broker.core.cluster.internal_topics import GROUPS, QUEUES, SCHEDUL
 ROOT = Path(__file__).parents[3]
 DASHBOARD = ROOT / "deploy" / "monitoring" / "dashboard.json"
 ALERTS = ROOT / "deploy" / "monitoring" / "alerts.yml"
-OPERATIONS = ROOT / "docs" / "operations.md"
+OPERATIONS = ROOT / "docs/operate/operations.md"
 
 OF_PROMETHEUS: Final = frozenset({"job", "instance"})
 """Labels that a scrape adds; and `up`, which it makes."""

@@ -1,4 +1,4 @@
-"""Every method of every service, called by everybody: the table in docs/rights.md.
+"""Every method of every service, called by everybody: the table in docs/operate/rights.md.
 
 `python -m tests.integration.security.calls` writes the table anew.
 """
@@ -38,7 +38,7 @@ from millpond_broker.rpc.rights import ROWS, Row
 from tests.integration.broker.raw import batch, code_of, detail_of
 from tests.integration.security.secured import ADMINISTRATOR, Secured, secured
 
-PAGE: Final = Path(__file__).parents[3] / "docs/rights.md"
+PAGE: Final = Path(__file__).parents[3] / "docs/operate/rights.md"
 BEGIN, END = "<!-- made by tests/integration/security/calls.py -->\n", "<!-- end -->"
 
 TOPIC, GROUP = "acme.orders", "acme.billing"

@@ -1,4 +1,4 @@
-"""Today's code opens what earlier versions have stored, and finds all of it (docs/formats.md)."""
+"""Today's code opens what earlier versions have stored, and finds all of it (docs/reference/formats.md)."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ from kio.schema.index import api_key_map
 from millpond_gateway.kafka import versions
 from millpond_gateway.kafka.apis import APIS
 
-MANUAL = Path(__file__).parents[3] / "docs" / "kafka.md"
+MANUAL = Path(__file__).parents[3] / "docs/connect/kafka.md"
 ROW = re.compile(r"^\| (\w+) \| (\d+) \| (\d+)(?: to (\d+))? \|$", re.MULTILINE)
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from millpond.wire.errors import ERRORS, DeliveryTimeout, MillpondError, OperationTimeout, Outcome
 
-PAGE = Path(__file__).parents[3] / "docs" / "errors.md"
+PAGE = Path(__file__).parents[3] / "docs/reference/errors.md"
 ROWS = {
     cells[0].strip("`"): cells[1:]
     for line in PAGE.read_text(encoding="utf-8").splitlines()

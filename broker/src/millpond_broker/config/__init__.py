@@ -1,8 +1,8 @@
 """The broker's configuration: a TOML file, overridden by the environment, overridden by flags.
 
-Each setting is a field of one of the frozen dataclasses below, from which docs/configuration.md is generated.
-A wrong, unknown or missing setting raises InvalidConfig, which names the key as section.key. Only app.py sees
-the whole configuration; each part of the broker declares the options that it needs.
+Each setting is a field of one of the frozen dataclasses below, from which docs/reference/configuration.md is
+generated. A wrong, unknown or missing setting raises InvalidConfig, which names the key as section.key. Only
+app.py sees the whole configuration; each part of the broker declares the options that it needs.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Which rights each call needs: one row for each method of every service.
 
-`rpc.gate` applies the rows to requests, and docs/rights.md has them as a table. Fields are named by their
-path in the request; those that are `bytes` have the id of a topic.
+`rpc.gate` applies the rows to requests, and docs/operate/rights.md has them as a table. Fields are named by
+their path in the request; those that are `bytes` have the id of a topic.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Group commit: makes the unsynced segments of many logs durable in one call.
 
-The method depends on the number of files, by measurement (docs/decisions.md, "Storage"): up to
+The method depends on the number of files, by measurement (docs/internals/decisions.md, "Storage"): up to
 FILES_SYNCED_ONE_BY_ONE_MAX files are synced one by one; for more, one sync covers all files of a file system.
 If the file system does not report errors, its files are always synced one by one.
 """

@@ -2,7 +2,7 @@
 
 A send or a transaction is `invoke`d and then `ok`, `fail` (it has no effect, and never will have) or `info`
 (nobody knows). Values are unique within a partition. The simulator, a real cluster and programs of users
-write the same lines: docs/history.md has them.
+write the same lines: docs/reference/history.md has them.
 """
 
 from __future__ import annotations
