@@ -124,13 +124,10 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond_broker.stopped": _BROKER_TOP,
         "millpond_broker.__main__": _BROKER_TOP,
         "millpond_gateway": Unit("the gateways' name", 0),  # an empty package
-        "millpond_gateway.cluster": Unit("a gateway's connection", 1),
+        "millpond_gateway.shared": Unit("what gateways share", 1),
         "millpond_gateway.http": Unit("the HTTP gateway", 2),
         "millpond_gateway.mqtt": Unit("the MQTT gateway", 2),
         "millpond_gateway.kafka": Unit("the Kafka gateway", 2),
-        "millpond_gateway.certificate": Unit("the certificates of gateways", 0),
-        "millpond_gateway.tasks": Unit("a gateway's tasks", 1),
-        "millpond_gateway.server": Unit("the HTTP server", 1),
         "millpond_gateway.process": Unit("the process of gateways", 3),
     }
 )
@@ -246,10 +243,10 @@ FENCES: Final = (
     Fence("rich", ("millpond.cli",)),
     Fence("msgspec", ("millpond_gateway.http", "millpond_gateway.mqtt.queues")),
     Fence("starlette", ("millpond_gateway.http",)),
-    Fence("uvicorn", ("millpond_gateway.server",)),
+    Fence("uvicorn", ("millpond_gateway.http.server",)),
     Fence("kio", ("millpond_gateway.kafka",)),
-    Fence("aiokafka", ("millpond_gateway.kafka.records",)),
-    Fence("cramjam", ("millpond_gateway.kafka.compression",)),
+    Fence("aiokafka", ("millpond_gateway.kafka.protocol.records",)),
+    Fence("cramjam", ("millpond_gateway.kafka.protocol.compression",)),
     Fence("re2", ("millpond_gateway.kafka.groups.patterns",)),
     Fence("wsproto", ("millpond_gateway.mqtt.websocket",)),
 )

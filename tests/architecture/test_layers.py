@@ -201,7 +201,7 @@ SOUND: list[tuple[Check, str, str]] = [
         "from millpond.v1 import errors_pb2\nfrom millpond.wire import batch",
     ),
     (rules.check_layers, RPC, "from millpond_broker.replication import host"),
-    (rules.check_layers, GATEWAY, "from millpond_gateway.cluster import Cluster"),
+    (rules.check_layers, GATEWAY, "from millpond_gateway.shared.cluster import Cluster"),
     (rules.check_layers, GATEWAY, "import millpond\nfrom millpond.errors import UnknownTopic"),
     (rules.check_layers, TEST, "import millpond_broker.storage, millpond.cli"),
     (rules.check_fences, RPC, "import grpc\nfrom google.protobuf import message"),

@@ -17,13 +17,13 @@ from typing import Any, Final, NamedTuple
 
 import millpond
 from millpond.errors import InvalidConfig
-from millpond_gateway.cluster import Cluster
 from millpond_gateway.http.app import make_app
 from millpond_gateway.http.callers import Callers
 from millpond_gateway.http.gateways import Gateways
-from millpond_gateway.http.schemas import make_schema_app
+from millpond_gateway.http.routes.schemas import make_schema_app
+from millpond_gateway.http.server import Server
 from millpond_gateway.mqtt.hubs import Options
-from millpond_gateway.server import Server
+from millpond_gateway.shared.cluster import Cluster
 
 BACKLOG: Final = 2048
 CREDENTIALS: Final = ("MILLPOND_TOKEN", "MILLPOND_TOKEN_FILE", "MILLPOND_CERTIFICATE")

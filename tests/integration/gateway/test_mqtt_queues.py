@@ -12,10 +12,10 @@ import pytest
 
 from millpond.errors import InternalError
 from millpond.testing import LocalCluster
-from millpond_gateway.cluster import Cluster
 from millpond_gateway.mqtt.packets import Properties, Publish, ReasonCode, Subscription
-from millpond_gateway.mqtt.port import Answer, Delivery, Gone, Unavailable
+from millpond_gateway.mqtt.queue_port import Answer, Delivery, Gone, Unavailable
 from millpond_gateway.mqtt.queues import WorkQueues, reports, subscribers
+from millpond_gateway.shared.cluster import Cluster
 
 WAIT_SECONDS = 30.0
 QUIET_SECONDS = 0.3

@@ -10,7 +10,7 @@ from typing import Any, Self
 
 from kio.serial import entity_reader, entity_writer
 
-from millpond_gateway.kafka.messages import _modules
+from millpond_gateway.kafka.protocol.messages import _modules
 
 ANSWER_SECONDS = 30
 

@@ -11,7 +11,7 @@ import pytest
 
 from millpond._local.certificates import Authority
 from millpond.errors import InvalidConfig
-from millpond_gateway import certificate
+from millpond_gateway.shared import certificate
 
 
 async def shown_at(port: int) -> bytes | None:

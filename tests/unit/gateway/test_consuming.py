@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from millpond_gateway.http.consuming import _own_names
+from millpond_gateway.http.routes.consuming import _own_names
 
 
 @pytest.mark.parametrize(

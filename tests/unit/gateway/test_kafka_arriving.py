@@ -18,7 +18,7 @@ from millpond_gateway.kafka.server import (
     STRANGER_BYTES_MAX,
     Link,
 )
-from millpond_gateway.tasks import Background
+from millpond_gateway.shared.tasks import Background
 
 NAME = b"x" * 586
 REQUEST = struct.pack(">ihhih", 10 + len(NAME), 18, 0, 1, len(NAME)) + NAME

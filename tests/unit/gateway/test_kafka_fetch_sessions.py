@@ -7,7 +7,7 @@ from types import SimpleNamespace as Part
 import pytest
 from kio.schema.errors import ErrorCode
 
-from millpond_gateway.kafka.fetch_sessions import FIRST, LAST, Place, SessionError, Sessions
+from millpond_gateway.kafka.handlers.fetch_sessions import FIRST, LAST, Place, SessionError, Sessions
 
 
 def request(session_id, epoch, wanted=(), forgotten=()):

@@ -9,8 +9,8 @@ from contextlib import suppress
 import pytest
 
 from millpond_gateway import process
-from millpond_gateway import server as module
-from millpond_gateway.server import Server
+from millpond_gateway.http import server as module
+from millpond_gateway.http.server import Server
 
 
 async def answer(scope, receive, send):

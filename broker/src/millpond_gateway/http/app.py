@@ -19,7 +19,14 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from millpond.errors import InvalidRequest, MillpondError
 from millpond.tracing import continuing
-from millpond_gateway.http import (
+from millpond_gateway.http.callers import Callers
+from millpond_gateway.http.errors import RETRY_AFTER_SECONDS, Refusal, encode, object_of, status_of
+from millpond_gateway.http.gateways import Gateways
+from millpond_gateway.http.headers import header_of
+from millpond_gateway.http.openapi import describe
+from millpond_gateway.http.operations import Call, Operation
+from millpond_gateway.http.requests import Bodies, Body, converted, media_type, parameters, parse
+from millpond_gateway.http.routes import (
     consuming,
     groups,
     producing,
@@ -30,14 +37,7 @@ from millpond_gateway.http import (
     tracing,
     work,
 )
-from millpond_gateway.http.callers import Callers
-from millpond_gateway.http.errors import RETRY_AFTER_SECONDS, Refusal, encode, object_of, status_of
-from millpond_gateway.http.gateways import Gateways
-from millpond_gateway.http.headers import header_of
-from millpond_gateway.http.openapi import describe
-from millpond_gateway.http.operations import Call, Operation
-from millpond_gateway.http.requests import Bodies, Body, converted, media_type, parameters, parse
-from millpond_gateway.http.schemas import METHODS, SchemaRoutes
+from millpond_gateway.http.routes.schemas import METHODS, SchemaRoutes
 
 OPERATIONS: Final = (
     *producing.OPERATIONS,

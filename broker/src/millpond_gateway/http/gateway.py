@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from millpond_gateway.cluster import Cluster
 from millpond_gateway.http.members import Members
 from millpond_gateway.http.readers import Readers
+from millpond_gateway.shared.cluster import Cluster
 
 
 class Gateway:

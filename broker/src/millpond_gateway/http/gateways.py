@@ -10,9 +10,9 @@ from types import TracebackType
 from typing import Final, Self
 
 from millpond.errors import InvalidConfig, MillpondError, Unauthenticated
-from millpond_gateway.cluster import Cluster
 from millpond_gateway.http.errors import Refusal
 from millpond_gateway.http.gateway import Gateway
+from millpond_gateway.shared.cluster import Cluster
 
 GATEWAYS_MAX: Final = 100
 """Each has connections to all brokers. Tokens that are not known yet do not count: with one that was made up,

@@ -20,10 +20,10 @@ import msgspec
 
 from millpond import Consumer, TopicPartition
 from millpond.errors import CommitFenced, InvalidRequest, UnknownMember
-from millpond_gateway.cluster import Cluster
 from millpond_gateway.http.errors import Refusal
 from millpond_gateway.http.pages import Offsets, partitions_of, text_of, value_of
 from millpond_gateway.http.readers import AnyRecord, IsGone
+from millpond_gateway.shared.cluster import Cluster
 
 MEMBERS_MAX: Final = 1000
 SESSION_SECONDS: Final = 10.0

@@ -14,8 +14,8 @@ from typing import Final
 
 from millpond import Consumer, Record, TopicPartition
 from millpond.errors import OperationTimeout
-from millpond_gateway.cluster import Cluster
 from millpond_gateway.http.errors import Refusal
+from millpond_gateway.shared.cluster import Cluster
 
 IDLE_MAX: Final = 32
 """How many consumers wait for a further request."""

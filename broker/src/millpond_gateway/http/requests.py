@@ -18,7 +18,7 @@ from starlette.requests import ClientDisconnect, Request
 from millpond.errors import InvalidRequest, RecordTooLarge
 from millpond_gateway.http.errors import Refusal
 from millpond_gateway.http.headers import header_of
-from millpond_gateway.server import WHOLE
+from millpond_gateway.http.server import WHOLE
 
 T = TypeVar("T")
 

@@ -6,20 +6,20 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final
 
-from millpond_gateway.kafka.admin.configs import alter_configs, describe_configs, incremental_alter_configs
-from millpond_gateway.kafka.admin.topics import (
+from millpond_gateway.kafka.calls import Api
+from millpond_gateway.kafka.groups.apis import GROUP_APIS
+from millpond_gateway.kafka.handlers.configs import alter_configs, describe_configs, incremental_alter_configs
+from millpond_gateway.kafka.handlers.fetch import fetch
+from millpond_gateway.kafka.handlers.metadata import describe_cluster, metadata
+from millpond_gateway.kafka.handlers.offsets import list_offsets, offset_for_leader_epoch
+from millpond_gateway.kafka.handlers.produce import produce
+from millpond_gateway.kafka.handlers.sasl import sasl_authenticate, sasl_handshake
+from millpond_gateway.kafka.handlers.topics import (
     create_partitions,
     create_topics,
     delete_records,
     delete_topics,
 )
-from millpond_gateway.kafka.calls import Api
-from millpond_gateway.kafka.fetch import fetch
-from millpond_gateway.kafka.groups.apis import GROUP_APIS
-from millpond_gateway.kafka.metadata import describe_cluster, metadata
-from millpond_gateway.kafka.offsets import list_offsets, offset_for_leader_epoch
-from millpond_gateway.kafka.produce import produce
-from millpond_gateway.kafka.sasl import sasl_authenticate, sasl_handshake
 from millpond_gateway.kafka.transactions.handlers import TRANSACTION_APIS
 
 _ALL: Final = (

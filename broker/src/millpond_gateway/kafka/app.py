@@ -7,13 +7,13 @@ import socket
 from typing import Final, Self
 
 from millpond.gateways import scram
-from millpond_gateway.cluster import Cluster
 from millpond_gateway.kafka.clusters import Clusters, Credential
 from millpond_gateway.kafka.gateway import Gateway, Options
 from millpond_gateway.kafka.meeting import Meeting
 from millpond_gateway.kafka.peers import Peers, peer_at
 from millpond_gateway.kafka.server import Server
-from millpond_gateway.tasks import Background
+from millpond_gateway.shared.cluster import Cluster
+from millpond_gateway.shared.tasks import Background
 
 LEAVE_SECONDS: Final = 3.0
 """How long telling the other gateways may take at the end."""

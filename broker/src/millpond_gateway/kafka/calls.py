@@ -7,13 +7,13 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar, cast
 
-from millpond_gateway.cluster import Cluster
 from millpond_gateway.kafka.clusters import Credential
-from millpond_gateway.kafka.messages import Types
+from millpond_gateway.kafka.protocol.messages import Types
+from millpond_gateway.shared.cluster import Cluster
 
 if TYPE_CHECKING:
     from millpond_gateway.kafka.gateway import Gateway
-    from millpond_gateway.kafka.sasl import SignIn
+    from millpond_gateway.kafka.handlers.sasl import SignIn
 
 T = TypeVar("T")
 

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple, Self
 
 from millpond.errors import BrokerNotReady, ClientClosed, InvalidConfig, MillpondError, Unauthenticated
 from millpond.gateways import ScramExchange
-from millpond_gateway.cluster import Cluster
+from millpond_gateway.shared.cluster import Cluster
 
 CLUSTERS_MAX: Final = 100
 """Each has connections to all brokers."""

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any, Final
 from kio.schema.errors import ErrorCode
 
 from millpond.errors import MillpondError
-from millpond_gateway.kafka import versions
 from millpond_gateway.kafka.calls import Api, Call, Caller, Later
-from millpond_gateway.kafka.errors import code_of
-from millpond_gateway.kafka.messages import Header, Malformed, Types, header_of, types_of
-from millpond_gateway.kafka.sasl import advance
+from millpond_gateway.kafka.handlers import versions
+from millpond_gateway.kafka.handlers.sasl import advance
+from millpond_gateway.kafka.protocol.errors import code_of
+from millpond_gateway.kafka.protocol.messages import Header, Malformed, Types, header_of, types_of
 
 if TYPE_CHECKING:
     from millpond_gateway.kafka.server import Link

@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar, cast
 
 from millpond_gateway.kafka.clusters import Clusters
 from millpond_gateway.kafka.peers import Peers
-from millpond_gateway.tasks import Background
+from millpond_gateway.shared.tasks import Background
 
 T = TypeVar("T")
 

@@ -9,10 +9,10 @@ import socket
 from typing import TYPE_CHECKING, Final, cast
 
 from millpond.errors import MillpondError
-from millpond_gateway.certificate import context_of, renewing
 from millpond_gateway.kafka.apis import APIS
 from millpond_gateway.kafka.calls import Caller
 from millpond_gateway.kafka.connection import Connection
+from millpond_gateway.shared.certificate import context_of, renewing
 
 if TYPE_CHECKING:
     from millpond_gateway.kafka.gateway import Gateway

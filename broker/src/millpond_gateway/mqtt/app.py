@@ -7,10 +7,10 @@ import socket
 from collections.abc import Collection
 from typing import Final, Self
 
-from millpond_gateway.cluster import Cluster
 from millpond_gateway.mqtt.hubs import Credential, Hubs, Options
 from millpond_gateway.mqtt.queues import WorkQueues
 from millpond_gateway.mqtt.server import Server
+from millpond_gateway.shared.cluster import Cluster
 
 
 class MqttGateway:

@@ -14,12 +14,9 @@ from collections.abc import Awaitable, Coroutine
 from typing import TYPE_CHECKING, Any, Final
 
 from millpond.errors import MillpondError, Unauthenticated
-from millpond_gateway.cluster import Cluster
-from millpond_gateway.mqtt.answers import is_refusal, refused_by_cluster
-from millpond_gateway.mqtt.incoming import RECEIVE_MAX, TOPIC_ALIAS_MAX, check_connect
+from millpond_gateway.mqtt.errors import is_refusal, refused_by_cluster
 from millpond_gateway.mqtt.link import Link
 from millpond_gateway.mqtt.messages import Message
-from millpond_gateway.mqtt.outgoing import Due
 from millpond_gateway.mqtt.packets import (
     NO_PROPERTIES,
     Auth,
@@ -44,11 +41,14 @@ from millpond_gateway.mqtt.packets import (
 )
 from millpond_gateway.mqtt.packets.codec import Reader, UnsupportedVersion, encode
 from millpond_gateway.mqtt.packets.fields import Malformed
-from millpond_gateway.mqtt.port import Answer, Delivery, Gone, TooLarge, Unavailable
-from millpond_gateway.mqtt.routes import Wanted
-from millpond_gateway.mqtt.session import Session
-from millpond_gateway.mqtt.sessions import now_ms
-from millpond_gateway.mqtt.writer import Writer
+from millpond_gateway.mqtt.queue_port import Answer, Delivery, Gone, TooLarge, Unavailable
+from millpond_gateway.mqtt.routing.routes import Wanted
+from millpond_gateway.mqtt.sessions.incoming import RECEIVE_MAX, TOPIC_ALIAS_MAX, check_connect
+from millpond_gateway.mqtt.sessions.outgoing import Due
+from millpond_gateway.mqtt.sessions.session import Session
+from millpond_gateway.mqtt.sessions.table import now_ms
+from millpond_gateway.mqtt.sessions.writer import Writer
+from millpond_gateway.shared.cluster import Cluster
 
 if TYPE_CHECKING:
     from millpond_gateway.mqtt.hub import Hub

@@ -16,16 +16,8 @@ from typing import Any, Final
 
 from millpond import Ack
 from millpond.errors import BrokerNotReady, MillpondError, PartialDelivery
-from millpond_gateway.cluster import Cluster
-from millpond_gateway.mqtt.catching_up import CatchingUp
 from millpond_gateway.mqtt.connection import Connection
-from millpond_gateway.mqtt.filters import SHARE, is_filter, shared_of
-from millpond_gateway.mqtt.keeper import Keeper
-from millpond_gateway.mqtt.live import LIVE, Live
-from millpond_gateway.mqtt.live import PARTITIONS as LIVE_PARTITIONS
-from millpond_gateway.mqtt.log import MESSAGES, PARTITIONS, Batch, Log, messages_of
 from millpond_gateway.mqtt.messages import Message, headers_of
-from millpond_gateway.mqtt.outgoing import Due
 from millpond_gateway.mqtt.packets import (
     NO_PROPERTIES,
     Properties,
@@ -36,13 +28,21 @@ from millpond_gateway.mqtt.packets import (
 )
 from millpond_gateway.mqtt.packets.fields import Malformed
 from millpond_gateway.mqtt.peers import BEAT_SECONDS, BEATS_MAX, Peers, value_of
-from millpond_gateway.mqtt.port import Answer, Delivery, Gone, Queues, Unavailable
-from millpond_gateway.mqtt.retained import RETAINED, Retained
-from millpond_gateway.mqtt.routes import Routes, Wanted
-from millpond_gateway.mqtt.sessions import CLIENT, HUB, SESSIONS, TAKE, Sessions, now_ms
-from millpond_gateway.mqtt.shares import Share, Shares, needle_of
-from millpond_gateway.mqtt.stored import Held
-from millpond_gateway.tasks import Background, result_of
+from millpond_gateway.mqtt.queue_port import Answer, Delivery, Gone, Queues, Unavailable
+from millpond_gateway.mqtt.routing.catching_up import CatchingUp
+from millpond_gateway.mqtt.routing.filters import SHARE, is_filter, shared_of
+from millpond_gateway.mqtt.routing.live import LIVE, Live
+from millpond_gateway.mqtt.routing.live import PARTITIONS as LIVE_PARTITIONS
+from millpond_gateway.mqtt.routing.log import MESSAGES, PARTITIONS, Batch, Log, messages_of
+from millpond_gateway.mqtt.routing.retained import RETAINED, Retained
+from millpond_gateway.mqtt.routing.routes import Routes, Wanted
+from millpond_gateway.mqtt.routing.shares import Share, Shares, needle_of
+from millpond_gateway.mqtt.sessions.keeper import Keeper
+from millpond_gateway.mqtt.sessions.outgoing import Due
+from millpond_gateway.mqtt.sessions.stored import Held
+from millpond_gateway.mqtt.sessions.table import CLIENT, HUB, SESSIONS, TAKE, Sessions, now_ms
+from millpond_gateway.shared.cluster import Cluster
+from millpond_gateway.shared.tasks import Background, result_of
 
 CHECK_SECONDS: Final = 0.5
 CLOSE_SECONDS: Final = 3.0

@@ -11,12 +11,12 @@ from types import TracebackType
 from typing import Final, NamedTuple, Self
 
 from millpond.errors import BrokerNotReady, ClientClosed, InvalidConfig, MillpondError, Unauthenticated
-from millpond_gateway.cluster import Cluster
-from millpond_gateway.mqtt.answers import may_pass
+from millpond_gateway.mqtt.errors import may_pass
 from millpond_gateway.mqtt.hub import Hub
 from millpond_gateway.mqtt.packets import Connect
-from millpond_gateway.mqtt.port import Queues
-from millpond_gateway.tasks import Background
+from millpond_gateway.mqtt.queue_port import Queues
+from millpond_gateway.shared.cluster import Cluster
+from millpond_gateway.shared.tasks import Background
 
 HUBS_MAX: Final = 100
 """Each has connections to all brokers."""

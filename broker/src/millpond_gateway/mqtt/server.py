@@ -13,10 +13,10 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import Final, cast
 
-from millpond_gateway.certificate import context_of, renewing
 from millpond_gateway.mqtt.connection import Connection
 from millpond_gateway.mqtt.hubs import Hubs
 from millpond_gateway.mqtt.websocket import WebSocket
+from millpond_gateway.shared.certificate import context_of, renewing
 
 CLOSE_SECONDS: Final = 2.0
 """How long a client may take to read the last packet."""

@@ -8,7 +8,7 @@ import pytest
 
 from millpond.errors import InvalidConfig
 from millpond_broker.core.metadata.topic_config import TopicConfig
-from millpond_gateway.kafka.admin.settings import (
+from millpond_gateway.kafka.handlers.topic_settings import (
     OF_FILES,
     ONLY,
     OWN,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from millpond_gateway.mqtt.agenda import OUTDATED_MIN, Agenda
+from millpond_gateway.mqtt.sessions.agenda import OUTDATED_MIN, Agenda
 
 
 def test_only_the_latest_time_of_a_client_counts():

@@ -29,9 +29,9 @@ from millpond_gateway.mqtt.packets import (
     Version,
 )
 from millpond_gateway.mqtt.packets.codec import Reader, encode
-from millpond_gateway.mqtt.port import Answer
-from millpond_gateway.mqtt.session import Session
-from millpond_gateway.tasks import Background
+from millpond_gateway.mqtt.queue_port import Answer
+from millpond_gateway.mqtt.sessions.session import Session
+from millpond_gateway.shared.tasks import Background
 
 V3, V5 = Version.V3_1_1, Version.V5_0
 TIMEOUT = DeliveryTimeout(timeout=5.0)

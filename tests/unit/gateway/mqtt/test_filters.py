@@ -6,8 +6,8 @@ import random
 
 import pytest
 
-from millpond_gateway.mqtt.filters import is_filter, is_topic, matches, shared_of
-from millpond_gateway.mqtt.trees import FilterTree, TopicTree
+from millpond_gateway.mqtt.routing.filters import is_filter, is_topic, matches, shared_of
+from millpond_gateway.mqtt.routing.trees import FilterTree, TopicTree
 
 SEED = 7
 

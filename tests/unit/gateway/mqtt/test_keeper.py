@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 
 from millpond.errors import BrokerNotReady
-from millpond_gateway.mqtt import keeper
 from millpond_gateway.mqtt.peers import DEAD_SECONDS, HELLO_SECONDS, Peers, value_of
+from millpond_gateway.mqtt.sessions import keeper
 
 
 class Sessions:

@@ -4,7 +4,7 @@ import asyncio
 
 from millpond_gateway.mqtt.messages import Message, stored
 from millpond_gateway.mqtt.packets import Properties, Publish
-from millpond_gateway.mqtt.retained import LINGER_MS, Retained
+from millpond_gateway.mqtt.routing.retained import LINGER_MS, Retained
 
 
 class Table(dict):

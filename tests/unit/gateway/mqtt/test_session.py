@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from millpond_gateway.mqtt.incoming import RECEIVE_MAX, TOPIC_ALIAS_MAX
 from millpond_gateway.mqtt.messages import Message
-from millpond_gateway.mqtt.outgoing import WAITING_MAX
 from millpond_gateway.mqtt.packets import (
     NO_PROPERTIES,
     Connect,
@@ -23,9 +21,11 @@ from millpond_gateway.mqtt.packets import (
 )
 from millpond_gateway.mqtt.packets.codec import Reader
 from millpond_gateway.mqtt.packets.fields import Malformed
-from millpond_gateway.mqtt.routes import Routes
-from millpond_gateway.mqtt.session import Session
-from millpond_gateway.mqtt.stored import Held, StoredSession
+from millpond_gateway.mqtt.routing.routes import Routes
+from millpond_gateway.mqtt.sessions.incoming import RECEIVE_MAX, TOPIC_ALIAS_MAX
+from millpond_gateway.mqtt.sessions.outgoing import WAITING_MAX
+from millpond_gateway.mqtt.sessions.session import Session
+from millpond_gateway.mqtt.sessions.stored import Held, StoredSession
 
 NOW_MS = 1_000_000
 V5 = Version.V5_0

@@ -7,7 +7,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from millpond_gateway.mqtt import outgoing, session
 from millpond_gateway.mqtt.connection import Connection
 from millpond_gateway.mqtt.hub import Hub
 from millpond_gateway.mqtt.messages import Message
@@ -25,7 +24,8 @@ from millpond_gateway.mqtt.packets import (
     Version,
 )
 from millpond_gateway.mqtt.packets.codec import Reader, encode
-from millpond_gateway.tasks import Background
+from millpond_gateway.mqtt.sessions import outgoing, session
+from millpond_gateway.shared.tasks import Background
 
 V5 = Version.V5_0
 GRANTED, REFUSED = ReasonCode(1), ReasonCode.QUOTA_EXCEEDED

@@ -13,13 +13,13 @@ from millpond import TopicPartition
 from millpond.errors import MillpondError, UnknownGroup
 from millpond.gateways import committed_offsets, set_offsets, view_of
 from millpond_gateway.kafka.calls import Call, Later
-from millpond_gateway.kafka.errors import NONE, code_of
 from millpond_gateway.kafka.groups.all_groups import groups_of
 from millpond_gateway.kafka.groups.group import Group
 from millpond_gateway.kafka.groups.members import Code, State
 from millpond_gateway.kafka.groups.offsets import without_offsets
 from millpond_gateway.kafka.groups.protocol import CONSUMER, assignment_of
-from millpond_gateway.kafka.messages import NO_TIME
+from millpond_gateway.kafka.protocol.errors import NONE, code_of
+from millpond_gateway.kafka.protocol.messages import NO_TIME
 
 ASK_SECONDS: Final = 10.0
 DEAD: Final = "Dead"

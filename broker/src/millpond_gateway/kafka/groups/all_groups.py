@@ -12,14 +12,14 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from millpond.gateways import GroupDelegate, group_delegate
-from millpond_gateway.cluster import Cluster
 from millpond_gateway.kafka.calls import Call
 from millpond_gateway.kafka.groups.group import Delegate, Group
 from millpond_gateway.kafka.groups.members import Code
 from millpond_gateway.kafka.groups.served import is_served
 from millpond_gateway.kafka.groups.served_groups import ServedGroups
 from millpond_gateway.kafka.peers import Peers
-from millpond_gateway.tasks import Background
+from millpond_gateway.shared.cluster import Cluster
+from millpond_gateway.shared.tasks import Background
 
 if TYPE_CHECKING:
     from millpond_gateway.kafka.gateway import Gateway

@@ -8,12 +8,12 @@ from kio.schema.errors import ErrorCode
 
 from millpond.errors import MillpondError
 from millpond_gateway.kafka.calls import Call, Later
-from millpond_gateway.kafka.errors import NONE
 from millpond_gateway.kafka.groups.all_groups import AllGroups, groups_of
 from millpond_gateway.kafka.groups.members import Code, Join, Joined, Protocol, Sync, Synced
-from millpond_gateway.kafka.messages import NO_TIME
-from millpond_gateway.kafka.metadata import address_of
+from millpond_gateway.kafka.handlers.metadata import address_of
 from millpond_gateway.kafka.peers import Peer
+from millpond_gateway.kafka.protocol.errors import NONE
+from millpond_gateway.kafka.protocol.messages import NO_TIME
 from millpond_gateway.kafka.transactions.shared import Shared
 
 GROUP, TRANSACTION = 0, 1

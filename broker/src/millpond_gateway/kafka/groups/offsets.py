@@ -22,12 +22,12 @@ from millpond.gateways import (
     view_of,
 )
 from millpond_gateway.kafka.calls import Call, Later
-from millpond_gateway.kafka.errors import NONE, code_of
 from millpond_gateway.kafka.groups.all_groups import groups_of
 from millpond_gateway.kafka.groups.group import COMMIT_SECONDS, Group
 from millpond_gateway.kafka.groups.members import Code
 from millpond_gateway.kafka.groups.served import is_served
-from millpond_gateway.kafka.messages import NO_TIME
+from millpond_gateway.kafka.protocol.errors import NONE, code_of
+from millpond_gateway.kafka.protocol.messages import NO_TIME
 
 NOTE_CHARACTERS_MAX: Final = 256
 """Of what a client keeps beside an offset."""

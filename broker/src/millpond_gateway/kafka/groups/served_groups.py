@@ -9,13 +9,13 @@ from typing import Final
 import millpond
 from millpond.errors import BrokerNotReady, MillpondError
 from millpond.gateways import TopicView, group_delegate, view_of
-from millpond_gateway.cluster import Cluster
 from millpond_gateway.kafka.groups.group import OPEN_SECONDS
 from millpond_gateway.kafka.groups.members import Code
 from millpond_gateway.kafka.groups.patterns import matching
 from millpond_gateway.kafka.groups.served import Opening, OwnDelegate, ServedGroup, ServedMember
-from millpond_gateway.kafka.metadata import is_internal
-from millpond_gateway.tasks import Background
+from millpond_gateway.kafka.handlers.metadata import is_internal
+from millpond_gateway.shared.cluster import Cluster
+from millpond_gateway.shared.tasks import Background
 
 RETURN_SECONDS: Final = 30.0
 """How long members whose gateway has died keep their partitions while they look for another one."""

@@ -12,12 +12,12 @@ from kio.schema.errors import ErrorCode
 from millpond import TopicPartition
 from millpond.gateways import view_of
 from millpond_gateway.kafka.calls import Api, Call, Caller, Later
-from millpond_gateway.kafka.errors import NONE
 from millpond_gateway.kafka.groups.all_groups import groups_of
 from millpond_gateway.kafka.groups.members import Code
 from millpond_gateway.kafka.groups.served import Beat, ServedGroup, ServedMember
-from millpond_gateway.kafka.messages import NO_TIME
-from millpond_gateway.kafka.metadata import NOT_ASKED, TopicIds, topic_uuid
+from millpond_gateway.kafka.handlers.metadata import NOT_ASKED, TopicIds, topic_uuid
+from millpond_gateway.kafka.protocol.errors import NONE
+from millpond_gateway.kafka.protocol.messages import NO_TIME
 
 CONSUMER_MEMBER: Final = 1
 """How Kafka calls a member that is served with its assignment."""

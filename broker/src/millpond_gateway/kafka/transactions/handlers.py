@@ -14,14 +14,13 @@ import millpond
 from millpond import TopicPartition
 from millpond.errors import MillpondError, TransactionAborted
 from millpond.gateways import TransactionName, transaction_delegate, view_of
-from millpond_gateway.cluster import Cluster
 from millpond_gateway.kafka.calls import Api, Call, Later
-from millpond_gateway.kafka.errors import NONE, code_of
 from millpond_gateway.kafka.groups.all_groups import groups_of
 from millpond_gateway.kafka.groups.members import Code as GroupCode
 from millpond_gateway.kafka.groups.offsets import Codes, Commits, commits_of, committed_answer
 from millpond_gateway.kafka.groups.served import is_served
-from millpond_gateway.kafka.messages import NO_TIME
+from millpond_gateway.kafka.protocol.errors import NONE, code_of
+from millpond_gateway.kafka.protocol.messages import NO_TIME
 from millpond_gateway.kafka.transactions.producer import (
     BatchName,
     Code,
@@ -31,6 +30,7 @@ from millpond_gateway.kafka.transactions.producer import (
 )
 from millpond_gateway.kafka.transactions.producers import TransactionalProducers
 from millpond_gateway.kafka.transactions.shared import Shared
+from millpond_gateway.shared.cluster import Cluster
 
 if TYPE_CHECKING:
     from millpond_gateway.kafka.gateway import Gateway

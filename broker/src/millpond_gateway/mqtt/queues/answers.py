@@ -17,9 +17,9 @@ from millpond.errors import (
     Unauthenticated,
     UnknownTopic,
 )
-from millpond_gateway.mqtt.answers import is_refusal
+from millpond_gateway.mqtt.errors import is_refusal
 from millpond_gateway.mqtt.packets import ReasonCode
-from millpond_gateway.mqtt.port import Answer, Unavailable
+from millpond_gateway.mqtt.queue_port import Answer, Unavailable
 
 _REASONS: Final = (
     ((Forbidden, Unauthenticated), ReasonCode.NOT_AUTHORIZED),

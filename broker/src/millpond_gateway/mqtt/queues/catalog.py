@@ -14,10 +14,10 @@ import msgspec
 
 import millpond
 from millpond.errors import Forbidden, InvalidRequest, MillpondError, UnknownTopic
-from millpond_gateway.cluster import Cluster
-from millpond_gateway.mqtt.filters import matches
-from millpond_gateway.mqtt.port import Unavailable
+from millpond_gateway.mqtt.queue_port import Unavailable
 from millpond_gateway.mqtt.queues.settings import Settings, Stored
+from millpond_gateway.mqtt.routing.filters import matches
+from millpond_gateway.shared.cluster import Cluster
 
 TOPIC: Final = "mqtt.queues"
 FIRST_USE: Final = "+"

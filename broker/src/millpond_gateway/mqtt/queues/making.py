@@ -9,10 +9,10 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from millpond.errors import Forbidden, UnknownTopic
-from millpond_gateway.cluster import Cluster
 from millpond_gateway.mqtt.queues.catalog import Catalog
 from millpond_gateway.mqtt.queues.names import topic_of
 from millpond_gateway.mqtt.queues.settings import DEFAULTS, SET_BY, Settings, changed, changes_of
+from millpond_gateway.shared.cluster import Cluster
 
 Order = Literal["none", "key", "strict"]
 

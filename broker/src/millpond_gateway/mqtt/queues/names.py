@@ -11,7 +11,7 @@ from enum import StrEnum
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from millpond_gateway.mqtt.filters import shared_of
+from millpond_gateway.mqtt.routing.filters import shared_of
 
 QUEUE: Final = "$queue/"
 ADMIN: Final = "$admin/queue/"

@@ -10,12 +10,12 @@ from typing import Final, NamedTuple
 import msgspec
 
 from millpond.errors import MillpondError, UnknownTopic
-from millpond_gateway.cluster import Cluster
 from millpond_gateway.mqtt.packets import Properties, Publish, ReasonCode
-from millpond_gateway.mqtt.port import Client, Gone, TooLarge
+from millpond_gateway.mqtt.queue_port import Client, Gone, TooLarge
 from millpond_gateway.mqtt.queues.catalog import Catalog
 from millpond_gateway.mqtt.queues.messages import PRIORITIES
 from millpond_gateway.mqtt.queues.names import Verb, topic_of
+from millpond_gateway.shared.cluster import Cluster
 
 EVERY_SECONDS: Final = 10.0
 TOLD: Final = (

@@ -8,8 +8,8 @@ from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
-from millpond_gateway.mqtt.filters import is_filter
 from millpond_gateway.mqtt.queues.names import is_own
+from millpond_gateway.mqtt.routing.filters import is_filter
 
 RETRIES: Final = (5.0, 10.0, 20.0, 40.0, 80.0, 160.0, 300.0, 300.0, 300.0)
 """Ten attempts: twice as long each time, up to five minutes."""

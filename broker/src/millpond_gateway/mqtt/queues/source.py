@@ -13,8 +13,8 @@ from typing import Any, Final, NamedTuple
 
 import millpond
 from millpond.worker import Message
-from millpond_gateway.cluster import Cluster
 from millpond_gateway.mqtt.queues.making import Order
+from millpond_gateway.shared.cluster import Cluster
 
 WAIT_SECONDS: Final = 3600.0
 """A question for messages is asked again after this."""

@@ -11,9 +11,8 @@ from contextlib import contextmanager, suppress
 from typing import Any, Final, TypeVar
 
 from millpond.errors import BufferFull, InvalidTopicName, MillpondError, RecordTooLarge, UnknownTopic
-from millpond_gateway.cluster import Cluster
 from millpond_gateway.mqtt.packets import Publish
-from millpond_gateway.mqtt.port import Unavailable
+from millpond_gateway.mqtt.queue_port import Unavailable
 from millpond_gateway.mqtt.queues.answers import is_final
 from millpond_gateway.mqtt.queues.catalog import Catalog
 from millpond_gateway.mqtt.queues.making import Maker
@@ -26,6 +25,7 @@ from millpond_gateway.mqtt.queues.messages import (
     wanted_of,
 )
 from millpond_gateway.mqtt.queues.subscribers import Start
+from millpond_gateway.shared.cluster import Cluster
 
 UNANSWERED_BYTES_MAX: Final = 64 << 20
 """Of messages with QoS 0 under way. Their senders are told nothing, and could go on for ever."""

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from millpond.worker import Message, Settlement
 from millpond_gateway.mqtt.packets import NO_PROPERTIES, Publish, ReasonCode
-from millpond_gateway.mqtt.port import Client, Gone, TooLarge
+from millpond_gateway.mqtt.queue_port import Client, Gone, TooLarge
 from millpond_gateway.mqtt.queues.messages import properties_of
 from millpond_gateway.mqtt.queues.names import Verb
 from millpond_gateway.mqtt.queues.source import Source

@@ -8,9 +8,8 @@ from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from millpond.errors import MillpondError, UnknownTopic
-from millpond_gateway.cluster import Cluster
 from millpond_gateway.mqtt.packets import Properties, ReasonCode, Subscription
-from millpond_gateway.mqtt.port import Answer, Client, Unavailable
+from millpond_gateway.mqtt.queue_port import Answer, Client, Unavailable
 from millpond_gateway.mqtt.queues.answers import answer_of
 from millpond_gateway.mqtt.queues.catalog import Catalog
 from millpond_gateway.mqtt.queues.making import Maker, Order
@@ -28,6 +27,7 @@ from millpond_gateway.mqtt.queues.names import (
 from millpond_gateway.mqtt.queues.reports import Listener, Report
 from millpond_gateway.mqtt.queues.source import Place, Source
 from millpond_gateway.mqtt.queues.subscriber import Subscriber, Terms
+from millpond_gateway.shared.cluster import Cluster
 
 Start = Callable[[Coroutine[Any, Any, None], str], asyncio.Task[None]]
 

@@ -9,9 +9,8 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 from millpond.errors import LeaseLost, MillpondError, UnknownTopic
-from millpond_gateway.cluster import Cluster
 from millpond_gateway.mqtt.packets import Properties, Publish, ReasonCode, Subscription
-from millpond_gateway.mqtt.port import Answer, Client, Unavailable
+from millpond_gateway.mqtt.queue_port import Answer, Client, Unavailable
 from millpond_gateway.mqtt.queues.answers import answer_of, answer_to_job, refused
 from millpond_gateway.mqtt.queues.catalog import Catalog
 from millpond_gateway.mqtt.queues.making import Maker
@@ -20,6 +19,7 @@ from millpond_gateway.mqtt.queues.names import Address, BadName, Verb, address_o
 from millpond_gateway.mqtt.queues.settings import changes_of
 from millpond_gateway.mqtt.queues.storing import Storing
 from millpond_gateway.mqtt.queues.subscribers import Subscribers
+from millpond_gateway.shared.cluster import Cluster
 
 SETTLE_SECONDS: Final = 30.0
 """How long an outcome may take to become durable, before the client has to send it again."""

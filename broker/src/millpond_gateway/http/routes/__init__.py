@@ -1,0 +1,1 @@
+"""The routes of the HTTP gateway: one module for each subject."""

@@ -1,0 +1,212 @@
+"""The HTTP server: uvicorn, which also bounds how long a request may take to begin."""
+
+from __future__ import annotations
+
+import asyncio
+import resource
+import socket
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, Final, Self
+
+import uvicorn
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
+
+from millpond_gateway.shared.certificate import renewing, unusable
+
+WHOLE: Final = "millpond.whole"
+"""In the scope of a request whose body has arrived with its headers, as that of most has."""
+GRACE_SECONDS: Final = 10
+"""How long requests that are under way may take at the end."""
+IDLE_SECONDS: Final = 75
+"""How long a connection may wait for its next request. Proxies and clients that keep connections for a minute
+would else send on one that is being closed."""
+HEAD_SECONDS: Final = 10.0
+"""How long the headers of a request may take after their first byte."""
+HEAD_BYTES_MAX: Final = 64 << 10
+JOINED_BYTES_MAX: Final = 64 << 10
+"""A larger body is not copied behind its head."""
+
+
+class _Joining:
+    """A connection that sends the head of an answer together with its body. Otherwise each answer takes two
+    system calls and two packets, and wakes its caller twice.
+    """
+
+    def __init__(self, transport: asyncio.Transport) -> None:
+        self._transport = transport
+        self._head = b""
+        self.is_closing = transport.is_closing
+
+    def write(self, data: bytes) -> None:
+        """Send it; the head of an answer with a body that is whole waits for that."""
+        if self._head:
+            head, self._head = self._head, b""
+            if len(data) > JOINED_BYTES_MAX:
+                self._transport.write(head)
+            else:
+                data = head + data
+        elif data.startswith(b"HTTP/1.1 ") and b"\r\ncontent-length: " in data:
+            self._head = data
+            return
+        self._transport.write(data)
+
+    def flush(self) -> None:
+        """The answer is complete."""
+        if self._head:
+            head, self._head = self._head, b""
+            self._transport.write(head)
+
+    def close(self) -> None:
+        """Send what waits, and close the connection."""
+        self.flush()
+        self._transport.close()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._transport, name)
+
+
+class _Waits:
+    """What uvicorn's connection uses of the event loop, with one timer for all its waits for a next request.
+    Otherwise each answer makes one, and the next request cancels it.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.create_task = loop.create_task
+        self._loop = loop
+        self._timer: asyncio.TimerHandle | None = None
+        self._handler: Callable[[], None] | None = None
+        self._due = 0.0
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loop, name)
+
+    def call_later(self, seconds: float, handler: Callable[[], None]) -> Self:
+        """Call it after this many seconds, unless this is cancelled. There is one wait at a time."""
+        self._handler, self._due = handler, self._loop.time() + seconds
+        if self._timer is None:
+            self._timer = self._loop.call_at(self._due, self._look)
+        return self
+
+    def cancel(self) -> None:
+        """The next request has come."""
+        self._handler = None
+
+    def _look(self) -> None:
+        self._timer = None
+        if self._handler is None:
+            return
+        if self._loop.time() < self._due:
+            self._timer = self._loop.call_at(self._due, self._look)
+        else:
+            self._handler()
+
+    def end(self) -> None:
+        """The connection is closed."""
+        self._handler = None
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+
+class _Connection(HttpToolsProtocol):
+    """A connection that is closed if its next request does not come, or not as a whole."""
+
+    _late: asyncio.TimerHandle | None = None
+    """Closes the connection, unless the headers are complete by then."""
+    _is_in_head = False
+    """Whether the headers of a request have begun to arrive."""
+    _head_bytes = 0
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._joining = _Joining(transport)  # type: ignore[arg-type]  # it is one of a socket
+        self._waits, self._timers = _Waits(self.loop), self.loop
+        self.loop = self._waits  # type: ignore[assignment]  # it has what uvicorn uses
+        super().connection_made(self._joining)  # type: ignore[arg-type]  # it has what uvicorn uses
+        self._late = self._timers.call_later(IDLE_SECONDS, transport.close)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._in_time()
+        super().connection_lost(exc)
+        self._waits.end()
+
+    def data_received(self, data: bytes) -> None:
+        super().data_received(data)
+        if not self._is_in_head:
+            return
+        if self._late is None:
+            self._late = self._timers.call_later(HEAD_SECONDS, self.transport.close)
+        self._head_bytes += len(data)
+        if self._head_bytes > HEAD_BYTES_MAX and not self.transport.is_closing():
+            self.send_400_response(f"The headers have more than {HEAD_BYTES_MAX} bytes.")
+
+    def on_message_begin(self) -> None:
+        self._in_time()
+        self._is_in_head, self._head_bytes = True, 0
+        super().on_message_begin()
+
+    def on_headers_complete(self) -> None:
+        self._in_time()
+        self._is_in_head = False
+        super().on_headers_complete()
+
+    def on_message_complete(self) -> None:
+        self.scope[WHOLE] = True  # type: ignore[typeddict-unknown-key]  # nothing else looks at it
+        super().on_message_complete()
+
+    def on_response_complete(self) -> None:
+        self._joining.flush()  # to HEAD there is no body
+        super().on_response_complete()
+
+    def _in_time(self) -> None:
+        if self._late is not None:
+            self._late.cancel()
+            self._late = None
+
+
+class Server(uvicorn.Server):
+    """Serves an application, encrypted if there are files with a certificate and its key.
+
+    Raises InvalidConfig for files that cannot be used.
+    """
+
+    def __init__(self, app: Any, certificate: str | None = None, key: str | None = None) -> None:
+        self._files = [file for file in (certificate, key) if file is not None]
+        _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))  # each connection takes one
+        super().__init__(
+            uvicorn.Config(
+                app,
+                http=_Connection,
+                ws="none",
+                loop="none",
+                lifespan="off",
+                log_config=None,
+                access_log=False,
+                server_header=False,
+                proxy_headers=False,  # nothing here depends on the caller's address
+                timeout_keep_alive=IDLE_SECONDS,
+                timeout_graceful_shutdown=GRACE_SECONDS,
+                ssl_certfile=certificate,
+                ssl_keyfile=key,
+            )
+        )
+        try:
+            self.config.load()
+        except OSError as error:  # SSL's errors are some, too
+            raise unusable(self._files, "--http-certificate", error) from None
+
+    async def run_on(self, listener: socket.socket) -> None:
+        """Serve until `stop`."""
+        async with renewing(self.config.ssl, self._files):
+            await self.serve(sockets=[listener])
+
+    @contextmanager
+    def capture_signals(self) -> Iterator[None]:
+        """Leave them to the process, which has to close its clients first."""
+        yield
+
+    def stop(self) -> None:
+        """Answer what is under way, and end. The second time, end at once."""
+        self.force_exit = self.should_exit
+        self.should_exit = True

@@ -1,1 +1,0 @@
-"""Topics and their settings, as Kafka's clients and tools change them."""

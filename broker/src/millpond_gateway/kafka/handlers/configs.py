@@ -1,0 +1,196 @@
+"""DescribeConfigs, AlterConfigs and IncrementalAlterConfigs: the settings of topics."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any, Final
+
+from kio.schema.errors import ErrorCode
+
+from millpond.errors import InvalidConfig, MillpondError
+from millpond.gateways import TopicView, find_topic, view_of
+from millpond_gateway.kafka.calls import Call
+from millpond_gateway.kafka.handlers.topic_settings import (
+    LAG_MAX,
+    MIN_INSYNC,
+    Shown,
+    Type,
+    defaults,
+    from_kafka,
+    majority_of,
+    our_name,
+    to_kafka,
+)
+from millpond_gateway.kafka.handlers.topics import DEFAULT_SET, FINE, TOPIC_SET, Refused, each, told
+from millpond_gateway.kafka.protocol.messages import NO_TIME
+
+TOPIC: Final = 2
+BROKER: Final = 4
+"""The types of what has settings."""
+BROKER_SET: Final = 4
+"""Where the value of a broker's setting comes from."""
+SET, DELETE, APPEND, SUBTRACT = range(4)
+TIMEOUT_SECONDS: Final = 30.0
+
+
+# --- what is set ------------------------------------------------------------------------------------------
+
+
+async def describe_configs(call: Call) -> Any:
+    """The settings of topics and, as far as they say something here, those of gateways."""
+    request, types = call.request, call.types
+    has_synonyms = getattr(request, "include_synonyms", False)
+
+    async def describe(resource: Any) -> Any:
+        what = {"resource_type": resource.resource_type, "resource_name": resource.resource_name}
+        try:
+            settings, source = await _settings(call, resource)
+        except (MillpondError, Refused) as error:
+            return types.DescribeConfigsResult(configs=(), **what, **told(error))
+        keys = resource.configuration_keys
+        configs = tuple(
+            _config(call, setting, DEFAULT_SET if setting.is_default else source, has_synonyms=has_synonyms)
+            for setting in settings
+            if not keys or setting.name in keys
+        )
+        return types.DescribeConfigsResult(configs=configs, **what, **FINE)
+
+    results = await each(request.resources, describe)
+    return types.DescribeConfigsResponse(throttle_time=NO_TIME, results=results)
+
+
+async def _settings(call: Call, resource: Any) -> tuple[list[Shown], int]:
+    if resource.resource_type == TOPIC:
+        topic = await _topic(call, resource.resource_name)
+        return list(to_kafka(topic.config, topic.min_insync, topic.replicas)), TOPIC_SET
+    if resource.resource_type == BROKER:
+        known = {str(peer.id) for peer in call.gateway.peers.all}
+        if resource.resource_name and resource.resource_name not in known:
+            raise Refused(ErrorCode.invalid_request, f"there is no broker {resource.resource_name}")
+        brokers = view_of(await call.caller.cluster.client()).brokers
+        return [*_of_gateway(call), *defaults(len(brokers))], BROKER_SET
+    raise Refused(ErrorCode.invalid_request, "only topics and brokers have settings here")
+
+
+def _of_gateway(call: Call) -> Iterator[Shown]:
+    """What clients look for in a broker's settings. The cluster has its own."""
+    creates = str(call.gateway.options.creates_topics).lower()
+    yield Shown("auto.create.topics.enable", creates, Type.BOOLEAN, is_default=False, is_read_only=True)
+    host, port = call.caller.reached_at
+    reached = f"{'SSL' if call.caller.is_encrypted else 'PLAINTEXT'}://{host}:{port}"
+    yield Shown("advertised.listeners", reached, Type.STRING, is_default=False, is_read_only=True)
+    yield Shown("delete.topic.enable", "true", Type.BOOLEAN, is_default=True, is_read_only=True)
+
+
+def _config(call: Call, setting: Shown, source: int, *, has_synonyms: bool) -> Any:
+    types = call.types
+    synonym = {"name": setting.name, "value": setting.value, "source": source}
+    return types.DescribeConfigsResourceResult(
+        name=setting.name,
+        value=setting.value,
+        read_only=setting.is_read_only,
+        config_source=source,
+        is_sensitive=False,
+        synonyms=(types.DescribeConfigsSynonym(**synonym),) if has_synonyms else (),
+        config_type=int(setting.type),
+        documentation=None,
+    )
+
+
+async def _topic(call: Call, name: str) -> TopicView:
+    return await find_topic(await call.caller.cluster.client(), name, TIMEOUT_SECONDS)
+
+
+# --- changes ----------------------------------------------------------------------------------------------
+
+
+async def incremental_alter_configs(call: Call) -> Any:
+    """Change some settings, and leave the others."""
+
+    def operations(resource: Any, _: TopicView) -> Iterator[tuple[int, str, str | None]]:
+        return ((config.config_operation, config.name, config.value) for config in resource.configs)
+
+    answers = await _alter(call, operations)
+    return call.types.IncrementalAlterConfigsResponse(throttle_time=NO_TIME, responses=answers)
+
+
+async def alter_configs(call: Call) -> Any:
+    """Replace all settings: those that are not named get their defaults again."""
+
+    def operations(resource: Any, topic: TopicView) -> Iterator[tuple[int, str, str | None]]:
+        given = {config.name for config in resource.configs}
+        yield from ((SET, config.name, config.value) for config in resource.configs)
+        yield from (
+            (DELETE, setting.name, None)
+            for setting in to_kafka(topic.config, topic.min_insync, topic.replicas)
+            if not (setting.is_default or setting.is_read_only or setting.name in given)
+        )
+
+    answers = await _alter(call, operations)
+    return call.types.AlterConfigsResponse(throttle_time=NO_TIME, responses=answers)
+
+
+async def _alter(call: Call, operations: Any) -> tuple[Any, ...]:
+    times = Counter((resource.resource_type, resource.resource_name) for resource in call.request.resources)
+
+    async def alter(resource: Any) -> Any:
+        what = {"resource_type": resource.resource_type, "resource_name": resource.resource_name}
+        try:
+            if resource.resource_type != TOPIC:
+                reason = "only settings of topics can be changed here; brokers have their own configuration"
+                raise Refused(ErrorCode.invalid_request, reason)
+            if times[resource.resource_type, resource.resource_name] > 1:
+                raise Refused(ErrorCode.invalid_request, "the request has this topic more than once")
+            topic = await _topic(call, resource.resource_name)
+            await _change(call, topic, list(operations(resource, topic)))
+        except (MillpondError, Refused) as error:
+            return call.types.AlterConfigsResourceResponse(**what, **told(error))
+        return call.types.AlterConfigsResourceResponse(**what, **FINE)
+
+    return await each(call.request.resources, alter)
+
+
+async def _change(call: Call, topic: TopicView, operations: list[tuple[int, str, str | None]]) -> None:
+    """Make all changes of a topic in one step."""
+    if len({name for _, name, _ in operations}) < len(operations):
+        raise Refused(ErrorCode.invalid_request, "the request has a setting more than once")
+    given, unset = [], []
+    min_insync = None
+    for operation, name, value in operations:
+        if operation == DELETE:
+            if name == MIN_INSYNC:
+                min_insync = majority_of(topic.replicas)
+            elif name != LAG_MAX and (ours := our_name(name)) is not None:
+                unset.append(ours)
+        elif value is None:
+            raise InvalidConfig(key=name, reason="has no value")
+        else:
+            given.append((name, value if operation == SET else _with_words(topic, operation, name, value)))
+    wanted = from_kafka(given)
+    lag_max = "compaction_lag_ms_max"  # taken back only if it is set: older brokers do not know it
+    if any(name == LAG_MAX for _, name, _ in operations) and topic.config.get(lag_max, "-1") != "-1":
+        wanted.config.setdefault(lag_max, "-1")
+    min_insync = min_insync if wanted.min_insync is None else wanted.min_insync
+    if min_insync is not None and not 1 <= min_insync <= topic.replicas:
+        raise InvalidConfig(
+            key=MIN_INSYNC, reason=f"must be from 1 to the number of replicas ({topic.replicas})"
+        )
+    if call.request.validate_only or not (wanted.config or unset or min_insync):
+        return
+    client = await call.caller.cluster.client()
+    await client.admin.alter_topic(
+        topic.name, config=wanted.config, unset=unset, min_insync=min_insync, timeout=TIMEOUT_SECONDS
+    )
+
+
+def _with_words(topic: TopicView, operation: int, name: str, value: str) -> str:
+    """A list with more or fewer words in it. Raises InvalidConfig for what is not a list."""
+    shown = {setting.name: setting for setting in to_kafka(topic.config, topic.min_insync, topic.replicas)}
+    found = shown.get(name)
+    if operation not in (APPEND, SUBTRACT) or found is None or found.type is not Type.LIST:
+        raise InvalidConfig(key=name, reason="is not a list, so nothing can be added to it")
+    words, changed = dict.fromkeys(found.value.split(",")), value.split(",")
+    if operation == APPEND:
+        return ",".join(words | dict.fromkeys(changed))
+    return ",".join(word for word in words if word not in changed)

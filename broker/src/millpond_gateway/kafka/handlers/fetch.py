@@ -1,0 +1,153 @@
+"""Fetch: what is new in the partitions that a client asks for.
+
+What a client asks for next is mostly what follows, so the gateway reads ahead for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final
+
+from kio.schema.errors import ErrorCode
+
+import millpond
+from millpond import TopicPartition
+from millpond.errors import CorruptBatch, MillpondError, OffsetOutOfRange, UnsupportedFormat
+from millpond.gateways import Batch, BatchReader, Read, batch_reader
+from millpond_gateway.kafka.calls import Call, Caller
+from millpond_gateway.kafka.handlers.fetch_sessions import NONE as NO_SESSION
+from millpond_gateway.kafka.handlers.fetch_sessions import Place, Session, SessionError, Sessions, places
+from millpond_gateway.kafka.handlers.metadata import TopicIds
+from millpond_gateway.kafka.protocol.errors import NONE, code_of
+from millpond_gateway.kafka.protocol.messages import NO_TIME
+from millpond_gateway.kafka.protocol.records import to_kafka
+
+BUFFER_BYTES: Final = 4 << 20
+"""What is read ahead for one client."""
+WAIT_SECONDS_MAX: Final = 30.0
+"""The longest time that a client can ask to wait for."""
+ANSWER_BYTES_MAX: Final = 16 << 20
+"""The largest answer, whatever a client asks for, but for one batch."""
+TOGETHER: Final = 5000
+"""After this many records others get their turn."""
+UNCOMMITTED: Final = 0
+IDS_VERSION: Final = 13
+"""From this version on topics have ids in place of names."""
+ZSTD_VERSION: Final = 10
+"""Clients that send older versions may not know zstd."""
+
+
+class Reading:
+    """The readers of one client: one for committed records, and one for all, if it asks for both."""
+
+    def __init__(self, caller: Caller) -> None:
+        self._caller = caller
+        self._readers: dict[bool, BatchReader] = {}
+        caller.on_leaving(self._end)
+
+    def reader(self, client: millpond.Client, *, is_uncommitted: bool) -> BatchReader:
+        """The reader for an isolation level."""
+        if is_uncommitted not in self._readers:
+            self._readers[is_uncommitted] = batch_reader(
+                client, buffer_bytes=BUFFER_BYTES, is_uncommitted=is_uncommitted
+            )
+        return self._readers[is_uncommitted]
+
+    def _end(self) -> None:
+        for reader in self._readers.values():
+            self._caller.gateway.background.start(reader.close(), "kafka-reader")
+
+
+async def fetch(call: Call) -> Any:
+    """Wait for records, as long as the client wants to."""
+    request, types = call.request, call.types
+    try:
+        session = call.caller.part(Sessions).of(request)
+    except SessionError as error:
+        return types.refusal(error.code)
+    partitions = places(request.topics) if session is None else session.partitions
+    client = await call.caller.cluster.client()
+    reader = call.caller.part(Reading).reader(client, is_uncommitted=request.isolation_level == UNCOMMITTED)
+    names = call.gateway.part(TopicIds).of(client) if call.version >= IDS_VERSION else None
+    keys = {
+        place: TopicPartition(name, place.partition)
+        for place in partitions
+        if (name := place.topic if names is None else names.get(place.topic)) is not None
+    }
+    found = (
+        {}
+        if not keys
+        else await reader.read(
+            {
+                key: (partitions[place].fetch_offset, partitions[place].partition_max_bytes)
+                for place, key in keys.items()
+            },
+            bytes_min=request.min_bytes,
+            bytes_max=min(request.max_bytes, ANSWER_BYTES_MAX),
+            wait_s=min(max(request.max_wait.total_seconds(), 0.0), WAIT_SECONDS_MAX),
+        )
+    )
+    topics: dict[Any, list[Any]] = {}
+    for place in list(partitions):
+        read = found[keys[place]] if place in keys else None
+        if session is None or _is_new(session, place, read):
+            topics.setdefault(place.topic, []).append(await _partition(call, place.partition, read))
+    return types.FetchResponse(
+        throttle_time=NO_TIME,
+        error_code=NONE,
+        session_id=NO_SESSION if session is None else session.id,
+        responses=tuple(
+            types.FetchableTopicResponse(topic=topic, topic_id=topic, partitions=tuple(parts))
+            for topic, parts in topics.items()
+        ),
+    )
+
+
+def _is_new(session: Session, place: Place, read: Read | None) -> bool:
+    if read is None:
+        return True
+    has_more = bool(read.batches) or read.error is not None
+    return session.is_new(place, read.log_start, read.high_watermark, has_more=has_more)
+
+
+async def _partition(call: Call, number: int, read: Read | None) -> Any:
+    code, records, end, start = ErrorCode.unknown_topic_id, b"", -1, -1
+    if read is not None:
+        end, start = read.high_watermark, read.log_start
+        code = NONE if read.error is None else _code(read.error)
+        records, failed = await _records(read.batches, has_zstd=call.version >= ZSTD_VERSION)
+        if failed is not None and not records:
+            code = code_of(failed)
+    return call.types.PartitionData(
+        partition_index=number,
+        error_code=code,
+        high_watermark=end,
+        last_stable_offset=end,
+        log_start_offset=start,
+        aborted_transactions=(),
+        preferred_read_replica=-1,
+        records=records,
+    )
+
+
+def _code(error: MillpondError) -> ErrorCode:
+    """While a partition has no leader, clients ask again, as they do when there is nothing new."""
+    if error.retriable and not isinstance(error, OffsetOutOfRange):
+        return ErrorCode.not_leader_or_follower
+    return code_of(error)
+
+
+async def _records(batches: list[Batch], *, has_zstd: bool) -> tuple[bytes, MillpondError | None]:
+    """The batches up to the first that cannot be read, and why. Others get their turns between them."""
+    records = []
+    since_turn = 0
+    for batch in batches:
+        try:
+            records.append(to_kafka(batch, has_zstd=has_zstd))
+        except (CorruptBatch, UnsupportedFormat) as error:
+            return b"".join(records), error
+        since_turn += batch.header.record_count
+        if since_turn > TOGETHER:
+            since_turn = 0
+            await asyncio.sleep(0)
+    return b"".join(records), None

@@ -1,0 +1,203 @@
+"""Metadata and DescribeCluster: gateways are the brokers, and each partition belongs to one of them."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import logging
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+from uuid import UUID
+from weakref import WeakKeyDictionary
+
+from kio.schema.errors import ErrorCode
+
+import millpond
+from millpond.errors import MillpondError, UnknownTopic
+from millpond.gateways import ClusterView, TopicView, find_topic, view_of
+from millpond_gateway.kafka.calls import Call
+from millpond_gateway.kafka.gateway import Gateway
+from millpond_gateway.kafka.peers import Peer
+from millpond_gateway.kafka.protocol.errors import NONE, code_of
+from millpond_gateway.kafka.protocol.messages import NO_TIME
+from millpond_gateway.kafka.transactions.shared import Shared
+
+FIND_SECONDS: Final = 5.0
+"""How long to ask for topics that are not known yet."""
+TOPICS_MAX: Final = 100
+"""This many of them are asked for at the same time."""
+NOT_ASKED: Final = -(1 << 31)
+"""In place of the operations that a client may do."""
+INTERNAL: Final = "__"
+"""What the names of internal topics begin with."""
+OF_GATEWAYS: Final = ("kafka.gateways", "kafka.transactions")
+"""They are told as internal, so that nobody reads them who subscribes to a pattern."""
+BROKERS: Final = 1
+"""The type of endpoint that DescribeCluster tells of. Controllers are the other one."""
+
+_log: Final = logging.getLogger("millpond")
+
+
+class TopicIds:
+    """The names of topics by their ids, which newer clients use."""
+
+    def __init__(self, _gateway: Gateway) -> None:
+        self._known: WeakKeyDictionary[millpond.Client, tuple[ClusterView, Mapping[UUID, str]]]
+        self._known = WeakKeyDictionary()
+
+    def of(self, client: millpond.Client) -> Mapping[UUID, str]:
+        """Those that this client knows."""
+        view = view_of(client)
+        seen, names = self._known.get(client, (None, {}))
+        if seen is not view:
+            names = {topic_uuid(topic): topic.name for topic in view.topics.values()}
+            self._known[client] = view, names
+        return names
+
+
+async def metadata(call: Call) -> Any:
+    """Topics with their partitions, and which gateway to ask about each."""
+    request, types = call.request, call.types
+    client = await call.caller.cluster.client()
+    view = view_of(client)
+    wants_all = request.topics is None or (call.version == 0 and not request.topics)
+    if wants_all:
+        topics = [
+            _topic(call, topic)
+            for name, topic in sorted(view.topics.items())
+            if not name.startswith(INTERNAL)
+        ]
+    else:
+        may_create = getattr(request, "allow_auto_topic_creation", True)
+        topics = await _wanted(call, client, request.topics, may_create=may_create)
+    return types.MetadataResponse(
+        throttle_time=NO_TIME,
+        brokers=tuple(
+            types.MetadataResponseBroker(node_id=peer.id, rack=peer.rack or None, **address_of(call, peer))
+            for peer in call.gateway.peers.all
+        ),
+        cluster_id=cluster_id(view),
+        controller_id=call.gateway.peers.controller.id,
+        topics=tuple(topics),
+        error_code=NONE,
+    )
+
+
+async def describe_cluster(call: Call) -> Any:
+    """The gateways."""
+    types, peers = call.types, call.gateway.peers
+    if getattr(call.request, "endpoint_type", BROKERS) != BROKERS:
+        return types.refusal(ErrorCode.unsupported_endpoint_type)
+    view = view_of(await call.caller.cluster.client())
+    return types.DescribeClusterResponse(
+        throttle_time=NO_TIME,
+        error_code=NONE,
+        error_message=None,
+        endpoint_type=BROKERS,
+        cluster_id=cluster_id(view),
+        controller_id=peers.controller.id,
+        brokers=tuple(
+            types.DescribeClusterBroker(
+                broker_id=peer.id, rack=peer.rack or None, is_fenced=False, **address_of(call, peer)
+            )
+            for peer in peers.all
+        ),
+        cluster_authorized_operations=NOT_ASKED,
+    )
+
+
+def cluster_id(view: ClusterView) -> str:
+    """The id of the cluster as Kafka writes it."""
+    return base64.urlsafe_b64encode(view.cluster_id).decode().rstrip("=")
+
+
+def is_internal(name: str) -> bool:
+    """Whether a topic is not for those who subscribe to a pattern."""
+    return name.startswith(INTERNAL) or name in OF_GATEWAYS
+
+
+def topic_uuid(topic: TopicView) -> UUID:
+    """The id of a topic as Kafka writes it."""
+    return UUID(bytes=topic.topic_id)
+
+
+def address_of(call: Call, peer: Peer) -> dict[str, Any]:
+    """Where a client reaches a gateway."""
+    host, port = call.gateway.peers.address_of(peer, call.caller.reached_at)
+    return {"host": host, "port": port}
+
+
+async def _wanted(
+    call: Call, client: millpond.Client, wanted: Iterable[Any], *, may_create: bool
+) -> list[Any]:
+    """Topics by their names or ids."""
+    names = call.gateway.part(TopicIds).of(client) if call.version >= 10 else {}
+    room = asyncio.Semaphore(TOPICS_MAX)
+
+    async def one(each: Any) -> Any:
+        topic_id = getattr(each, "topic_id", None)
+        name = each.name
+        if name is None and topic_id is not None:
+            name = names.get(topic_id)
+        if name is None:
+            return _failed(call, None, topic_id, ErrorCode.unknown_topic_id)
+        if (known := view_of(client).topics.get(name)) is not None:
+            return _topic(call, known)
+        try:
+            async with room:
+                return _topic(call, await _find(call, client, name, may_create=may_create))
+        except MillpondError as error:
+            return _failed(call, name, topic_id, code_of(error))
+
+    return await asyncio.gather(*(one(each) for each in wanted))
+
+
+async def _find(call: Call, client: millpond.Client, name: str, *, may_create: bool) -> TopicView:
+    """A topic that was not known a moment ago, or that is made now."""
+    try:
+        return await find_topic(client, name, FIND_SECONDS)
+    except UnknownTopic:
+        if not (may_create and call.gateway.options.creates_topics):
+            raise
+    await client.admin.create_topic(name, exist_ok=True, timeout=FIND_SECONDS)
+    _log.info("topic %s was created because a Kafka client asked for it", name)
+    return await find_topic(client, name, FIND_SECONDS)
+
+
+def _topic(call: Call, topic: TopicView) -> Any:
+    """A topic. Its partitions have the epochs of their leaders among brokers, which clients compare."""
+    types, peers = call.types, call.gateway.peers
+    chosen = call.gateway.part(Shared).gateway_for(call.caller.client_id)
+    partitions = []
+    for partition in topic.partitions:
+        owner = (chosen or peers.owner_of("partition", topic.name, partition.partition)).id
+        partitions.append(
+            types.MetadataResponsePartition(
+                error_code=NONE,
+                partition_index=partition.partition,
+                leader_id=owner,
+                leader_epoch=partition.leader_epoch,
+                replica_nodes=(owner,),
+                isr_nodes=(owner,),
+                offline_replicas=(),
+            )
+        )
+    return types.MetadataResponseTopic(
+        error_code=NONE,
+        name=topic.name,
+        topic_id=topic_uuid(topic),
+        is_internal=is_internal(topic.name),
+        partitions=tuple(partitions),
+        topic_authorized_operations=NOT_ASKED,
+    )
+
+
+def _failed(call: Call, name: str | None, topic_id: UUID | None, code: ErrorCode) -> Any:
+    return call.types.MetadataResponseTopic(
+        error_code=code,
+        name=name if name is not None or call.version >= 12 else "",
+        topic_id=topic_id,
+        is_internal=False,
+        partitions=(),
+        topic_authorized_operations=NOT_ASKED,
+    )

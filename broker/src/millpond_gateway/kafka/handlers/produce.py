@@ -1,0 +1,218 @@
+"""Produce: batches go to the leaders of their partitions, under the names that their producers have."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Iterable, Mapping
+from datetime import UTC, datetime, timedelta
+from itertools import chain
+from types import MappingProxyType
+from typing import Any, Final, NamedTuple
+from uuid import UUID
+from weakref import WeakKeyDictionary
+
+from kio.schema.errors import ErrorCode
+
+import millpond
+from millpond import TopicPartition
+from millpond.errors import InvalidRecord, MillpondError
+from millpond.gateways import (
+    Acks,
+    BatchProducer,
+    BatchWriter,
+    TopicView,
+    Written,
+    batch_writer,
+    find_topic,
+    view_of,
+)
+from millpond_gateway.kafka.calls import Call, Later
+from millpond_gateway.kafka.gateway import Gateway
+from millpond_gateway.kafka.handlers.metadata import TopicIds
+from millpond_gateway.kafka.protocol.errors import NONE, code_of
+from millpond_gateway.kafka.protocol.messages import NO_TIME, Malformed
+from millpond_gateway.kafka.protocol.records import from_kafka, header_of
+from millpond_gateway.kafka.transactions.handlers import name_of_batch
+from millpond_gateway.kafka.transactions.producer import Identity, Refused
+
+ACKS: Final[Mapping[int, Acks]] = MappingProxyType({0: "none", 1: "leader", -1: "all"})
+ANSWER_SECONDS_MAX: Final = 60.0
+"""The longest time that a client can ask to wait for."""
+NOBODY: Final = BatchProducer(-1, -1, -1)
+"""The name of producers that are not idempotent."""
+EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+LARGE_BYTES: Final = 100_000
+"""After a batch of this size others get their turn."""
+FIND_SECONDS: Final = 2.0
+"""How long to ask for a topic that is not known yet."""
+
+
+class Writers:
+    """The writer of each connection to the cluster."""
+
+    def __init__(self, _gateway: Gateway) -> None:
+        self._writers: WeakKeyDictionary[millpond.Client, BatchWriter] = WeakKeyDictionary()
+
+    def of(self, client: millpond.Client) -> BatchWriter:
+        """The writer that all clients with these rights share."""
+        writer = self._writers.get(client)
+        if writer is None:
+            writer = self._writers[client] = batch_writer(client)
+        return writer
+
+
+class _Outcome(NamedTuple):
+    """What became of a partition's batch."""
+
+    code: ErrorCode
+    base_offset: int = -1
+    text: str | None = None
+    append_time: int | None = None
+    """The time that the records have got, in ms, if it is not their own."""
+
+
+async def produce(call: Call) -> Any:
+    """Hand the batches over in their order, and answer when they are written."""
+    request = call.request
+    acks = ACKS.get(request.acks)
+    if acks is None:
+        return _answer(
+            call, [_every(call, _Outcome(ErrorCode.invalid_required_acks)) for _ in request.topic_data]
+        )
+    call.caller.wants_answers = acks != "none"
+    client = await call.caller.cluster.client()
+    writer = call.gateway.part(Writers).of(client)
+    names = call.gateway.part(TopicIds).of(client) if call.version >= 13 else {}
+    topics: list[list[Awaitable[Written] | _Outcome]] = []
+    for wanted in request.topic_data:
+        found = await _topic(client, wanted, names)
+        topics.append([])
+        for partition in wanted.partition_data:
+            topics[-1].append(
+                found if isinstance(found, _Outcome) else _write(call, client, writer, found, partition)
+            )
+            if len(partition.records or b"") > LARGE_BYTES:
+                await asyncio.sleep(0)
+    if acks == "none":
+        # There is no answer that could tell it. Kafka's clients look for the reason when they connect again.
+        for outcome in chain.from_iterable(topics):
+            if isinstance(outcome, _Outcome):
+                raise Malformed(f"records that it sent with acks=0 were refused: {outcome.text}")
+        return Later(_sent(chain.from_iterable(topics)))
+    timeout_s = min(max(request.timeout.total_seconds(), 0.1), ANSWER_SECONDS_MAX)
+    return Later(_answered(call, topics, timeout_s))
+
+
+async def _sent(batches: Iterable[Awaitable[Written] | _Outcome]) -> None:
+    """Wait until they are on their way, so that a client does not send faster than the cluster takes it."""
+    for batch in batches:
+        if isinstance(batch, asyncio.Future):
+            await asyncio.wait((batch,))
+
+
+async def _topic(client: millpond.Client, wanted: Any, names: Mapping[UUID, str]) -> TopicView | _Outcome:
+    name = names.get(wanted.topic_id) if hasattr(wanted, "topic_id") else wanted.name
+    if name is None:
+        return _Outcome(ErrorCode.unknown_topic_id)
+    known = view_of(client).topics.get(name)
+    if known is not None:
+        return known
+    try:
+        return await find_topic(client, name, FIND_SECONDS)
+    except MillpondError as error:
+        return _refused(error)
+
+
+def _write(
+    call: Call, client: millpond.Client, writer: BatchWriter, topic: TopicView, partition: Any
+) -> Awaitable[Written] | _Outcome:
+    """Begin to write the batch of one partition."""
+    try:
+        data = partition.records or b""
+        header = header_of(data)
+        name = BatchProducer(header.producer_id, header.producer_epoch, header.base_sequence)
+        if header.producer_id < 0:
+            name = NOBODY  # aiokafka counts its batches all the same
+        if header.is_transactional:
+            key, identity = (
+                TopicPartition(topic.name, partition.index),
+                Identity(name.producer_id, name.epoch),
+            )
+            name = BatchProducer(*name_of_batch(call, client, key, identity, name.base_sequence))
+        batch = from_kafka(data, header, name, view_of(client).batch_bytes_max)
+        answer = writer.write(topic, partition.index, batch, ACKS[call.request.acks])
+    except Refused as refused:
+        return _Outcome(ErrorCode(refused.code), text="the transaction does not have this batch")
+    except MillpondError as error:
+        return _refused(error)
+    answer.add_done_callback(_seen)  # nobody may wait for it any more
+    return answer
+
+
+def _seen(answer: asyncio.Future[Written]) -> None:
+    if not answer.cancelled():
+        answer.exception()
+
+
+def _refused(error: MillpondError) -> _Outcome:
+    code = code_of(error)
+    if isinstance(error, InvalidRecord) and error.facts().get("timestamp_max") is not None:
+        code = ErrorCode.invalid_timestamp
+    return _Outcome(code, text=str(error))
+
+
+async def _answered(call: Call, topics: list[list[Awaitable[Written] | _Outcome]], timeout_s: float) -> Any:
+    """Wait for the batches, up to the time that the client waits."""
+    waiting = [each for topic in topics for each in topic if isinstance(each, asyncio.Future)]
+    if waiting:
+        await asyncio.wait(waiting, timeout=timeout_s)
+    return _answer(call, [[_outcome(each) for each in topic] for topic in topics])
+
+
+def _outcome(answer: Awaitable[Written] | _Outcome) -> _Outcome:
+    if isinstance(answer, _Outcome):
+        return answer
+    assert isinstance(answer, asyncio.Future), "writers return futures"
+    if not answer.done():
+        return _Outcome(ErrorCode.request_timed_out, text="the cluster has not answered in time")
+    error = answer.exception()
+    if error is None:
+        offset, append_time = answer.result()
+        return _Outcome(NONE, offset, append_time=append_time)
+    if not isinstance(error, MillpondError):
+        raise error
+    return _refused(error)
+
+
+def _time(milliseconds: int | None) -> datetime | None:
+    return None if milliseconds is None else EPOCH + timedelta(milliseconds=milliseconds)
+
+
+def _every(call: Call, outcome: _Outcome) -> list[_Outcome]:
+    return [outcome] * max(len(topic.partition_data) for topic in call.request.topic_data)
+
+
+def _answer(call: Call, topics: list[list[_Outcome]]) -> Any:
+    types = call.types
+    return types.ProduceResponse(
+        responses=tuple(
+            types.TopicProduceResponse(
+                name=getattr(topic, "name", None),
+                topic_id=getattr(topic, "topic_id", None),
+                partition_responses=tuple(
+                    types.PartitionProduceResponse(
+                        index=partition.index,
+                        error_code=outcome.code,
+                        base_offset=outcome.base_offset,
+                        log_append_time=_time(outcome.append_time),
+                        log_start_offset=-1,
+                        record_errors=(),
+                        error_message=outcome.text,
+                    )
+                    for partition, outcome in zip(topic.partition_data, outcomes, strict=False)
+                ),
+            )
+            for topic, outcomes in zip(call.request.topic_data, topics, strict=True)
+        ),
+        throttle_time=NO_TIME,
+    )

@@ -1,0 +1,143 @@
+"""SaslHandshake and SaslAuthenticate: who a client is. The cluster decides, by its tokens and users.
+
+Without them, a client has the gateway's own rights.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from types import MappingProxyType
+from typing import Any, Final, NamedTuple
+
+from kio.schema.errors import ErrorCode
+
+from millpond.errors import InvalidRequest, MillpondError, Unauthenticated
+from millpond.gateways import ScramExchange
+from millpond_gateway.kafka.calls import Call, Caller
+from millpond_gateway.kafka.clusters import Credential
+from millpond_gateway.kafka.protocol.errors import NONE
+from millpond_gateway.kafka.protocol.messages import NO_TIME
+
+TOKENS: Final = "mpt_"
+"""What the tokens of all clusters begin with."""
+MESSAGE_BYTES_MAX: Final = 8192
+ANSWER_SECONDS: Final = 5.0
+"""How long the cluster may take to say whether it knows a client."""
+
+
+class Step(NamedTuple):
+    """What is answered to a message of a client that signs in. With a credential, that was the last."""
+
+    answer: bytes
+    credential: Credential | None = None
+
+
+class SignIn:
+    """What a client that signs in has said so far: its mechanism, and for SCRAM the first of two messages."""
+
+    def __init__(self, mechanism: str, *, is_bare: bool) -> None:
+        """`is_bare`: the next messages have no headers, as with clients that are older than Kafka 1.0, or
+        want to be understood by such brokers.
+        """
+        self.is_bare: Final = is_bare
+        self.take: Final = _MECHANISMS[mechanism]
+        self.exchange: ScramExchange | None = None
+        self.name = ""
+
+
+async def sasl_handshake(call: Call) -> Any:
+    """Agree on how the client signs in. Nothing but that is served from then on."""
+    mechanism = call.request.mechanism
+    if call.caller.sign_in is not None:  # each beginning would keep an exchange with a broker open
+        call.caller.is_refused, code = True, ErrorCode.illegal_sasl_state
+    elif mechanism in _MECHANISMS:
+        call.caller.sign_in, code = SignIn(mechanism, is_bare=call.version == 0), NONE
+    else:
+        code = ErrorCode.unsupported_sasl_mechanism
+    return call.types.SaslHandshakeResponse(error_code=code, mechanisms=tuple(_MECHANISMS))
+
+
+async def sasl_authenticate(call: Call) -> Any:
+    """Take the next message of a client that signs in. After a refusal its connection ends."""
+    make = call.types.SaslAuthenticateResponse
+    if call.caller.sign_in is None:
+        reason = "the client has not chosen a mechanism to sign in"
+        return make(error_code=ErrorCode.illegal_sasl_state, error_message=reason, auth_bytes=b"")
+    try:
+        answer = await advance(call.caller, call.caller.sign_in, call.request.auth_bytes)
+    except MillpondError as error:
+        is_final = isinstance(error, Unauthenticated | InvalidRequest)
+        # Clients give up after the first of these, and try again after the other.
+        code = ErrorCode.sasl_authentication_failed if is_final else ErrorCode.coordinator_not_available
+        return make(error_code=code, error_message=str(error), auth_bytes=b"")
+    return make(error_code=NONE, error_message=None, auth_bytes=answer, session_lifetime=NO_TIME)
+
+
+async def advance(caller: Caller, sign_in: SignIn, data: bytes) -> bytes:
+    """Take a message of a client that signs in, and return what it is answered. Raises MillpondError if it is
+    not let in: its connection has to end.
+    """
+    try:
+        if len(data) > MESSAGE_BYTES_MAX:
+            raise Unauthenticated(reason=f"a message has more than {MESSAGE_BYTES_MAX} bytes")
+        step = await sign_in.take(caller, sign_in, data)
+        if step.credential is not None:
+            caller.become(step.credential)
+            client = await caller.cluster.client()
+            await client.admin.identify(
+                timeout=ANSWER_SECONDS
+            )  # others may have been let in before it was revoked
+            caller.sign_in = None
+    except MillpondError:
+        caller.is_refused = True
+        raise
+    return step.answer
+
+
+def _credential(name: str, password: str) -> Credential:
+    """A token is a password, whatever the name beside it."""
+    return Credential(token=password) if password.startswith(TOKENS) else Credential(user=(name, password))
+
+
+def _text(data: bytes) -> str:
+    try:
+        return data.decode()
+    except UnicodeDecodeError:
+        raise Unauthenticated(reason="the client's message is not UTF-8") from None
+
+
+async def _plain(_: Caller, _sign_in: SignIn, data: bytes) -> Step:
+    """RFC 4616."""
+    parts = _text(data).split("\0")
+    if len(parts) != 3 or parts[0] not in ("", parts[1]):
+        raise Unauthenticated(reason="expected a user name and a password")
+    return Step(b"", _credential(parts[1], parts[2]))
+
+
+async def _bearer(_: Caller, _sign_in: SignIn, data: bytes) -> Step:
+    """RFC 7628. The token is one of the cluster's own."""
+    for pair in _text(data).split("\x01"):
+        key, _equals, value = pair.partition("=")
+        kind, _space, token = value.partition(" ")
+        if key == "auth" and kind.lower() == "bearer" and token.startswith(TOKENS):
+            return Step(b"", Credential(token=token))
+    raise Unauthenticated(reason="that is not a token of this cluster")
+
+
+async def _scram(caller: Caller, sign_in: SignIn, data: bytes) -> Step:
+    """RFC 7677. A broker checks the proof, so that the password does not even come here."""
+    text = _text(data)
+    if sign_in.exchange is None:
+        exchange = sign_in.exchange = caller.gateway.clusters.sign_in()
+        background = caller.gateway.background
+        caller.on_leaving(lambda: background.start(exchange.close(), "kafka-sign-in"))
+        sign_in.name = next((part[2:] for part in text.split(",") if part.startswith("n=")), "")
+        return Step((await exchange.challenge(text)).encode())
+    name = sign_in.name.replace("=2C", ",").replace("=3D", "=")
+    answer, user = await sign_in.exchange.finish(name, text)
+    return Step(answer.encode(), Credential(user=user))
+
+
+_MECHANISMS: Final[Mapping[str, Callable[[Caller, SignIn, bytes], Awaitable[Step]]]] = MappingProxyType(
+    {"PLAIN": _plain, "SCRAM-SHA-256": _scram, "OAUTHBEARER": _bearer}
+)

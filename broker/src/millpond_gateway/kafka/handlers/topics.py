@@ -1,0 +1,219 @@
+"""CreateTopics, DeleteTopics, CreatePartitions and DeleteRecords."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from datetime import timedelta
+from typing import Any, Final, TypeVar
+
+from kio.schema.errors import ErrorCode
+
+from millpond.errors import InvalidConfig, MillpondError
+from millpond.gateways import find_topic, view_of
+from millpond_gateway.kafka.calls import Call
+from millpond_gateway.kafka.handlers.metadata import topic_uuid
+from millpond_gateway.kafka.handlers.topic_settings import from_kafka, in_kafkas_words, to_kafka
+from millpond_gateway.kafka.protocol.errors import NONE, code_of
+from millpond_gateway.kafka.protocol.messages import NO_TIME
+
+WAIT_SECONDS_MIN: Final = 1.0
+WAIT_SECONDS_MAX: Final = 60.0
+"""Of what a client wants to wait, this is what it gets."""
+TOGETHER: Final = 16
+"""This many changes of one request are made at the same time."""
+DEFAULT: Final = -1
+"""In place of a number of partitions or replicas."""
+TOPIC_SET: Final = 1
+DEFAULT_SET: Final = 5
+"""Where the value of a setting comes from."""
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+
+class Refused(Exception):
+    """What this gateway refuses by itself, with Kafka's code for it."""
+
+    def __init__(self, code: ErrorCode, reason: str) -> None:
+        super().__init__(reason)
+        self.code: Final = code
+
+
+def seconds_of(timeout: timedelta) -> float:
+    """How long the cluster has for a change."""
+    return min(max(timeout.total_seconds(), WAIT_SECONDS_MIN), WAIT_SECONDS_MAX)
+
+
+def told(error: MillpondError | Refused) -> dict[str, Any]:
+    """The two fields of an answer that say why something was refused."""
+    if isinstance(error, Refused):
+        return {"error_code": error.code, "error_message": str(error)}
+    if isinstance(error, InvalidConfig):
+        error = in_kafkas_words(error)
+    return {"error_code": code_of(error), "error_message": str(error)}
+
+
+FINE: Final[Mapping[str, Any]] = {"error_code": NONE, "error_message": None}
+
+
+async def each(items: Iterable[T], change: Callable[[T], Awaitable[R]]) -> tuple[R, ...]:
+    """Change several things, some of them at the same time."""
+    turns = asyncio.Semaphore(TOGETHER)
+
+    async def one(item: T) -> R:
+        async with turns:
+            return await change(item)
+
+    return tuple(await asyncio.gather(*map(one, items)))
+
+
+async def create_topics(call: Call) -> Any:
+    """Create topics, or only check what was asked for."""
+    request, types = call.request, call.types
+    names = Counter(topic.name for topic in request.topics)
+
+    async def create(topic: Any) -> Any:
+        failed = {"name": topic.name, "topic_id": None, "configs": None, "topic_config_error_code": 0}
+        try:
+            if names[topic.name] > 1:
+                raise Refused(ErrorCode.invalid_request, "the request has this topic more than once")
+            return await _create(call, topic)
+        except (MillpondError, Refused) as error:
+            return types.CreatableTopicResult(**failed | told(error))
+
+    wanted = {topic.name: topic for topic in request.topics}
+    return types.CreateTopicsResponse(throttle_time=NO_TIME, topics=await each(wanted.values(), create))
+
+
+async def _create(call: Call, topic: Any) -> Any:
+    if topic.assignments:
+        reason = "the cluster chooses the brokers for replicas; give their number only"
+        raise Refused(ErrorCode.invalid_replica_assignment, reason)
+    if topic.num_partitions != DEFAULT and topic.num_partitions < 1:
+        raise Refused(ErrorCode.invalid_partitions, "a topic needs at least 1 partition")
+    if topic.replication_factor != DEFAULT and topic.replication_factor < 1:
+        raise Refused(ErrorCode.invalid_replication_factor, "a partition needs at least 1 replica")
+    settings = from_kafka((config.name, config.value) for config in topic.configs)
+    client = await call.caller.cluster.client()
+    if call.request.validate_only:
+        if topic.name in view_of(client).topics:
+            raise Refused(ErrorCode.topic_already_exists, "the topic already exists")
+        fields = {"num_partitions": topic.num_partitions, "replication_factor": topic.replication_factor}
+        return call.types.CreatableTopicResult(
+            name=topic.name, topic_id=None, topic_config_error_code=0, configs=(), **fields, **FINE
+        )
+    more = {} if topic.num_partitions == DEFAULT else {"partitions": topic.num_partitions}
+    made = await client.admin.create_topic(
+        topic.name,
+        replicas=None if topic.replication_factor == DEFAULT else topic.replication_factor,
+        min_insync=settings.min_insync,
+        config=settings.config,
+        timeout=seconds_of(call.request.timeout),
+        **more,
+    )
+    return call.types.CreatableTopicResult(
+        name=topic.name,
+        topic_id=made.id,
+        topic_config_error_code=0,
+        num_partitions=len(made.partitions),
+        replication_factor=made.replicas,
+        configs=tuple(
+            call.types.CreatableTopicConfigs(
+                name=setting.name,
+                value=setting.value,
+                read_only=setting.is_read_only,
+                config_source=DEFAULT_SET if setting.is_default else TOPIC_SET,
+                is_sensitive=False,
+            )
+            for setting in to_kafka(made.config, made.min_insync, made.replicas)
+        )
+        if call.version >= 5
+        else (),
+        **FINE,
+    )
+
+
+async def delete_topics(call: Call) -> Any:
+    """Delete topics by name or, from version 6 on, by id."""
+    request, types = call.request, call.types
+    client = await call.caller.cluster.client()
+    names = {topic_uuid(topic): name for name, topic in view_of(client).topics.items()}
+    timeout = seconds_of(request.timeout)
+
+    async def delete(wanted: tuple[str | None, Any]) -> Any:
+        name, topic_id = wanted
+        answer = {"name": name, "topic_id": topic_id}
+        try:
+            if name is None:
+                if topic_id not in names:
+                    raise Refused(ErrorCode.unknown_topic_id, "no topic has this id")
+                name = answer["name"] = names[topic_id]
+            await client.admin.delete_topic(name, timeout=timeout)
+        except (MillpondError, Refused) as error:
+            return types.DeletableTopicResult(**answer, **told(error))
+        return types.DeletableTopicResult(**answer, **FINE)
+
+    if call.version >= 6:
+        wanted = [(topic.name, topic.topic_id) for topic in request.topics]
+    else:
+        wanted = [(name, None) for name in request.topic_names]
+    answers = await each(dict.fromkeys(wanted), delete)
+    return types.DeleteTopicsResponse(throttle_time=NO_TIME, responses=answers)
+
+
+async def create_partitions(call: Call) -> Any:
+    """Add partitions to topics."""
+    request, types = call.request, call.types
+    client = await call.caller.cluster.client()
+    timeout = seconds_of(request.timeout)
+
+    async def add(topic: Any) -> Any:
+        try:
+            if topic.assignments:
+                reason = "the cluster chooses the brokers for replicas"
+                raise Refused(ErrorCode.invalid_replica_assignment, reason)
+            count = len((await find_topic(client, topic.name, timeout)).partitions)
+            if topic.count <= count:
+                reason = f"the topic has {count} partitions already, and can only get more"
+                raise Refused(ErrorCode.invalid_partitions, reason)
+            if not request.validate_only:
+                await client.admin.alter_topic(topic.name, partitions=topic.count, timeout=timeout)
+        except (MillpondError, Refused) as error:
+            return types.CreatePartitionsTopicResult(name=topic.name, **told(error))
+        return types.CreatePartitionsTopicResult(name=topic.name, **FINE)
+
+    answers = await each(request.topics, add)
+    return types.CreatePartitionsResponse(throttle_time=NO_TIME, results=answers)
+
+
+async def delete_records(call: Call) -> Any:
+    """Delete the beginnings of partitions. Any gateway does it for all of them."""
+    request, types = call.request, call.types
+    client = await call.caller.cluster.client()
+    timeout = seconds_of(request.timeout)
+
+    async def delete(wanted: tuple[str, Any]) -> Any:
+        name, partition = wanted
+        number, offset = partition.partition_index, partition.offset
+        try:
+            if offset < -1:
+                raise Refused(ErrorCode.offset_out_of_range, "offsets begin at 0; -1 is the end")
+            starts = await client.admin.trim_topic(
+                name, before="end" if offset == -1 else offset, partition=number, timeout=timeout
+            )
+        except (MillpondError, Refused) as error:
+            code = told(error)["error_code"]
+            return types.DeleteRecordsPartitionResult(
+                partition_index=number, low_watermark=-1, error_code=code
+            )
+        return types.DeleteRecordsPartitionResult(
+            partition_index=number, low_watermark=starts[number], error_code=NONE
+        )
+
+    async def topic(wanted: Any) -> Any:
+        partitions = await each([(wanted.name, partition) for partition in wanted.partitions], delete)
+        return types.DeleteRecordsTopicResult(name=wanted.name, partitions=partitions)
+
+    return types.DeleteRecordsResponse(throttle_time=NO_TIME, topics=await each(request.topics, topic))

@@ -1,0 +1,176 @@
+"""Requests and answers of Kafka's protocol, in the version that a client speaks. It does no I/O.
+
+`kio` has one class for each message in each version, generated from Kafka's own definitions.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable
+from dataclasses import MISSING, fields
+from datetime import timedelta
+from functools import cache
+from io import BytesIO
+from types import ModuleType
+from typing import Any, Final, NamedTuple, get_origin
+
+from kio.index import load_payload_module
+from kio.schema.errors import ErrorCode
+from kio.serial import entity_reader, entity_writer
+from kio.serial.errors import SerialError
+from kio.static.constants import EntityType
+
+from millpond_gateway.kafka.protocol.old_versions import list_offsets_v0, offset_commit_v1
+
+HEADER: Final = struct.Struct(">hhih")
+"""API key, version, correlation id, and the length of the client id, which is -1 for none."""
+NO_TIME: Final = timedelta(0)
+LIST_OFFSETS: Final = 2
+OFFSET_COMMIT: Final = 8
+_EMPTY: Final = {"string": "", "bytes": b"", "bool": False, "records": b"", "uuid": None, "float64": 0.0}
+
+
+class Malformed(Exception):
+    """The bytes are not a request. The connection ends, as Kafka's do."""
+
+
+class Header(NamedTuple):
+    """What each request begins with. `end` is where the rest of the header is."""
+
+    key: int
+    version: int
+    correlation_id: int
+    client_id: str
+    end: int
+
+
+def header_of(frame: bytes) -> Header:
+    """Read the part of a header that is the same in all versions. Raises Malformed."""
+    if len(frame) < HEADER.size:
+        raise Malformed(f"{len(frame)} bytes are too few for a request")
+    key, version, correlation_id, length = HEADER.unpack_from(frame)
+    end = HEADER.size + max(length, 0)
+    if end > len(frame) or length < -1:
+        raise Malformed("the client id is longer than the request")
+    return Header(key, version, correlation_id, frame[HEADER.size : end].decode("utf-8", "replace"), end)
+
+
+class Types:
+    """The messages of one API in one version. Attributes make parts of an answer by the names of their
+    classes, such as `types.MetadataResponse(…)`.
+
+    They take the fields of all versions, and leave out those that this one does not have.
+    """
+
+    def __init__(self, key: int, version: int) -> None:
+        self._request, self._response = _modules(key, version)
+        request = _payload(self._request, "Request")
+        self._is_flexible = request.__flexible__
+        self._read = entity_reader(request)
+        self._kind = _payload(self._response, "Response")
+        self._has_tags = self._kind.__header_schema__.__flexible__
+        self._write = entity_writer(self._kind)
+
+    def __getattr__(self, name: str) -> Callable[..., Any]:
+        kind = getattr(self._response, name)
+        if not isinstance(kind, type):
+            raise AttributeError(name)  # noqa: TRY004 - that is what a missing attribute raises
+        make = _maker(kind)
+        setattr(self, name, make)
+        return make
+
+    def read(self, frame: bytes, at: int) -> Any:
+        """Read the request behind its header. Raises Malformed."""
+        try:
+            if self._is_flexible:
+                at = _after_tags(frame, at)
+            return self._read(frame, at)[0]
+        except (SerialError, ValueError, IndexError, OverflowError, struct.error) as error:
+            raise Malformed(f"no {self._kind.__name__.removesuffix('Response')} request: {error}") from None
+
+    def write(self, correlation_id: int, answer: Any) -> bytes:
+        """The frame of an answer, with its size before it."""
+        buffer = BytesIO()
+        buffer.write(bytes(8) + b"\0" * self._has_tags)
+        self._write(buffer, answer)
+        size = buffer.tell()
+        buffer.seek(0)
+        buffer.write(struct.pack(">ii", size - 4, correlation_id))
+        return buffer.getvalue()
+
+    def refusal(self, code: ErrorCode) -> Any | None:
+        """An answer that has nothing but this error, or None if only its parts have errors."""
+        if all(field.name != "error_code" for field in fields(self._kind)):
+            return None
+        values = {field.name: _empty(field) for field in fields(self._kind) if _is_required(field)}
+        return self._kind(**values | {"error_code": code})
+
+
+@cache
+def types_of(key: int, version: int) -> Types:
+    """The messages of an API in a version that the gateway speaks."""
+    return Types(key, version)
+
+
+def _modules(key: int, version: int) -> tuple[ModuleType, ModuleType]:
+    """Where the classes of the request are, and those of the answer."""
+    if (key, version) == (LIST_OFFSETS, 0):
+        return list_offsets_v0, list_offsets_v0
+    if (key, version) == (OFFSET_COMMIT, 1):  # it is answered like the next one
+        return offset_commit_v1, load_payload_module(key, 2, EntityType.response)
+    request = load_payload_module(key, version, EntityType.request)
+    return request, load_payload_module(key, version, EntityType.response)
+
+
+def _payload(module: Any, suffix: str) -> Any:
+    (name,) = [
+        name
+        for name in vars(module)
+        if name.endswith(suffix) and getattr(module, name).__type__.name == suffix.lower()
+    ]
+    return getattr(module, name)
+
+
+def _maker(kind: type) -> Callable[..., Any]:
+    """Make a message of this class, from fields that it may not have."""
+    names = frozenset(field.name for field in fields(kind))
+
+    def make(**values: Any) -> Any:
+        if values.keys() <= names:
+            return kind(**values)
+        return kind(**{name: value for name, value in values.items() if name in names})
+
+    return make
+
+
+def _is_required(field: Any) -> bool:
+    return field.default is MISSING and field.default_factory is MISSING
+
+
+def _empty(field: Any) -> Any:
+    if get_origin(field.type) is tuple:
+        return ()
+    kind = field.metadata.get("kafka_type", "")
+    return NO_TIME if kind.startswith("timedelta") else _EMPTY.get(kind, 0)
+
+
+def _after_tags(frame: bytes, at: int) -> int:
+    """Where the tagged fields of a header end. Kafka has defined none."""
+    count, at = _varint(frame, at)
+    for _ in range(count):
+        _, at = _varint(frame, at)
+        size, at = _varint(frame, at)
+        at += size
+        if at > len(frame):
+            raise Malformed("the header is longer than the request")
+    return at
+
+
+def _varint(frame: bytes, at: int) -> tuple[int, int]:
+    number = 0
+    for shift in range(0, 35, 7):
+        number |= (frame[at] & 0x7F) << shift
+        at += 1
+        if frame[at - 1] < 0x80:
+            break
+    return number, at

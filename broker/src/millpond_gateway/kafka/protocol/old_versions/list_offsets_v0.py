@@ -1,0 +1,63 @@
+"""Version 0 of ListOffsets. Old releases of librdkafka use no other to ask where a log begins or ends."""
+
+from dataclasses import dataclass, field
+from typing import ClassVar
+
+from kio.schema.errors import ErrorCode
+from kio.schema.response_header.v0.header import ResponseHeader
+from kio.static.constants import EntityType
+from kio.static.primitive import i32, i64
+
+from millpond_gateway.kafka.protocol.old_versions import Message
+
+
+@dataclass(frozen=True, kw_only=True)
+class ListOffsetsPartition(Message):
+    """What is asked of one partition. The answer has one offset, however many are allowed."""
+
+    partition_index: i32 = field(metadata={"kafka_type": "int32"})
+    timestamp: i64 = field(metadata={"kafka_type": "int64"})
+    max_num_offsets: i32 = field(metadata={"kafka_type": "int32"})
+
+
+@dataclass(frozen=True, kw_only=True)
+class ListOffsetsTopic(Message):
+    """The questions about one topic."""
+
+    name: str = field(metadata={"kafka_type": "string"})
+    partitions: tuple[ListOffsetsPartition, ...]
+
+
+@dataclass(frozen=True, kw_only=True)
+class ListOffsetsRequest(Message):
+    """All questions."""
+
+    __type__: ClassVar[EntityType] = EntityType.request
+    replica_id: i32 = field(metadata={"kafka_type": "int32"})
+    topics: tuple[ListOffsetsTopic, ...]
+
+
+@dataclass(frozen=True, kw_only=True)
+class ListOffsetsPartitionResponse(Message):
+    """The answer for one partition. With an error it has no offset."""
+
+    partition_index: i32 = field(metadata={"kafka_type": "int32"})
+    error_code: ErrorCode = field(metadata={"kafka_type": "error_code"})
+    old_style_offsets: tuple[i64, ...] = field(metadata={"kafka_type": "int64"}, default=())
+
+
+@dataclass(frozen=True, kw_only=True)
+class ListOffsetsTopicResponse(Message):
+    """The answers for one topic."""
+
+    name: str = field(metadata={"kafka_type": "string"})
+    partitions: tuple[ListOffsetsPartitionResponse, ...]
+
+
+@dataclass(frozen=True, kw_only=True)
+class ListOffsetsResponse(Message):
+    """All answers."""
+
+    __type__: ClassVar[EntityType] = EntityType.response
+    __header_schema__: ClassVar[type[ResponseHeader]] = ResponseHeader
+    topics: tuple[ListOffsetsTopicResponse, ...]

@@ -1,0 +1,226 @@
+"""Batches of records in Kafka's format, and in that of our logs. Both have the same header, but ours have
+columns behind it, which brokers and clients of every version read.
+
+A batch becomes one batch: its offsets, and the sequence numbers of its producer, are the same in both.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from itertools import repeat
+from time import time
+from typing import Any, Final, NamedTuple
+
+from aiokafka.errors import CorruptRecordException
+from aiokafka.record.default_records import DefaultRecordBatch, DefaultRecordBatchBuilder
+from crc32c import crc32c
+
+from millpond.errors import CorruptBatch, InvalidRecord, RecordTooLarge, UnsupportedFormat
+from millpond.gateways import (
+    Attributes,
+    Batch,
+    BatchProducer,
+    Codec,
+    DecodedBatch,
+    Headers,
+    decode_batch,
+    encode_batch,
+)
+from millpond_gateway.kafka.protocol.compression import GZIP, LZ4, SNAPPY, ZSTD, Damaged, pack, unpack
+
+HEADER: Final = struct.Struct(">qiibIhiqqqhii")
+LENGTH_END: Final = 12
+"""What the length does not include: the offset before it, and itself."""
+CRC_END: Final = 21
+"""Where the checked part begins."""
+MAGIC: Final = 2
+CODECS: Final = 0b111
+LOG_APPEND_TIME, TRANSACTIONAL, CONTROL = 1 << 3, 1 << 4, 1 << 5
+BODY_BYTES_MAX: Final = 48 << 20
+"""The largest batch, unpacked. Its columns have to fit into what our decoders accept."""
+RECORDS_MAX: Final = 1 << 18
+"""In a batch. Each takes some hundred bytes while it is converted, however small it is."""
+RECORD_BYTES_MIN: Final = 7
+"""Of a record without key and value."""
+NULL_HEADERS: Final = "kafka-null-headers"
+"""Our headers have no null values. This one tells which of the others were null, as `0,2`."""
+_CODECS: Final = {0: Codec.NONE, GZIP: Codec.GZIP, SNAPPY: Codec.LZ4, LZ4: Codec.LZ4, ZSTD: Codec.ZSTD}
+_NO_HEADERS: Final = Headers()
+
+
+class Header(NamedTuple):
+    """The header of a batch in Kafka's format, in its order."""
+
+    base_offset: int
+    batch_length: int
+    leader_epoch: int
+    magic: int
+    crc: int
+    attributes: int
+    last_offset_delta: int
+    base_timestamp: int
+    max_timestamp: int
+    producer_id: int
+    producer_epoch: int
+    base_sequence: int
+    record_count: int
+
+    @property
+    def is_transactional(self) -> bool:
+        """Whether it belongs to a transaction."""
+        return bool(self.attributes & TRANSACTIONAL)
+
+
+def header_of(data: bytes) -> Header:
+    """Read and check the header of exactly one batch of a producer.
+
+    Raises CorruptBatch, InvalidRecord, RecordTooLarge and UnsupportedFormat.
+    """
+    if len(data) > LENGTH_END + 4 and data[16] < MAGIC:
+        raise UnsupportedFormat(what=f"records of magic {data[16]}; clients since Kafka 0.11 write {MAGIC}")
+    if len(data) < HEADER.size:
+        raise CorruptBatch(reason=f"{len(data)} bytes are not a batch of records")
+    header = Header._make(HEADER.unpack_from(data))
+    if header.magic != MAGIC:
+        raise UnsupportedFormat(what=f"records of magic {header.magic}")
+    if header.batch_length + LENGTH_END != len(data):
+        raise InvalidRecord(reason=f"a batch of {header.batch_length + LENGTH_END} bytes in {len(data)}")
+    if crc32c(memoryview(data)[CRC_END:]) != header.crc:
+        raise CorruptBatch(reason="checksum")
+    if header.attributes & CONTROL:
+        raise InvalidRecord(reason="clients may not write control batches")
+    if header.record_count < 1 or header.record_count != header.last_offset_delta + 1:
+        counts = f"{header.record_count} records, last offset delta {header.last_offset_delta}"
+        raise InvalidRecord(reason=counts)
+    if header.record_count > RECORDS_MAX:
+        size = header.record_count * RECORD_BYTES_MIN
+        raise RecordTooLarge(size_bytes=size, limit_bytes=RECORDS_MAX * RECORD_BYTES_MIN)
+    if header.attributes & CODECS not in _CODECS:
+        raise UnsupportedFormat(what=f"compression {header.attributes & CODECS}")
+    return header
+
+
+def from_kafka(data: bytes, header: Header, producer: BatchProducer, bytes_max: int) -> bytes:
+    """The batch for our logs, with the name of its producer. `bytes_max`: what brokers take.
+
+    Raises CorruptBatch, InvalidRecord, RecordTooLarge.
+    """
+    codec = header.attributes & CODECS
+    if codec:
+        try:
+            body = unpack(codec, data[HEADER.size :], BODY_BYTES_MAX)
+        except Damaged as error:
+            raise CorruptBatch(reason=f"compressed records: {error}") from None
+        data = HEADER.pack(*header._replace(attributes=header.attributes & ~CODECS)) + body
+    if header.record_count * RECORD_BYTES_MIN > len(data):
+        raise InvalidRecord(reason=f"{header.record_count} records in {len(data)} bytes")
+    try:
+        records = list(DefaultRecordBatch(data))
+    except (CorruptRecordException, ValueError, IndexError, OverflowError) as error:
+        raise CorruptBatch(reason=f"records: {error}") from None
+    keys: Sequence[bytes | None] | None = [record.key for record in records]
+    if keys is not None and keys.count(None) == len(keys):
+        keys = None
+    headers: Sequence[Headers] | None = None
+    if any(record.headers for record in records):
+        headers = [_from_headers(record.headers) if record.headers else _NO_HEADERS for record in records]
+    values = [record.value for record in records]
+    times = [record.timestamp for record in records]
+    if min(times) < 0:  # old clients leave it to the broker
+        now_ms = round(1000 * time())
+        times = [each if each >= 0 else now_ms for each in times]
+
+    def encoded(codec: Codec) -> bytes:
+        batch = encode_batch(
+            values,
+            times,
+            keys=keys,
+            headers=headers,
+            codec=codec,
+            producer=producer,
+            is_transactional=header.is_transactional,
+        )
+        return bytes(batch.data)
+
+    found = encoded(_CODECS[codec])
+    if len(found) > bytes_max and not codec:
+        # Columns of very small records are larger than Kafka's, and compress well.
+        found = encoded(Codec.LZ4)
+    return found
+
+
+def _from_headers(headers: Sequence[tuple[str, bytes | None]]) -> Headers:
+    nulls = [str(index) for index, (_, value) in enumerate(headers) if value is None]
+    if not nulls:
+        return Headers.from_items(tuple(headers))  # type: ignore[arg-type]  # none is None
+    pairs = tuple((name, value or b"") for name, value in headers)
+    return Headers.from_items((*pairs, (NULL_HEADERS, ",".join(nulls).encode())))
+
+
+def _to_headers(headers: Headers) -> list[tuple[str, bytes | None]]:
+    pairs: list[tuple[str, bytes | None]] = list(headers.multi_items())
+    if not pairs or pairs[-1][0] != NULL_HEADERS:
+        return pairs
+    _, told = pairs.pop()
+    for index in (told or b"").split(b","):
+        if index.isdigit() and int(index) < len(pairs):
+            pairs[int(index)] = pairs[int(index)][0], None
+    return pairs
+
+
+def to_kafka(batch: Batch, *, has_zstd: bool = True) -> bytes:
+    """A batch of our logs in Kafka's format, at the same offsets. Markers of transactions, and what was
+    aborted, become a batch without records, which clients pass over.
+
+    Raises CorruptBatch, and UnsupportedFormat for what a later version has written.
+    """
+    header = batch.header
+    attributes = header.attributes & LOG_APPEND_TIME
+    if header.attributes & Attributes.CONTROL or not header.record_count:
+        return _sealed(batch, attributes, b"", 0, 0)
+    decoded = decode_batch(batch)
+    body = _body(decoded, header.base_offset)
+    codec = int(header.codec)
+    if codec == ZSTD and not has_zstd:
+        codec = LZ4
+    if codec:
+        body = pack(codec, body)
+    first, latest = decoded.timestamps[0], max(decoded.timestamps)
+    return _sealed(batch, attributes | codec, body, first, latest)
+
+
+def _body(decoded: DecodedBatch, base_offset: int) -> bytes:
+    builder = DefaultRecordBatchBuilder(MAGIC, 0, 0, -1, -1, -1, 1 << 30)
+    append = builder.append
+    nothing: list[Any] = []
+    keys = repeat(None) if decoded.keys is None else decoded.keys
+    headers = repeat(nothing) if decoded.headers is None else map(_to_headers, decoded.headers)
+    columns = zip(decoded.offsets, decoded.timestamps, keys, decoded.values, headers, strict=False)
+    for offset, timestamp, key, value, pairs in columns:
+        append(offset - base_offset, timestamp, key, value, pairs)
+    return bytes(memoryview(builder.build())[HEADER.size :])
+
+
+def _sealed(batch: Batch, attributes: int, body: bytes, first: int, latest: int) -> bytes:
+    """A batch in Kafka's format. It does not say whose it is: only transactions would need that, and brokers
+    have left out already what does not count.
+    """
+    ours = batch.header
+    header = Header(
+        base_offset=ours.base_offset,
+        batch_length=HEADER.size - LENGTH_END + len(body),
+        leader_epoch=ours.leader_epoch,
+        magic=MAGIC,
+        crc=0,
+        attributes=attributes,
+        last_offset_delta=ours.last_offset_delta,
+        base_timestamp=first,
+        max_timestamp=latest,
+        producer_id=-1,
+        producer_epoch=-1,
+        base_sequence=-1,
+        record_count=ours.record_count if body else 0,
+    )
+    checked = HEADER.pack(*header)[CRC_END:]
+    return HEADER.pack(*header._replace(crc=crc32c(body, crc32c(checked)))) + body

@@ -1,0 +1,122 @@
+"""What the gateway and its work queues ask of each other. All under `$queue/` and `$admin/` is theirs."""
+
+from __future__ import annotations
+
+from typing import NamedTuple, Protocol
+
+from millpond_gateway.mqtt.packets import Properties, Publish, ReasonCode, Subscription
+from millpond_gateway.shared.cluster import Cluster
+
+
+class TooLarge(Exception):
+    """The client takes no packet of this size, and will never get it."""
+
+
+class Gone(ConnectionError):
+    """The client's connection has ended."""
+
+
+class Unavailable(Exception):
+    """The cluster cannot store it for now. The connection ends without an acknowledgement, so that every
+    client sends it again. The text tells the client why.
+    """
+
+
+class Answer(NamedTuple):
+    """What became of a request. The text goes to clients of version 5 as the reason string."""
+
+    reason: ReasonCode = ReasonCode.SUCCESS
+    text: str = ""
+
+
+class Delivery(Protocol):
+    """A message on its way to a client."""
+
+    @property
+    def publish(self) -> Publish:
+        """It has no packet id; the connection adds one."""
+        ...
+
+    def acknowledged(self, reason: ReasonCode) -> None:
+        """Called once for QoS 1 and 2, on PUBACK, PUBCOMP, or a PUBREC that tells of a failure."""
+        ...
+
+
+class Client(Protocol):
+    """A connected client, as queues see it. It is the same object from its first call to `disconnected`."""
+
+    @property
+    def id(self) -> str:
+        """The client id, also one that was assigned: `mqtt-` and random characters."""
+        ...
+
+    @property
+    def is_v5(self) -> bool:
+        """Version 3.1.1 has no properties: it settles by PUBACK and PUBCOMP."""
+        ...
+
+    @property
+    def receive_max(self) -> int | None:
+        """How many messages with QoS 1 and 2 the client takes at the same time, if it has said so."""
+        ...
+
+    @property
+    def cluster(self) -> Cluster:
+        """The connection to the cluster, with this client's rights."""
+        ...
+
+    async def deliver(self, delivery: Delivery) -> None:
+        """Send it. This waits while the client's Receive Maximum or its socket have no room.
+
+        Raises TooLarge and Gone.
+        """
+        ...
+
+    def end(self, answer: Answer) -> None:
+        """End the connection, for instance because the client has lost its rights."""
+        ...
+
+
+class Queues(Protocol):
+    """What serves `$queue/…` and `$admin/…`."""
+
+    @property
+    def is_binding(self) -> bool:
+        """Whether any queue binds ordinary topics, so that `store_bound` has to be called for messages."""
+        ...
+
+    def owns(self, topic: str) -> bool:
+        """Whether this topic or filter is one of queues, `$share/GROUP/$queue/…` included."""
+        ...
+
+    async def publish(self, client: Client, publish: Publish) -> Answer:
+        """A client has published to such a topic. PUBACK or PUBREC follow with the reason when this returns,
+        so the message is durable by then. A message with QoS 2 is handed on once, however often it was sent.
+
+        Several may be under way for one client; they begin in the order in which they came.
+        Raises Unavailable.
+        """
+        ...
+
+    async def subscribe(self, client: Client, subscription: Subscription, properties: Properties) -> Answer:
+        """Start to deliver. The reason is the QoS that was granted, or a failure.
+
+        It is called again when a client comes back to a session that has the subscription, with the same
+        options and properties, and when a client repeats a subscription, which replaces the one before.
+        """
+        ...
+
+    async def unsubscribe(self, client: Client, topic_filter: str) -> Answer:
+        """Stop it."""
+        ...
+
+    async def disconnected(self, client: Client, *, is_clean: bool) -> None:
+        """The client has gone, and its deliveries with it. Clean: after a DISCONNECT of its own."""
+        ...
+
+    async def store_bound(self, client: Client, publish: Publish) -> None:
+        """Store a message of an ordinary topic in the queues that bind it. It is acknowledged after that.
+
+        Raises Unavailable.
+        """
+        ...

@@ -1,0 +1,178 @@
+"""Reads the log again for clients that lack something of it: they were away, or could not take more.
+
+Clients that wait at the same time share one pass. Most of them miss the last moments only, which the hub
+still has in memory.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterable
+from typing import Final, Protocol
+
+from millpond.errors import MillpondError
+from millpond_gateway.mqtt.routing.log import MESSAGES, Batch, Log, messages_of, passed
+from millpond_gateway.mqtt.routing.routes import Routes
+from millpond_gateway.mqtt.sessions.session import Session
+
+PASSES_MAX: Final = 4
+"""How many passes run side by side. Clients that come later form the next one."""
+SLICE_RECORDS: Final = 2000
+"""After this many records other tasks get their turn."""
+AGAIN_SECONDS: Final = 1.0
+
+_log: Final = logging.getLogger("millpond")
+
+
+class Reader(Protocol):
+    """A connected client."""
+
+    @property
+    def session(self) -> Session:
+        """Its session, whose `behind` says what it lacks."""
+        ...
+
+    def pump(self) -> None:
+        """Send what can be sent."""
+        ...
+
+
+class _Pass:
+    """One pass over the log for a group of clients."""
+
+    def __init__(self, log: Log, routes: Routes[Reader], clients: Iterable[Reader]) -> None:
+        self._log = log
+        self._routes = routes
+        self.group: Final = {client: frozenset(client.session.behind) for client in clients}
+        """The partitions that each client gets from this pass. It may fall behind with others meanwhile."""
+        self._at: dict[int, int] = {}
+        """For each partition how far this pass has come."""
+        self._since_pause = 0
+
+    async def run(self) -> None:
+        """Until each client has all that was dispatched, or has enough for now."""
+        for client in self.group:
+            for partition, offset in client.session.behind.items():
+                self._at[partition] = min(offset, self._at.get(partition, offset))
+        while self.group:
+            old = [at for at in self._at.items() if at[1] < self._log.recent_from(at[0])]
+            if old:
+                async with asyncio.TaskGroup() as tasks:
+                    for partition, offset in old:
+                        tasks.create_task(self._read(partition, offset), name="mqtt-catching-up")
+            elif not await self._remember():
+                break
+        for client, partitions in self.group.items():  # nothing was awaited since the last look
+            for partition in partitions:
+                del client.session.behind[partition]
+            if not client.session.behind:
+                client.session.caught_up()
+
+    async def _read(self, partition: int, offset: int) -> None:
+        consumer = await self._log.read(partition, offset)
+        try:
+            async for batch in consumer.batches():
+                self._take(batch)
+                if not self.group:
+                    return
+                await self._pause(len(batch))
+            self._at[partition] = max(self._at[partition], consumer.position(MESSAGES, partition))
+        finally:
+            await consumer.close()
+        await passed(self._log, partition, self._at[partition])
+
+    async def _remember(self) -> bool:
+        """Take the next batch from memory. Returns False if there is none left for any partition."""
+        for partition, at in self._at.items():
+            if at < self._log.ends[partition]:
+                batch = self._log.recent(partition, at)
+                if batch is None:  # what was between is gone, or was no message
+                    self._at[partition] = self._log.ends[partition]
+                    return True
+                self._take(batch)
+                await self._pause(len(batch))
+                return True
+        return False
+
+    def _take(self, batch: Batch) -> None:
+        partition = batch.partition
+        for message, wanted in messages_of(batch, self._routes.of):
+            if message.offset < self._at[partition]:
+                continue
+            for each in wanted:
+                if partition in self.group.get(each.client, ()):
+                    session = each.client.session
+                    if session.outgoing.is_full:
+                        self.leave(each.client, partition, message.offset)
+                    else:
+                        session.catch_up(message, each)
+        self._at[partition] = max(self._at[partition], batch.next_offset)
+
+    def leave(self, client: Reader, partition: int = -1, offset: int = 0) -> None:
+        """The client has enough for now. Another pass goes on where this one has come for it: at `offset` in
+        this partition.
+        """
+        behind = client.session.behind
+        for each in self.group.pop(client):
+            behind[each] = max(behind[each], offset if each == partition else self._at[each])
+        client.pump()
+
+    async def _pause(self, records: int) -> None:
+        self._since_pause += records
+        if self._since_pause >= SLICE_RECORDS:
+            self._since_pause = 0
+            for client in list(self.group):
+                client.pump()
+            await asyncio.sleep(0)
+
+
+class CatchingUp:
+    """Lets clients catch up. Run it as a task."""
+
+    def __init__(self, log: Log, routes: Routes[Reader]) -> None:
+        self._log = log
+        self._routes = routes
+        self._waiting: dict[Reader, None] = {}
+        self._passes: list[_Pass] = []
+        self._is_needed = asyncio.Event()
+
+    def add(self, client: Reader) -> None:
+        """A client is behind, and can take more."""
+        if not any(client in each.group for each in self._passes):
+            self._waiting[client] = None
+            self._is_needed.set()
+
+    def remove(self, client: Reader) -> None:
+        """The client has gone."""
+        self._waiting.pop(client, None)
+        for each in self._passes:
+            if client in each.group:
+                each.leave(client)
+
+    async def run(self) -> None:
+        """Begin a pass whenever clients wait for one."""
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                self._is_needed.clear()
+                if self._waiting and len(self._passes) < PASSES_MAX:
+                    clients, self._waiting = list(self._waiting), {}
+                    found = _Pass(self._log, self._routes, clients)
+                    self._passes.append(found)
+                    tasks.create_task(self._run(found, clients), name="mqtt-pass")
+                else:
+                    await self._is_needed.wait()
+
+    async def _run(self, found: _Pass, clients: Iterable[Reader]) -> None:
+        try:
+            await found.run()
+        except* MillpondError as errors:
+            _log.warning("reading messages again failed, and will be retried: %s", errors.exceptions[0])
+            for client in list(found.group):
+                found.leave(client)
+            await asyncio.sleep(AGAIN_SECONDS)
+        finally:
+            self._passes.remove(found)
+            self._is_needed.set()
+        for client in clients:
+            client.pump()  # it asks for another pass if it needs one

@@ -1,0 +1,153 @@
+"""The log of messages with QoS 1 and 2, `mqtt.messages`. Each hub reads it once, for all its clients."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Any, Final
+
+import millpond
+from millpond_gateway.mqtt.messages import Message, message_of
+from millpond_gateway.mqtt.routing.filters import BYTES_MAX, is_topic
+
+MESSAGES: Final = "mqtt.messages"
+PARTITIONS: Final = 8
+RECENT_BYTES_MAX: Final = 32 << 20
+"""How much of what was read stays in memory, for clients that were away for a moment."""
+PART_RECORDS: Final = 200
+PASSED_SECONDS: Final = 2.0
+RECORD_BYTES: Final = 200
+"""What a record takes in memory beside its value, roughly."""
+
+Batch = Any
+"""A RecordBatch of the SDK."""
+
+
+class Log:
+    """Follows the end of the log. `dispatch` gets each batch once, in the order of its partition."""
+
+    def __init__(self, client: millpond.Client, dispatch: Callable[[Batch], None]) -> None:
+        self._client = client
+        self._dispatch = dispatch
+        self.ends: list[int] = []
+        """For each partition the offset after the last record that was dispatched."""
+        self.stored: list[int] = []
+        """For each partition the offset after the last record that this hub knows to be acknowledged."""
+        self._recent: list[deque[Batch]] = []
+        self._sizes: deque[tuple[int, int]] = deque()
+        """Partition and size of each recent batch, the oldest first."""
+        self._recent_bytes = 0
+
+    async def open(self) -> None:
+        """Begin at the end of the log."""
+        self._consumer = await self._client.consumer(MESSAGES, start="end", trouble_timeout=math.inf)
+        for topic, partition in self._consumer.assignment:
+            self._grow(partition)
+            self.ends[partition] = self.stored[partition] = self._consumer.position(topic, partition)
+
+    async def follow(self) -> None:
+        """Dispatch what comes, until the consumer is closed."""
+        async for whole in self._consumer.batches():
+            self._grow(whole.partition)
+            for batch in _parts(whole):
+                self._dispatch(batch)
+                self.ends[batch.partition] = batch.next_offset
+                self._remember(batch)
+                if batch.next_offset < whole.next_offset:
+                    await asyncio.sleep(0)
+
+    def _grow(self, partition: int) -> None:
+        """Partitions that are added later are read from their beginning."""
+        while len(self.ends) <= partition:
+            self.ends.append(0)
+            self.stored.append(0)
+            self._recent.append(deque())
+
+    def _remember(self, batch: Batch) -> None:
+        size = sum(map(len, filter(None, batch.values))) + RECORD_BYTES * len(batch)
+        self._recent[batch.partition].append(batch)
+        self._sizes.append((batch.partition, size))
+        self._recent_bytes += size
+        while self._recent_bytes > RECENT_BYTES_MAX and len(self._sizes) > 1:
+            partition, size = self._sizes.popleft()
+            self._recent[partition].popleft()
+            self._recent_bytes -= size
+
+    def acknowledged(self, partition: int, offset: int) -> None:
+        """The cluster has stored a record there."""
+        self._grow(partition)
+        self.stored[partition] = max(self.stored[partition], offset + 1)
+
+    def now(self) -> tuple[int, ...]:
+        """Where a new subscription begins: after everything that was acknowledged before."""
+        return tuple(map(max, self.ends, self.stored))
+
+    def recent_from(self, partition: int) -> int:
+        """The first offset from which everything is in memory."""
+        recent = self._recent[partition]
+        return recent[0].offsets[0] if recent else self.ends[partition]
+
+    def recent(self, partition: int, offset: int) -> Batch | None:
+        """The batch in memory that has this offset, or the next one after it."""
+        recent = self._recent[partition]
+        at = bisect_right(recent, offset, key=lambda batch: batch.next_offset)
+        return recent[at] if at < len(recent) else None
+
+    async def read(self, partition: int, offset: int) -> Any:
+        """A consumer of one partition from an offset up to its present end. The caller closes it."""
+        return await self._client.consumer(
+            MESSAGES, partitions=[partition], start=offset, stop="end", buffer_bytes=1 << 20
+        )
+
+
+def _parts(batch: Batch) -> Iterator[Batch]:
+    """The batch in pieces after which other tasks get their turn: each message may be for many clients."""
+    if len(batch) <= PART_RECORDS:
+        yield batch
+        return
+    for start in range(0, len(batch), PART_RECORDS):
+        stop = start + PART_RECORDS
+        yield batch.slice(start, stop, batch.offsets[stop] if stop < len(batch) else batch.next_offset)
+
+
+def messages_of(
+    batch: Batch, wanted: Callable[[str], Any], but: tuple[str, bytes] | None = None
+) -> Iterator[tuple[Message, Any]]:
+    """The messages of a batch for whose topics `wanted` returns something, and that. Those with the header
+    `but` are left out.
+    """
+    for index, key in enumerate(batch.keys):
+        if key is None or len(key) > BYTES_MAX:
+            continue  # written by a program that does not know what belongs here
+        try:
+            topic = key.decode()
+        except UnicodeDecodeError:
+            continue
+        found = wanted(topic)
+        if not found or not is_topic(topic):
+            continue
+        headers = batch.headers[index].multi_items()
+        if but is None or but not in headers:
+            message = message_of(
+                topic,
+                batch.values[index],
+                headers,
+                at_ms=batch.timestamps[index],
+                partition=batch.partition,
+                offset=batch.offsets[index],
+            )
+            yield message, found
+
+
+async def passed(log: Log, partition: int, offset: int) -> None:
+    """Wait until the log was dispatched up to there. It was read by another consumer, so it is on its way,
+    unless the last offsets have no messages.
+    """
+    with suppress(TimeoutError):
+        async with asyncio.timeout(PASSED_SECONDS):
+            while log.ends[partition] < offset:  # noqa: ASYNC110 - a rare case, and a matter of milliseconds
+                await asyncio.sleep(0.005)

@@ -1,0 +1,131 @@
+"""Retained messages, in the compacted topic `mqtt.retained`, which every hub has as a table."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterator
+from typing import Any, Final
+
+import millpond
+from millpond_gateway.mqtt.messages import Message, restored, stored
+from millpond_gateway.mqtt.routing.filters import is_topic
+from millpond_gateway.mqtt.routing.trees import TopicTree
+from millpond_gateway.mqtt.sessions.agenda import Agenda
+
+RETAINED: Final = "mqtt.retained"
+
+SLICE: Final = 500
+"""This many messages are read at once, while others wait."""
+
+TOGETHER: Final = 200
+LINGER_MS: Final = 2_261_000
+"""How long an expired message is kept: an odd duration, since devices republish at round intervals."""
+
+_log: Final = logging.getLogger("millpond")
+
+
+class Retained:
+    """The latest retained message of each topic."""
+
+    def __init__(self) -> None:
+        self._table: millpond.Table[bytes, bytes] | None = None
+        self._topics = TopicTree()
+        self._agenda = Agenda()
+        self._newer: dict[str, Message] = {}
+        """Messages that are being stored. New subscribers get them already."""
+        self._removing: dict[str, bytes | None] = {}
+        """Topics whose expired messages are being removed, with what was published there meanwhile."""
+
+    async def read(self, table: Any) -> None:
+        """Begin with what the table has. `changed` gets what follows."""
+        self._table = table
+        for index, key in enumerate(table):
+            self.changed(key, table.get(key))
+            if index % SLICE == 0:
+                await asyncio.sleep(0)
+
+    def changed(self, key: bytes, value: bytes | None) -> None:
+        """The message of a topic was replaced or removed, by whomever."""
+        topic = key.decode(errors="replace")
+        expires_ms = None
+        if value is not None:
+            if is_topic(topic):
+                self._topics.add(topic)
+                expires_ms = _expires_ms(_read(topic, value))
+            if topic in self._removing:
+                self._removing[topic] = value
+        elif topic not in self._newer:
+            self._topics.discard(topic)
+        self._agenda.set(topic, expires_ms)
+
+    async def remove_expired(self, now_ms: int) -> None:
+        """Remove some messages that expired a while ago. One gateway does it for all."""
+        expired = self._agenda.take(now_ms - LINGER_MS, TOGETHER)
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                for topic in expired:
+                    if topic not in self._newer:
+                        tasks.create_task(self._remove(topic), name="mqtt-expired")
+        except BaseException:  # of any kind, also a cancellation; re-raised
+            for topic in expired:
+                self._agenda.set(topic, now_ms)
+            raise
+
+    async def _remove(self, topic: str) -> None:
+        """Remove a message, but not one that is published in this moment, perhaps at another gateway."""
+        assert self._table is not None, "it was read"
+        key = topic.encode()
+        self._removing[topic] = None
+        try:
+            await self._table.delete(key)
+        finally:
+            newer = self._removing.pop(topic)
+        if newer is not None and key not in self._table:
+            await self._table.set(key, newer)
+
+    async def put(self, message: Message) -> None:
+        """Replace the message of a topic ([MQTT-3.3.1-5]). Without a payload, remove it (-6 and -7)."""
+        assert self._table is not None, "it was read"
+        topic = message.topic
+        key = topic.encode()
+        self._newer[topic] = message
+        self._topics.add(topic)
+        try:
+            if message.payload:
+                await self._table.set(key, stored(message))
+            else:
+                await self._table.delete(key)
+        finally:
+            if self._newer.get(topic) is message:
+                del self._newer[topic]
+                if key not in self._table:
+                    self._topics.discard(topic)
+
+    def of(self, topic: str) -> Message | None:
+        """The message of a topic, unless there is none."""
+        assert self._table is not None, "it was read"
+        if (newer := self._newer.get(topic)) is not None:
+            return newer if newer.payload else None
+        value = self._table.get(topic.encode())
+        return None if value is None else _read(topic, value)
+
+    def matching(self, topic_filter: str) -> Iterator[Message]:
+        """The messages of all topics that a filter matches."""
+        for topic in list(self._topics.match(topic_filter)):
+            if (message := self.of(topic)) is not None:
+                yield message
+
+
+def _read(topic: str, value: bytes) -> Message | None:
+    try:
+        return restored(value)
+    except ValueError as error:
+        _log.warning("the retained message of %r cannot be read: %s", topic, error)
+        return None
+
+
+def _expires_ms(message: Message | None) -> int | None:
+    if message is None or message.properties.message_expiry_s is None:
+        return None
+    return message.at_ms + 1000 * message.properties.message_expiry_s

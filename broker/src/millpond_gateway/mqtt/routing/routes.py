@@ -1,0 +1,84 @@
+"""Which connected clients get a message of a topic, and how."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Final, Generic, NamedTuple, TypeVar
+
+from millpond_gateway.mqtt.routing.trees import FilterTree
+from millpond_gateway.mqtt.sessions.stored import Held
+
+C = TypeVar("C")
+
+TOPICS_MAX: Final = 20_000
+"""For how many topics the clients are remembered."""
+
+
+class Wanted(NamedTuple, Generic[C]):
+    """How one client gets the messages of a topic: all its subscriptions that match taken together."""
+
+    client: C
+    qos: int
+    """The highest of all. [MQTT-3.3.4-2]"""
+    retain_as_published: bool
+    subscription_ids: tuple[int, ...]
+    since: tuple[int, ...]
+    """Below this offset of each partition there is nothing for it."""
+    is_plain: bool = False
+    """Whether all such clients of the same version get the same bytes of a message with QoS 0."""
+    own: Wanted[C] | None = None
+    """What it gets of its own messages; None if nothing. [MQTT-3.8.3-3]"""
+
+
+class Routes(Generic[C]):
+    """The subscriptions of connected clients."""
+
+    def __init__(self) -> None:
+        self._tree: FilterTree[C, Held] = FilterTree()
+        self._known: dict[str, Sequence[Wanted[C]]] = {}
+
+    def add(self, client: C, held: Held) -> None:
+        """Add a subscription, or replace the one with the same filter."""
+        self._tree.put(held.subscription.filter, client, held)
+        self._known.clear()
+
+    def remove(self, client: C, topic_filter: str) -> None:
+        """Remove it, if it is there."""
+        self._tree.remove(topic_filter, client)
+        self._known.clear()
+
+    def of(self, topic: str) -> Sequence[Wanted[C]]:
+        """The clients that get messages of this topic."""
+        found = self._known.get(topic)
+        if found is None:
+            matching: dict[C, list[Held]] = {}
+            for client, held in self._tree.match(topic):
+                matching.setdefault(client, []).append(held)
+            found = [_wanted(client, held) for client, held in matching.items()]
+            if len(self._known) >= TOPICS_MAX:
+                self._known.clear()
+            self._known[topic] = found
+        return found
+
+
+def _wanted(client: C, held: Sequence[Held]) -> Wanted[C]:
+    together = _together(client, held)
+    others = [each for each in held if not each.subscription.no_local]
+    if len(others) == len(held):
+        return together._replace(own=together, is_plain=not together.subscription_ids)
+    return together._replace(own=_together(client, others)) if others else together
+
+
+def _together(client: C, held: Sequence[Held]) -> Wanted[C]:
+    return Wanted(
+        client,
+        max(each.subscription.qos for each in held),
+        any(each.subscription.retain_as_published for each in held),
+        tuple(each.identifier for each in held if each.identifier),
+        _earliest(each.since for each in held),
+    )
+
+
+def _earliest(sinces: Iterable[tuple[int, ...]]) -> tuple[int, ...]:
+    """A partition that is missing in one of them begins at 0."""
+    return tuple(map(min, zip(*sinces, strict=False)))

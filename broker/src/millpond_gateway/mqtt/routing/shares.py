@@ -1,0 +1,323 @@
+"""Shared subscriptions (section 4.8.2): each message goes to one of the clients that share them.
+
+The hubs whose clients share a subscription form a consumer group of the log, so each partition is served by
+one of them. An unacknowledged message is redelivered to another client, even after the loss of a gateway.
+While all clients with persistent sessions are away, messages wait.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+import logging
+import math
+import re
+from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final
+
+import millpond
+from millpond import TopicPartition
+from millpond.errors import MillpondError
+from millpond_gateway.mqtt.connection import Connection
+from millpond_gateway.mqtt.messages import Message
+from millpond_gateway.mqtt.packets import Publish, ReasonCode
+from millpond_gateway.mqtt.queue_port import Answer, Gone, TooLarge
+from millpond_gateway.mqtt.routing.filters import matches, shared_of
+from millpond_gateway.mqtt.routing.log import MESSAGES, messages_of
+from millpond_gateway.mqtt.routing.trees import FilterTree
+from millpond_gateway.mqtt.sessions.outgoing import Due
+from millpond_gateway.mqtt.sessions.progress import Progress
+from millpond_gateway.mqtt.sessions.stored import Held
+from millpond_gateway.mqtt.sessions.table import now_ms
+from millpond_gateway.shared.tasks import Background, result_of
+
+COMMIT_SECONDS: Final = 1.0
+BUSY_SECONDS: Final = 0.05
+"""How long to wait before looking again for a client with room."""
+REVOKE_SECONDS: Final = 3.0
+"""How long clients may finish with the messages of a partition that goes to another hub."""
+SHARES_MAX: Final = 500
+"""How many a hub has at the same time. Each reads the log by itself."""
+
+_log: Final = logging.getLogger("millpond")
+
+
+class _Delivery:
+    """A message on its way to one of the clients."""
+
+    __slots__ = ("_share", "client", "message", "publish")
+
+    def __init__(self, share: Share, client: Connection, message: Message, publish: Publish) -> None:
+        self._share = share
+        self.client = client
+        self.message = message
+        self.publish = publish
+
+    def acknowledged(self, _: ReasonCode) -> None:
+        """Whatever the client says: [MQTT-4.8.2-6]."""
+        self._share.acknowledged(self)
+
+
+class Share:
+    """One shared subscription, from the first client of this hub that has it to the last."""
+
+    def __init__(self, name: str, topic_filter: str, background: Background) -> None:
+        self.name: Final = name
+        self.topic_filter: Final = topic_filter
+        self._background = background
+        self.members: Final[dict[Connection, Held]] = {}
+        """In the order in which they get messages."""
+        self._under_way: dict[_Delivery, None] = {}
+        self._progress = Progress()
+        self._reached: dict[int, int] = {}
+        """For each partition the offset after what was given out."""
+        self._committed: dict[int, int] = {}
+        self._topics: dict[str, bool] = {}
+
+    async def open(self, client: millpond.Client) -> None:
+        """Join the other hubs. A new group begins at the end of the log."""
+        self._consumer = await client.consumer(
+            MESSAGES,
+            group=group_of(self.name),
+            start="end",
+            commit="manual",
+            on_revoke=self._revoked,
+            trouble_timeout=math.inf,
+        )
+        self._tasks = [
+            self._background.start(self._read(), "mqtt-share"),
+            self._background.start(self._commit_regularly(), "mqtt-share-commit"),
+        ]
+
+    async def close(self) -> None:
+        """Leave unacknowledged messages to other hubs, or to the next subscriber."""
+        for task in self._tasks:
+            task.cancel()
+        with suppress(MillpondError):
+            await self._commit()
+        await self._consumer.close()
+
+    def _matches(self, topic: str) -> bool:
+        found = self._topics.get(topic)
+        if found is None:
+            if len(self._topics) > 10_000:
+                self._topics.clear()
+            found = self._topics[topic] = matches(self.topic_filter, topic)
+        return found
+
+    async def _read(self) -> None:
+        async for batch in self._consumer.batches():
+            partition = batch.partition
+            for message, _ in messages_of(batch, self._matches):
+                self._progress.begun(partition, message.offset)
+                await self._give(message)
+            self._reached[partition] = batch.next_offset
+
+    async def _give(self, message: Message) -> None:
+        """Send it to the next client that has room."""
+        while self.members:
+            client = next((each for each in self.members if each.has_room), None)
+            if client is None:
+                await asyncio.sleep(BUSY_SECONDS)
+                continue
+            held = self.members.pop(client)
+            self.members[client] = held  # it is the last one now
+            publish = _publish_for(message, held)
+            if publish is None:
+                break
+            delivery = _Delivery(self, client, message, publish)
+            self._under_way[delivery] = None
+            try:
+                await client.deliver(delivery)
+            except Gone:
+                self._under_way.pop(delivery, None)
+                self.members.pop(client, None)
+                continue
+            except TooLarge:
+                pass
+            else:
+                if publish.qos:
+                    return  # `acknowledged` follows
+            self._under_way.pop(delivery, None)
+            break
+        else:
+            return  # nobody is left: the offset stays where it is
+        self._progress.ended(message.partition, message.offset)
+
+    def acknowledged(self, delivery: _Delivery) -> None:
+        """A client has it."""
+        if self._under_way.pop(delivery, 0) is None:
+            self._progress.ended(delivery.message.partition, delivery.message.offset)
+
+    def left(self, client: Connection) -> None:
+        """A client has gone, or does not want more. Others get what it has not acknowledged."""
+        self.members.pop(client, None)
+        again = [delivery for delivery in self._under_way if delivery.client is client]
+        for delivery in again:
+            del self._under_way[delivery]
+        if again and self.members:
+            self._background.start(
+                self._give_again([delivery.message for delivery in again]), "mqtt-share-again"
+            )
+
+    async def _give_again(self, messages: list[Message]) -> None:
+        for message in messages:
+            await self._give(message)
+
+    def next_for(self, message: Message) -> tuple[Connection, Due] | None:
+        """Who gets a message with QoS 0, which nobody waits for."""
+        for client in list(self.members):
+            held = self.members.pop(client)
+            self.members[client] = held
+            if not client.is_ended:
+                identifiers = (held.identifier,) if held.identifier else ()
+                retain = message.retain and held.subscription.retain_as_published
+                return client, Due(message, 0, retain, identifiers)
+        return None
+
+    # --- offsets ------------------------------------------------------------------------------------------
+
+    async def _commit_regularly(self) -> None:
+        while True:
+            await asyncio.sleep(COMMIT_SECONDS)
+            with suppress(MillpondError):  # the next one says the same and more
+                await self._commit()
+
+    async def _commit(self) -> None:
+        firsts = self._progress.firsts
+        offsets = {
+            partition: firsts.get(partition, self._reached.get(partition, 0))
+            for _, partition in self._consumer.assignment
+        }
+        new = {each: offset for each, offset in offsets.items() if offset > self._committed.get(each, 0)}
+        if new:
+            await self._consumer.commit(
+                {TopicPartition(MESSAGES, each): offset for each, offset in new.items()}
+            )
+            self._committed |= new
+
+    async def _revoked(self, partitions: list[TopicPartition]) -> None:
+        """Another hub goes on with these."""
+        gone = {partition for _, partition in partitions}
+        with suppress(TimeoutError):
+            async with asyncio.timeout(REVOKE_SECONDS):
+                while gone & self._progress.firsts.keys():  # noqa: ASYNC110 - a rare case, and a short one
+                    await asyncio.sleep(BUSY_SECONDS)
+        with suppress(MillpondError):
+            await self._commit()
+        for partition in gone:
+            self._reached.pop(partition, None)
+            self._committed.pop(partition, None)
+            self._progress.forget(partition)
+
+
+class Shares:
+    """All shared subscriptions of a hub's clients."""
+
+    def __init__(
+        self,
+        client: millpond.Client,
+        background: Background,
+        is_kept: Callable[[str], bool],
+        changed: Callable[[], None],
+    ) -> None:
+        """`is_kept`: whether anybody else has a subscription. `changed` is called when the names change."""
+        self._client = client
+        self._background = background
+        self._is_kept = is_kept
+        self._changed = changed
+        self._shares: dict[str, Share] = {}
+        self._opening: dict[str, asyncio.Task[object]] = {}
+        self._tree: FilterTree[str, Share] = FilterTree()
+
+    @property
+    def names(self) -> Collection[str]:
+        """Those that clients of this hub have."""
+        return self._shares.keys()
+
+    async def subscribe(self, client: Connection, held: Held) -> Answer:
+        """Let a client take part. Raises MillpondError."""
+        name = held.subscription.filter
+        shared = shared_of(name)
+        assert shared is not None, "it was checked"
+        share = self._shares.get(name)
+        if share is None:
+            if len(self._shares) >= SHARES_MAX:
+                return Answer(
+                    ReasonCode.QUOTA_EXCEEDED, f"this gateway has {SHARES_MAX} shared subscriptions"
+                )
+            share = self._shares[name] = Share(name, shared[1], self._background)
+            self._opening[name] = self._background.begin(self._open(share), "mqtt-share-open")
+        share.members[client] = held
+        if name in self._opening:
+            await result_of(self._opening[name])
+        return Answer(ReasonCode(held.subscription.qos))
+
+    async def _open(self, share: Share) -> None:
+        try:
+            await share.open(self._client)
+        except BaseException:  # of any kind, also a cancellation; it is raised again
+            del self._shares[share.name]
+            raise
+        finally:
+            del self._opening[share.name]
+        self._tree.put(share.topic_filter, share.name, share)
+        self._changed()
+        self._end_if_empty(share)  # its clients may have gone meanwhile
+
+    def left(self, client: Connection, name: str | None = None) -> None:
+        """A client has gone, or has unsubscribed from this one."""
+        for share in [*self._shares.values()]:
+            if client in share.members and name in (None, share.name):
+                share.left(client)
+                self._end_if_empty(share)
+
+    def _end_if_empty(self, share: Share) -> None:
+        if not share.members and share.name not in self._opening:
+            del self._shares[share.name]
+            self._tree.remove(share.topic_filter, share.name)
+            self._changed()
+            self._background.start(self._close(share), "mqtt-share-close")
+
+    async def _close(self, share: Share) -> None:
+        await share.close()
+        if not self._is_kept(share.name) and share.name not in self._shares:
+            with suppress(MillpondError):  # another hub has just joined it, or it was never stored
+                await self._client.admin.delete_group(group_of(share.name))
+
+    async def close(self) -> None:
+        """Leave all of them."""
+        for share in self._shares.values():
+            await share.close()
+
+    def of(self, topic: str) -> Iterator[Share]:
+        """Those that a topic matches."""
+        return (share for _, share in self._tree.match(topic))
+
+
+def group_of(name: str) -> str:
+    """The consumer group of a shared subscription, by which `millpond group` shows its lag."""
+    readable = re.sub(r"[^a-zA-Z0-9._-]+", "_", name.removeprefix("$share/"))[:80]
+    return f"mqtt-share-{readable}-{hashlib.sha256(name.encode()).hexdigest()[:12]}"
+
+
+def needle_of(name: str) -> bytes:
+    """How the filter of a shared subscription is written in a stored session."""
+    return json.dumps(name, ensure_ascii=False).encode()
+
+
+def _publish_for(message: Message, held: Held) -> Publish | None:
+    """The message as one client gets it, or None if it has expired."""
+    left_s = message.expires_in_s(now_ms())
+    if left_s is not None and left_s < 1:
+        return None
+    properties = message.properties
+    if held.identifier or left_s is not None:
+        identifiers = (held.identifier,) if held.identifier else ()
+        properties = replace(properties, message_expiry_s=left_s, subscription_ids=identifiers)
+    qos = min(message.qos, held.subscription.qos)  # [MQTT-4.8.2-3]
+    retain = message.retain and held.subscription.retain_as_published
+    return Publish(message.topic, message.payload, qos, retain, properties=properties)

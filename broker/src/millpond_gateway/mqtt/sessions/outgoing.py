@@ -1,0 +1,125 @@
+"""Messages on their way to one client (sections 4.3, 4.4 and 4.9). It does no I/O and knows no clock."""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass
+from typing import Final
+
+from millpond_gateway.mqtt.messages import Message
+from millpond_gateway.mqtt.packets import Pubrel, ReasonCode
+from millpond_gateway.mqtt.packets.fields import Malformed
+from millpond_gateway.mqtt.queue_port import Delivery
+
+PACKET_ID_MAX: Final = 65_535
+WAITING_MAX: Final = 1000
+"""How many messages wait in memory for a client. More of them stay in the log until these are sent."""
+WAITING_BYTES_MAX: Final = 1 << 20
+SENT_MAX: Final = 128
+"""How many messages are under way to one client, whatever it allows: each of them is part of its session."""
+
+
+@dataclass(slots=True, eq=False)
+class Due:
+    """A message for a client, as its subscriptions ask for it."""
+
+    message: Message
+    qos: int
+    retain: bool = False
+    subscription_ids: tuple[int, ...] = ()
+    delivery: Delivery | None = None
+    """Set if a queue sends it."""
+    packet_id: int = 0
+    is_duplicate: bool = False
+    is_released: bool = False
+    """With QoS 2: the client has it, and PUBREL is sent in its place."""
+
+
+class Outgoing:
+    """What waits, and what was sent with QoS 1 or 2 and is not acknowledged."""
+
+    __slots__ = ("_last_id", "_waiting_bytes", "receive_max", "reserved", "sent", "waiting")
+
+    def __init__(self) -> None:
+        self.receive_max = SENT_MAX
+        self.waiting: deque[Due] = deque()
+        self.sent: dict[int, Due] = {}
+        """By packet id, in the order in which they were sent."""
+        self.reserved: set[int] = set()
+        """Packet ids of messages that were sent on an earlier connection, and will be sent again."""
+        self._waiting_bytes = 0
+        self._last_id = 0
+
+    @property
+    def is_full(self) -> bool:
+        """Whether no more should be added."""
+        return len(self.waiting) >= WAITING_MAX or self._waiting_bytes >= WAITING_BYTES_MAX
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether it is time to get more."""
+        return len(self.waiting) <= WAITING_MAX // 4 and self._waiting_bytes <= WAITING_BYTES_MAX // 4
+
+    @property
+    def has_credit(self) -> bool:
+        """Whether the client takes another message now. [MQTT-3.3.4-9], [MQTT-4.9.0-1] and -2."""
+        return len(self.sent) < self.receive_max
+
+    def add(self, due: Due) -> None:
+        """Let it wait for its turn."""
+        self.waiting.append(due)
+        self._waiting_bytes += len(due.message.payload)
+
+    def next(self) -> Due | None:
+        """Take the next one that can be sent, with its packet id."""
+        if not self.waiting or not self.has_credit:
+            return None
+        due = self.waiting.popleft()
+        self._waiting_bytes -= len(due.message.payload)
+        self.begin(due)
+        return due
+
+    def begin(self, due: Due) -> None:
+        """Give it a packet id that is not in use, or leave it the one that it had.
+
+        [MQTT-2.2.1-4], [MQTT-4.3.2-1], [MQTT-4.3.3-1], [MQTT-4.4.0-1].
+        """
+        assert len(self.sent) + len(self.reserved) < PACKET_ID_MAX, "few are under way at the same time"
+        if due.packet_id:
+            self.reserved.discard(due.packet_id)
+        else:
+            packet_id = self._last_id % PACKET_ID_MAX + 1
+            while packet_id in self.sent or packet_id in self.reserved:
+                packet_id = packet_id % PACKET_ID_MAX + 1
+            self._last_id = due.packet_id = packet_id
+        self.sent[due.packet_id] = due
+
+    def dropped(self, due: Due) -> None:
+        """It was not sent after all: it had expired, or was too large."""
+        self.sent.pop(due.packet_id, None)
+
+    def on_puback(self, packet_id: int) -> Due | None:
+        """Return the message that is settled with it; None for one that is not known (any more)."""
+        due = self.sent.get(packet_id)
+        if due is None:
+            return None
+        if due.qos != 1:
+            raise Malformed("PUBACK for a message with QoS 2", ReasonCode.PROTOCOL_ERROR)  # [MQTT-3.3.4-1]
+        return self.sent.pop(packet_id)
+
+    def on_pubrec(self, packet_id: int, reason: ReasonCode) -> tuple[Pubrel | None, Due | None]:
+        """Return the answer, and the message if the client has refused it. [MQTT-4.3.3-4], [MQTT-4.4.0-2]."""
+        due = self.sent.get(packet_id)
+        if due is None:
+            return Pubrel(packet_id, ReasonCode.PACKET_IDENTIFIER_NOT_FOUND), None
+        if due.qos != 2:
+            raise Malformed("PUBREC for a message with QoS 1", ReasonCode.PROTOCOL_ERROR)
+        if reason.is_failure:
+            return None, self.sent.pop(packet_id)
+        due.is_released = True  # [MQTT-4.3.3-6]: its PUBLISH is not sent again
+        return Pubrel(packet_id), None
+
+    def on_pubcomp(self, packet_id: int) -> Due | None:
+        """Return the message that is settled with it, if it is known."""
+        due = self.sent.get(packet_id)
+        return self.sent.pop(packet_id) if due is not None and due.is_released else None

@@ -1,0 +1,333 @@
+"""One client's session while it is connected: a machine that takes packets, messages and the time, and says
+what to send. It does no I/O.
+
+What the client gets from the log is kept as offsets (`progress`): if it cannot take more, the rest stays in
+the log, and the session is `behind` until that was read again.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+from millpond_gateway.mqtt.messages import Message
+from millpond_gateway.mqtt.packets import (
+    NO_PROPERTIES,
+    Connect,
+    Packet,
+    Puback,
+    Pubcomp,
+    Pubrec,
+    Pubrel,
+    ReasonCode,
+    Version,
+)
+from millpond_gateway.mqtt.packets.fields import Malformed
+from millpond_gateway.mqtt.routing.routes import Wanted
+from millpond_gateway.mqtt.sessions.incoming import Incoming
+from millpond_gateway.mqtt.sessions.outgoing import SENT_MAX, Due, Outgoing
+from millpond_gateway.mqtt.sessions.progress import Progress
+from millpond_gateway.mqtt.sessions.stored import Held, Sent, StoredSession
+from millpond_gateway.mqtt.sessions.writer import Writer
+
+V3_EXPIRY_SECONDS: Final = 30 * 24 * 3600
+"""How long the session of a client of version 3.1.1 is kept, which cannot say it."""
+KEEP_ALIVE_FACTOR: Final = 1.5
+STUCK_TICKS: Final = 5
+"""After this many looks at the same unacknowledged message, the session's own offsets are stored."""
+SUBSCRIBED_BYTES_MAX: Final = 900_000
+"""For the subscriptions of a session that is not kept: as much as a kept one has room for in its record."""
+OWED_BYTES_MAX: Final = SUBSCRIBED_BYTES_MAX
+"""For subscriptions that wait for their retained messages: all that a session has, each of them once."""
+SUBSCRIPTION_BYTES: Final = 30
+PROPERTY_BYTES: Final = 8
+"""What a subscription and a user property count for beside their texts: about what they take in a record."""
+
+
+def expiry_of(connect: Connect) -> int:
+    """For how many seconds the session outlives its connection ([MQTT-3.1.2-23])."""
+    if connect.version is Version.V5_0:
+        return connect.properties.session_expiry_s or 0
+    return 0 if connect.clean_start else V3_EXPIRY_SECONDS
+
+
+class Session:
+    """The state of a client. `before` is what was stored of it, if the session goes on."""
+
+    def __init__(self, client_id: str, connect: Connect, before: StoredSession | None = None) -> None:
+        self.id: Final = client_id
+        self.writer: Final = Writer(connect)
+        self.expiry_s = expiry_of(connect)
+        self.epoch = 0
+        self.keep_alive_s = connect.keep_alive_s
+        self.outgoing: Final = Outgoing()
+        self.outgoing.receive_max = min(connect.properties.receive_max or SENT_MAX, SENT_MAX)
+        self.received: Final[dict[int, str]] = {} if before is None else dict(before.received)
+        """The names of messages with QoS 2 that are not released; see StoredSession."""
+        self.incoming: Final = Incoming(limits=self.is_v5)
+        self.subscriptions: Final[dict[str, Held]] = {} if before is None else dict(before.subscriptions)
+        """Changed only by `hold` and `drop`."""
+        self._subscribed_bytes = sum(map(_size_of, self.subscriptions.values()))
+        self._owed: deque[Held] = deque()
+        """Subscriptions whose retained messages are still to be sent, in the order in which they came."""
+        self._owed_bytes = 0
+        self.progress: Final = Progress(() if before is None else before.done)
+        self.behind: Final[dict[int, int]] = {}
+        """For partitions with messages that were not taken: the offset from which the log has them."""
+        self.is_apart = False
+        """Whether the cluster has this session's own offsets; see StoredSession."""
+        self.retained_again: Final[list[Sent]] = []
+        """Retained messages that an earlier connection did not finish with."""
+        self._resent: dict[tuple[int, int], Sent] = {}
+        """What was sent on an earlier connection and is still to be found in the log."""
+        self._firsts: dict[int, int] = {}
+        self._stuck_ticks = 0
+        will = connect.will
+        self.will = None if will is None else will
+        self.will_delay_s = 0 if will is None else will.properties.will_delay_s or 0
+        if before is not None:
+            self._resume(before.sent)
+
+    def _resume(self, sent: Sequence[Sent]) -> None:
+        for each in sent:
+            if each.is_released:
+                due = Due(_nothing(), 2, packet_id=each.packet_id, is_released=True)
+                self.outgoing.sent[each.packet_id] = due
+                if each.partition >= 0:
+                    self.progress.done.add((each.partition, each.offset))
+                continue
+            if each.packet_id:
+                self.outgoing.reserved.add(each.packet_id)
+            if each.partition >= 0:
+                self._resent[each.partition, each.offset] = each
+            else:
+                self.retained_again.append(each)
+
+    @property
+    def is_v5(self) -> bool:
+        """Whether the client speaks version 5."""
+        return self.writer.version is Version.V5_0
+
+    @property
+    def is_kept(self) -> bool:
+        """Whether the session outlives its connection."""
+        return self.expiry_s > 0
+
+    def is_silent(self, heard_at: float, now: float) -> bool:
+        """Whether the client was silent for longer than its keep-alive allows ([MQTT-3.1.2-22])."""
+        return 0 < self.keep_alive_s * KEEP_ALIVE_FACTOR < now - heard_at
+
+    # --- subscriptions ------------------------------------------------------------------------------------
+
+    def hold(self, held: Held) -> None:
+        """Add a subscription, or replace the one with the same filter."""
+        before = self.subscriptions.get(held.subscription.filter)
+        self._subscribed_bytes += _size_of(held) - (0 if before is None else _size_of(before))
+        self.subscriptions[held.subscription.filter] = held
+
+    def drop(self, topic_filter: str) -> bool:
+        """Remove a subscription. Returns whether there was one."""
+        held = self.subscriptions.pop(topic_filter, None)
+        if held is not None:
+            self._subscribed_bytes -= _size_of(held)
+        return held is not None
+
+    @property
+    def has_too_many_subscriptions(self) -> bool:
+        """Whether they are more than a session that is not kept may have."""
+        return self._subscribed_bytes > SUBSCRIBED_BYTES_MAX
+
+    def can_owe_retained(self, held: Held) -> bool:
+        """Whether this subscription has room among those that wait for retained messages."""
+        return self._owed_bytes + _size_of(held) <= OWED_BYTES_MAX
+
+    def owe_retained(self, held: Held) -> None:
+        """Let a subscription wait for its retained messages."""
+        self._owed.append(held)
+        self._owed_bytes += _size_of(held)
+
+    @property
+    def owes_retained(self) -> bool:
+        """Whether any subscription waits for them."""
+        return bool(self._owed)
+
+    def owed_retained(self) -> Iterator[Held]:
+        """Take the subscriptions that wait, also those that come meanwhile."""
+        while self._owed:
+            held = self._owed.popleft()
+            self._owed_bytes -= _size_of(held)
+            yield held
+
+    # --- messages for the client --------------------------------------------------------------------------
+
+    def offer(self, message: Message, wanted: Wanted[Any]) -> Due | None:
+        """A message that the client's subscriptions match. Returns it if it has QoS 0, to be sent at once.
+        Otherwise `take` has it, unless the session is behind.
+        """
+        due = self._due(message, wanted)
+        if due is None or not due.qos:
+            return due
+        if message.partition in self.behind:
+            return None
+        self._take_over(due)
+        return None
+
+    def catch_up(self, message: Message, wanted: Wanted[Any]) -> None:
+        """The same for a message that was read again. QoS 0 means that nobody waits for it."""
+        partition, offset = message.partition, message.offset
+        if offset < self.behind.get(partition, offset + 1) or self.progress.is_done(partition, offset):
+            return
+        due = self._due(message, wanted)
+        if due is None or not due.qos:
+            return
+        if (sent := self._resent.pop((partition, offset), None)) is not None:
+            due.packet_id, due.is_duplicate = sent.packet_id, True  # [MQTT-4.4.0-1], [MQTT-3.3.1-1]
+        self._take_over(due)
+
+    def _due(self, message: Message, wanted: Wanted[Any]) -> Due | None:
+        if message.sender == self.id:
+            if wanted.own is None:
+                return None  # [MQTT-3.8.3-3]
+            wanted = wanted.own
+        partition = message.partition
+        if 0 <= partition < len(wanted.since) and message.offset < wanted.since[partition]:
+            return None
+        qos = min(message.qos, wanted.qos)  # [MQTT-3.8.4-8]
+        retain = message.retain and wanted.retain_as_published  # [MQTT-3.3.1-12] and -13
+        return Due(message, qos, retain, wanted.subscription_ids)
+
+    def _take_over(self, due: Due) -> None:
+        message = due.message
+        if self.outgoing.is_full:
+            self.behind[message.partition] = message.offset
+            return
+        if message.offset >= 0 and self.is_kept:
+            self.progress.begun(message.partition, message.offset)
+        self.outgoing.add(due)
+
+    def retained(self, message: Message, held: Held) -> Due:
+        """A retained message for a new subscription ([MQTT-3.3.1-9])."""
+        identifiers = (held.identifier,) if held.identifier else ()
+        return Due(message, min(message.qos, held.subscription.qos), True, identifiers)
+
+    def take(self, now_ms: int) -> Iterator[tuple[Due, bytes]]:
+        """The messages with QoS 1 and 2 that can be sent now."""
+        while (due := self.outgoing.next()) is not None:
+            data = self.writer.message(due, now_ms)
+            if data is None:  # [MQTT-3.1.2-25]: as if it had been sent
+                self.outgoing.dropped(due)
+                self._settled(due)
+            else:
+                yield due, data
+
+    def resumed(self) -> Iterator[bytes]:
+        """What a client that is back gets first: PUBREL for what it has ([MQTT-4.4.0-1])."""
+        for due in self.outgoing.sent.values():
+            if due.is_released:
+                yield self.writer.packet(Pubrel(due.packet_id))
+
+    def caught_up(self) -> None:
+        """Everything was read that an earlier connection had sent. What was not found is gone."""
+        self._resent.clear()
+        self.outgoing.reserved &= {due.packet_id for due in self.outgoing.waiting}
+
+    # --- packets of the client ----------------------------------------------------------------------------
+
+    def acknowledge(self, packet: Puback | Pubrec | Pubcomp) -> Packet | None:
+        """Take an acknowledgement, and return the answer to it, if it has one. Raises Malformed."""
+        answer: Packet | None = None
+        reason = packet.reason
+        if isinstance(packet, Pubrec):
+            answer, due = self.outgoing.on_pubrec(packet.packet_id, reason)
+        elif isinstance(packet, Puback):
+            due = self.outgoing.on_puback(packet.packet_id)
+        else:
+            due, reason = self.outgoing.on_pubcomp(packet.packet_id), ReasonCode.SUCCESS
+        if due is not None:
+            self._settled(due)
+            if due.delivery is not None:
+                due.delivery.acknowledged(reason)
+        return answer
+
+    def _settled(self, due: Due) -> None:
+        if due.message.offset >= 0 and self.is_kept:
+            self.progress.ended(due.message.partition, due.message.offset)
+
+    def changed_expiry(self, expiry_s: int | None) -> None:
+        """A DISCONNECT may change how long the session is kept, but not make one that ends a kept one."""
+        if expiry_s is None:
+            return
+        if expiry_s and not self.expiry_s:
+            what = "a session that ends with its connection cannot be kept after all"
+            raise Malformed(what, ReasonCode.PROTOCOL_ERROR)
+        self.expiry_s = expiry_s
+
+    def release(self, packet_id: int) -> Pubcomp:
+        """PUBREL has come, perhaps for a message that an earlier connection has brought."""
+        reason = self.incoming.release(packet_id)
+        if self.received.pop(packet_id, None) is not None:
+            reason = ReasonCode.SUCCESS
+        return Pubcomp(packet_id, reason)
+
+    # --- what the cluster keeps ---------------------------------------------------------------------------
+
+    @property
+    def lags(self) -> bool:
+        """Whether it holds back what its hub can call settled, and needs offsets of its own."""
+        return bool(self.behind) or self._stuck_ticks >= STUCK_TICKS
+
+    def tick(self) -> None:
+        """Look whether the same message is still not acknowledged."""
+        firsts = self.progress.firsts
+        is_stuck = any(self._firsts.get(partition) == offset for partition, offset in firsts.items())
+        self._stuck_ticks = self._stuck_ticks + 1 if is_stuck else 0
+        self._firsts = firsts
+
+    def position(self, ends: Sequence[int]) -> tuple[int, ...]:
+        """For each partition the first offset that the client may not have. `ends`: what was read so far."""
+        firsts = self.progress.firsts
+        return tuple(
+            min(end, firsts.get(partition, end), self.behind.get(partition, end))
+            for partition, end in enumerate(ends)
+        )
+
+    def stored(self, hub: str, ends: Sequence[int], will: Message | None) -> StoredSession:
+        """What another gateway needs to go on with the session."""
+        sent = [_sent(due) for due in self.outgoing.sent.values() if due.delivery is None or due.qos == 2]
+        waiting = [_sent(due) for due in self.outgoing.waiting if due.message.offset < 0]
+        return StoredSession(
+            hub=hub,
+            epoch=self.epoch,
+            expiry_s=self.expiry_s,
+            subscriptions=self.subscriptions if self.is_kept else {},
+            at=self.position(ends) if self.is_kept else (),
+            is_apart=self.is_apart,
+            done=tuple(sorted(self.progress.done)),
+            sent=(*sent, *self._resent.values(), *waiting) if self.is_kept else (),
+            received=dict(self.received),
+            will=will,
+            will_delay_s=self.will_delay_s,
+        )
+
+
+def _size_of(held: Held) -> int:
+    properties = sum(
+        len(name) + len(value) + PROPERTY_BYTES for name, value in held.properties.user_properties
+    )
+    return SUBSCRIPTION_BYTES + len(held.subscription.filter) + properties
+
+
+def _sent(due: Due) -> Sent:
+    if due.delivery is not None:
+        # Its queue or group hands the message out again. But the client has to forget the packet id, or it
+        # would take the next message with that id for a repetition, and acknowledge it unseen.
+        return Sent(due.packet_id, due.qos, -1, -1, "", is_released=True)
+    message = due.message
+    topic = "" if message.offset >= 0 else message.topic
+    return Sent(due.packet_id, due.qos, message.partition, message.offset, topic, due.is_released)
+
+
+def _nothing() -> Message:
+    """Stands for a message that the client has."""
+    return Message("", b"", qos=2, retain=False, properties=NO_PROPERTIES, sender="", at_ms=0)

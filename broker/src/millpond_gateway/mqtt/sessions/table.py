@@ -1,0 +1,357 @@
+"""The sessions of all clients, in the compacted topic `mqtt.sessions`, which every hub has as a table.
+
+Keys start with their kind: `c/` and a client id for a session, `g/` and a hub, `t/` and a client id for a
+request to take over a session from another hub, which then closes its connection and stores what it knows.
+`l/` and a hub is only a marker: a hub that reads it has read everything before it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from itertools import zip_longest
+from typing import Any, Final, Protocol
+
+import millpond
+from millpond.errors import MillpondError
+from millpond_gateway.mqtt.errors import may_pass, refused_by_cluster
+from millpond_gateway.mqtt.messages import Message
+from millpond_gateway.mqtt.packets import Connect
+from millpond_gateway.mqtt.peers import HELLO_SECONDS, Peers
+from millpond_gateway.mqtt.queue_port import Answer
+from millpond_gateway.mqtt.routing.log import Log, passed
+from millpond_gateway.mqtt.sessions.session import Session
+from millpond_gateway.mqtt.sessions.stored import StoredSession
+from millpond_gateway.shared.tasks import Background, result_of
+
+SESSIONS: Final = "mqtt.sessions"
+CLIENT: Final = b"c/"
+HUB: Final = b"g/"
+TAKE: Final = b"t/"
+LOOK: Final = b"l/"
+TAKE_SECONDS: Final = 2.0
+"""How long another hub may take to hand over a session. Then it is taken as the cluster knows it."""
+AGAIN_SECONDS: Final = 1.0
+OBJECT_MS: Final = 4000
+"""How long a hub that was wrongly taken for dead has to claim a client, before its will is sent."""
+SESSION_BYTES_MAX: Final = 900_000
+TOGETHER: Final = 200
+"""How many sessions are looked after at the same time, to share writes."""
+WITH_HUB: Final = b'{"hub":'
+"""How the value of a session begins that some hub has a connection for."""
+
+_log: Final = logging.getLogger("millpond")
+
+
+def now_ms() -> int:
+    """The time of day, which stored times are in."""
+    return time.time_ns() // 1_000_000
+
+
+class Holder(Protocol):
+    """The connection of a client."""
+
+    session: Session
+    will: Message | None
+    """What to publish if the connection ends without a DISCONNECT."""
+
+    def taken_over(self) -> None:
+        """End the connection, since the client has a later one."""
+        ...
+
+    def end(self, answer: Answer) -> None:
+        """End the connection for another reason."""
+        ...
+
+
+class _Turn:
+    __slots__ = ("lock", "waiting")
+
+    def __init__(self) -> None:
+        self.lock = asyncio.Lock()
+        self.waiting = 0
+
+
+class Sessions:
+    """Opens, stores and closes the sessions of one hub's clients."""
+
+    def __init__(
+        self,
+        table: Any,
+        peers: Peers,
+        log: Log,
+        publish_will: Callable[[Message], Awaitable[None]],
+        background: Background,
+    ) -> None:
+        self.table: Final[millpond.Table[bytes, bytes]] = table
+        self.connected: Final[dict[str, Any]] = {}
+        """The connection of each client that this hub has."""
+        self.is_over = False
+        """Whether the hub ends. What is not stored then is as if the gateway had been lost."""
+        self._peers = peers
+        self._log = log
+        self._publish_will = publish_will
+        self._background = background
+        self._turns: dict[str, _Turn] = {}
+        self._changed: dict[str, asyncio.Event] = {}
+        self._looking: asyncio.Task[object] | None = None
+        self._saving: dict[str, asyncio.Task[object]] = {}
+        self._own = b'{"hub":"%s"' % peers.own.encode()
+
+    # --- what is stored -----------------------------------------------------------------------------------
+
+    def stored(self, client_id: str) -> StoredSession | None:
+        """What the cluster has of a client."""
+        value = self.table.get(CLIENT + client_id.encode())
+        if value is None:
+            return None
+        try:
+            return StoredSession.of(value)
+        except (ValueError, KeyError, TypeError, AttributeError) as error:
+            _log.warning(
+                "the session of MQTT client %r cannot be read, so a new one begins: %r", client_id, error
+            )
+            return None
+
+    async def put(self, client_id: str, stored: StoredSession | None) -> None:
+        """Store it, or delete it."""
+        key = CLIENT + client_id.encode()
+        if stored is None:
+            await self.table.delete(key)
+        else:
+            await self.table.set(key, stored.to_bytes())
+
+    def is_too_large(self, holder: Holder) -> bool:
+        """Whether its session has no room in a record."""
+        return len(self._of(holder).to_bytes()) > SESSION_BYTES_MAX
+
+    async def save(self, holder: Holder) -> None:
+        """Return once the cluster has the session as it is now, or later. Calls may share a write."""
+        client_id = holder.session.id
+        following = self._saving.get(client_id)
+        if following is None:
+            following = self._saving[client_id] = self._background.begin(self._save(holder), "mqtt-save")
+        await result_of(following)
+
+    async def _save(self, holder: Holder) -> None:
+        async with self._turn(f"save/{holder.session.id}"):
+            del self._saving[holder.session.id]
+            if self.connected.get(holder.session.id) is holder:
+                await self.put(holder.session.id, self._of(holder))
+
+    def _of(self, holder: Holder) -> StoredSession:
+        return holder.session.stored(self._peers.own, self._log.ends, holder.will)
+
+    @asynccontextmanager
+    async def _turn(self, name: str) -> AsyncIterator[None]:
+        """One after the other for each client."""
+        turn = self._turns.setdefault(name, _Turn())
+        turn.waiting += 1
+        try:
+            async with turn.lock:
+                yield
+        finally:
+            turn.waiting -= 1
+            if not turn.waiting:
+                del self._turns[name]
+
+    # --- connections --------------------------------------------------------------------------------------
+
+    async def open(self, holder: Holder, client_id: str, connect: Connect) -> bool:
+        """Give the connection its session. Returns whether the client had one. Raises MillpondError.
+
+        [MQTT-3.1.2-4] to -6, [MQTT-3.1.4-3] and -4.
+        """
+        while True:
+            if (old := self.connected.get(client_id)) is not None:
+                old.taken_over()
+                await asyncio.shield(self._background.start(self.close(old), "mqtt-close"))
+            async with self._turn(f"client/{client_id}"):
+                if client_id not in self.connected:
+                    return await self._open(holder, client_id, connect)
+
+    async def _open(self, holder: Holder, client_id: str, connect: Connect) -> bool:
+        if not connect.clean_start:
+            await self._see_all()
+        before, goes_on = self.stored(client_id), False
+        if before is not None and before.hub:
+            before = await self._take(client_id, before)
+        at_ms = now_ms()
+        if before is not None:
+            has_ended = before.ends_ms is not None and before.ends_ms <= at_ms
+            goes_on = before.expiry_s > 0 and not has_ended and not connect.clean_start
+            if before.will is not None and not goes_on:
+                await self._publish_will(before.will)  # [MQTT-3.1.2-8]: its session has ended
+        session = Session(client_id, connect, before if goes_on else None)
+        session.epoch = max(at_ms, 0 if before is None else before.epoch + 1)
+        if before is not None and goes_on:
+            await self._find_place(session, before.at)
+        holder.session = session
+        self.connected[client_id] = holder
+        if not session.is_kept and before is None:
+            # A lookup of this client's session finds none either way, so the client need not wait.
+            self._background.start(self._store_first(holder), "mqtt-connect")
+            return goes_on
+        try:
+            await self.save(holder)
+        except BaseException:  # also if the client does not wait any longer; it is raised again
+            self._background.start(self.close(holder), "mqtt-close")
+            raise
+        return goes_on
+
+    async def _store_first(self, holder: Holder) -> None:
+        try:
+            await self.save(holder)
+        except MillpondError as error:
+            holder.end(refused_by_cluster(error))
+
+    async def _see_all(self) -> None:
+        """Return once this hub has read whatever any hub had stored before. Calls may share a write."""
+        if self._looking is None:
+            self._looking = self._background.begin(self._look(), "mqtt-look")
+        await result_of(self._looking)
+
+    async def _look(self) -> None:
+        async with self._turn("look/"):
+            self._looking = None
+            await self.table.delete(LOOK + self._peers.own.encode())
+
+    async def _find_place(self, session: Session, at: tuple[int, ...]) -> None:
+        """Note from where on the session lacks the log. Its hub may not have read so far yet."""
+        for partition in range(max(len(at), len(self._log.ends))):
+            session.behind[partition] = at[partition] if partition < len(at) else 0
+            if partition < len(self._log.ends):
+                await passed(self._log, partition, session.behind[partition])
+        session.is_apart = True
+
+    async def _take(self, client_id: str, before: StoredSession) -> StoredSession | None:
+        """Take over the session from the hub that has, or had, a connection of this client."""
+        loop = asyncio.get_running_loop()
+        if before.hub != self._peers.own:
+            if self._peers.is_undecided(loop.time()) and not self._peers.is_alive(before.hub):
+                await asyncio.sleep(HELLO_SECONDS)
+            if self._peers.is_alive(before.hub):
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(TAKE_SECONDS):
+                        return await self._ask_for(client_id, before.hub)
+        return self.orphaned(before)
+
+    async def _ask_for(self, client_id: str, hub: str) -> StoredSession | None:
+        key = TAKE + client_id.encode()
+        changed = self._changed[client_id] = asyncio.Event()
+        try:
+            await self.table.set(key, self._peers.own.encode())
+            while (found := self.stored(client_id)) is not None and found.hub == hub:
+                changed.clear()
+                await changed.wait()
+            return found
+        finally:
+            del self._changed[client_id]
+            self._background.start(self._forget(key), "mqtt-taken")
+
+    async def _forget(self, key: bytes) -> None:
+        with suppress(MillpondError):
+            await self.table.delete(key)
+
+    def orphaned(self, before: StoredSession) -> StoredSession:
+        """The session of a hub that has died, as if its client had just gone away."""
+        if not before.is_apart:
+            settled = self._peers.settled(before.hub)
+            before.at = tuple(map(max, zip_longest(before.at, settled, fillvalue=0)))
+        before.hub, before.away_since_ms = "", now_ms()
+        return before
+
+    async def close(self, holder: Holder) -> None:
+        """The connection has ended. Returns when what is left of its session is stored, however long that
+        takes. Closing twice is closing once.
+        """
+        async with self._turn(f"client/{holder.session.id}"):
+            await self._close(holder)
+
+    async def _close(self, holder: Holder) -> None:
+        session, will = holder.session, holder.will
+        if self.connected.get(session.id) is not holder:
+            return
+        del self.connected[session.id]
+        left = session.stored("", self._log.ends, will)
+        left.away_since_ms = now_ms()
+        while not self.is_over:
+            try:
+                if left.will is not None and left.will_due_ms == left.away_since_ms:
+                    await self._publish_will(left.will)
+                    left.will = None  # [MQTT-3.1.2-10]
+                await self.put(session.id, left if session.is_kept else None)
+            except MillpondError as error:
+                if not may_pass(error):
+                    _log.warning("the session of MQTT client %r could not be stored: %s", session.id, error)
+                    return
+                await asyncio.sleep(AGAIN_SECONDS)
+            else:
+                return
+
+    async def expire(self, client_id: str) -> None:
+        """Publish the will of a client that is away, and end its session, as far as that is due."""
+        async with self._turn(f"client/{client_id}"):
+            left, at_ms = self.stored(client_id), now_ms()
+            if left is None or left.hub or client_id in self.connected:
+                return
+            has_will = left.will is not None
+            if left.will is not None and left.will_due_ms is not None and left.will_due_ms <= at_ms:
+                await self._publish_will(left.will)
+                left.will = None
+            if left.ends_ms is not None and left.ends_ms <= at_ms:
+                await self.put(client_id, None)  # [MQTT-4.1.0-2]
+            elif has_will and left.will is None:
+                await self.put(client_id, left)
+
+    async def adopt(self) -> None:
+        """Mark the clients of dead hubs as away."""
+        left = [
+            key.removeprefix(CLIENT).decode()
+            for key, value in self.table.copy().items()
+            if key.startswith(CLIENT) and value.startswith(WITH_HUB) and not value.startswith(self._own)
+        ]
+        for at in range(0, len(left), TOGETHER):
+            async with asyncio.TaskGroup() as tasks:
+                for client_id in left[at : at + TOGETHER]:
+                    tasks.create_task(self._adopt(client_id), name="mqtt-adopt")
+
+    async def _adopt(self, client_id: str) -> None:
+        async with self._turn(f"client/{client_id}"):
+            before = self.stored(client_id)
+            if before is None or not before.hub or client_id in self.connected:
+                return
+            if not self._peers.is_alive(before.hub):
+                left = self.orphaned(before)
+                left.away_since_ms += OBJECT_MS
+                await self.put(client_id, left)
+
+    # --- changes by other hubs ----------------------------------------------------------------------------
+
+    def changed(self, client_id: str, value: bytes | None) -> None:
+        """The session of a client was stored, by whomever."""
+        if (event := self._changed.get(client_id)) is not None:
+            event.set()
+        holder = self.connected.get(client_id)
+        if holder is None or (value is not None and value.startswith(self._own)):
+            return
+        other = self.stored(client_id)
+        if other is not None and other.epoch > holder.session.epoch:
+            del self.connected[client_id]  # the session is no longer ours to store
+            holder.taken_over()
+        else:  # by a hub that had lost the client, and did not know it
+            self._background.start(self._save_again(holder), "mqtt-save")
+
+    async def _save_again(self, holder: Holder) -> None:
+        with suppress(MillpondError):  # the next change stores it, too
+            await self.save(holder)
+
+    def wanted(self, client_id: str, hub: bytes | None) -> None:
+        """Another hub has a later connection of a client."""
+        holder = self.connected.get(client_id)
+        if holder is not None and hub is not None and hub != self._peers.own.encode():
+            holder.taken_over()
+            self._background.start(self.close(holder), "mqtt-hand-over")

@@ -1,0 +1,97 @@
+"""Messages to bytes for one client, within what its CONNECT allows. It does no I/O."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any, Final
+
+from millpond_gateway.mqtt.packets import NO_PROPERTIES, Connect, Packet, Properties, Publish, Version
+from millpond_gateway.mqtt.packets.codec import encode
+from millpond_gateway.mqtt.sessions.outgoing import Due
+
+ALIASES_MAX: Final = 100
+"""How many topic aliases are used for one client, whatever it allows."""
+PACKET_BYTES_MAX: Final = 268_435_460
+
+
+class Writer:
+    """Encodes what one connection sends."""
+
+    __slots__ = ("_alias_max", "_aliases", "_bytes_max", "_is_kept", "_wants_reasons", "is_plain", "version")
+
+    def __init__(self, connect: Connect) -> None:
+        properties = connect.properties
+        self.version: Final = connect.version
+        self._bytes_max = properties.packet_bytes_max or PACKET_BYTES_MAX
+        self._alias_max = min(properties.topic_alias_max or 0, ALIASES_MAX)
+        self._aliases: dict[str, int] = {}
+        self._is_kept = bool(properties.session_expiry_s)
+        self.is_plain: Final = properties.packet_bytes_max is None and not self._alias_max
+        """Whether messages need nothing of their own for this client."""
+        self._wants_reasons = properties.request_problem_information != 0
+
+    def message(self, due: Due, now_ms: int) -> bytes | None:
+        """Its PUBLISH, or None if that is too large for this client, or the message has expired."""
+        try:
+            return self._message(due, now_ms)
+        except (ValueError, OverflowError):  # something in it has no place in a packet
+            return None
+
+    def _message(self, due: Due, now_ms: int) -> bytes | None:
+        message = due.message
+        left_s = message.expires_in_s(now_ms)
+        if left_s is not None and left_s < 1 and not due.is_duplicate:
+            return None  # [MQTT-3.3.2-5]
+        if self.version is Version.V5_0 and (self._alias_max or due.subscription_ids or left_s is not None):
+            return self._own(due, left_s)
+        head, tail = message.encoded(self.version, due.qos, retain=due.retain)
+        if len(head) + len(tail) + (2 if due.qos else 0) > self._bytes_max:
+            return None  # [MQTT-3.1.2-24] and -25
+        if not due.qos:
+            return head + tail
+        if due.is_duplicate:  # [MQTT-3.3.1-1]
+            head = bytes((head[0] | 8,)) + head[1:]
+        return head + due.packet_id.to_bytes(2) + tail
+
+    def _own(self, due: Due, left_s: int | None) -> bytes | None:
+        """A PUBLISH that no other client gets."""
+        topic, used = due.message.topic, len(self._aliases)
+        alias = self._aliases.get(topic)
+        # With QoS 2 it waits until a kept session is stored. Others pass it, and must not rely on its alias.
+        may_name = used < self._alias_max and not (due.qos == 2 and self._is_kept)
+        if alias is not None or may_name:  # [MQTT-3.1.2-26] and -27
+            data = self._publish(due, left_s, topic if alias is None else "", alias or used + 1)
+            if len(data) <= self._bytes_max:
+                self._aliases.setdefault(topic, used + 1)
+                return data  # otherwise the topic alone may be shorter
+        data = self._publish(due, left_s, topic, None)
+        return data if len(data) <= self._bytes_max else None
+
+    def _publish(self, due: Due, left_s: int | None, topic: str, alias: int | None) -> bytes:
+        message = due.message
+        properties = replace(
+            message.properties,
+            message_expiry_s=None if left_s is None else max(left_s, 0),  # [MQTT-3.3.2-6]
+            subscription_ids=due.subscription_ids,  # [MQTT-3.3.4-3] and -4
+            topic_alias=alias,
+        )
+        publish = Publish(
+            topic, message.payload, due.qos, due.retain, due.is_duplicate, due.packet_id, properties
+        )
+        return encode(publish, self.version)
+
+    def packet(self, packet: Packet) -> bytes:
+        """Any other packet. Its reason string and user properties are left out if the client does not want
+        them, or has no room for them. [MQTT-3.1.2-29], [MQTT-3.4.2-2] and its like.
+        """
+        properties: Properties = getattr(packet, "properties", NO_PROPERTIES)
+        data = encode(packet, self.version)
+        if properties is NO_PROPERTIES or (self._wants_reasons and len(data) <= self._bytes_max):
+            return data
+        if properties.reason_string is None and not properties.user_properties:
+            return data
+        less = replace(properties, reason_string=None, user_properties=())
+        found: Any = packet
+        return encode(
+            replace(found, properties=NO_PROPERTIES if less == NO_PROPERTIES else less), self.version
+        )

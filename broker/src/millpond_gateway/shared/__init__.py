@@ -1,0 +1,1 @@
+"""What the gateways for HTTP, Kafka and MQTT have in common."""
