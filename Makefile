@@ -133,7 +133,7 @@ sim-cluster: $(VENV)/.installed-dev ## likewise of replication, judged on the wi
 	PYTHONHASHSEED=0 $(BIN)/python -m tests.sim.cluster $(if $(COVERAGE),--coverage) $(if $(GROUP),--group) $(if $(QUEUE),--queue) $(if $(SEED),--replay $(SEED),--seeds $(SEEDS) --first $(FIRST))
 
 failover: $(VENV)/.installed-dev ## KILLS=n times SIGKILL of a leader: until the next acknowledged write, and is all read; to tests/proofs.txt
-	$(BIN)/python -m tests.bench.failover --kills $(KILLS)
+	$(BIN)/python -m bench.failover --kills $(KILLS)
 
 deploy-check: $(VENV)/.installed-dev .tools/.installed ## the Helm chart and the alerts, by the programs that read them; upgrades and drains on Kubernetes' control plane
 	@$(MAKE) --no-print-directory .tools/.kubernetes || echo "NOT TESTED on Kubernetes' control plane: etcd and its servers cannot be had here"
@@ -155,10 +155,10 @@ stalled: $(VENV)/.installed-dev ## all tests on a machine that stands still now 
 	$(BIN)/python -m tests.stalled $(PYTEST) $(PYTEST_ARGS)
 
 bench: $(VENV)/.installed-dev ## the benchmark table; writes bench.json
-	$(BIN)/python -m tests.bench --json bench.json
+	$(BIN)/python -m bench --json bench.json
 
 bench-kafka: $(VENV)/.installed-dev .kafka/.installed ## what a consumer group reads, beside Kafka's: needs Java 17 and Maven
-	$(BIN)/python -m tests.bench kafka
+	$(BIN)/python -m bench kafka
 
 bench-queues: ## only the work queues of `make compare`, on three nodes
 	@$(MAKE) --no-print-directory compare COMPARE_ARGS='--setting "3 nodes" --works jobs handle-200 --systems millpond NATS Redis RabbitMQ'
@@ -166,11 +166,11 @@ bench-queues: ## only the work queues of `make compare`, on three nodes
 compare: $(VENV)/.installed-dev ## this product beside Kafka, NATS, Redis and RabbitMQ, as far as they can be had: 25 minutes, or QUICK=1; to compare.json and compare.svg
 	-@$(MAKE) --no-print-directory --keep-going .kafka/.installed .peers/.nats .peers/.servers
 	$(BIN)/python $(PIP_INSTALL) 'redis[hiredis]>=5.2,<8' 'nats-py>=2.10,<3' 'pika>=1.3,<2'
-	PATH="$(CURDIR)/.peers:$$PATH:$(CURDIR)/.peers/conda/bin" $(BIN)/python -m tests.bench.compare $(if $(QUICK),--quick) $(COMPARE_ARGS)
+	PATH="$(CURDIR)/.peers:$$PATH:$(CURDIR)/.peers/conda/bin" $(BIN)/python -m bench.compare $(if $(QUICK),--quick) $(COMPARE_ARGS)
 
 figures: compare ## measure what docs/about/comparison.md has, and write it there: half an hour, on a quiet machine
-	$(BIN)/python -m tests.bench.targets
-	$(BIN)/python -m tests.bench.compare.page
+	$(BIN)/python -m bench.targets
+	$(BIN)/python -m bench.compare.page
 
 docs: $(VENV)/.installed-dev ## regenerate docs/reference/configuration.md and docs/reference/ from the code
 	$(BIN)/python docs/configuration.py
@@ -204,7 +204,7 @@ grpc-check: $(VENV)/.installed-dev ## both ends of the supported range of grpcio
 
 clean: ## remove what the other targets made
 	rm -rf $(VENV) .venv-* .kafka .tools .peers build dist bench.json compare.json compare.svg targets.json .coverage .hypothesis .mypy_cache .pytest_cache .ruff_cache
-	find client broker tests deploy docs -name __pycache__ -type d -prune -exec rm -rf {} +
+	find bench client broker tests deploy docs -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # A stamp for each set of packages; an installation that broke off leaves none and is done again.
 $(VENV)/.created:
@@ -259,7 +259,7 @@ CONTROL_PLANE := etcd kube-apiserver kube-controller-manager
 		[ -z "$$missing" ] || micromamba create --yes --quiet --prefix '$(CURDIR)/.peers/conda' --channel conda-forge $$missing
 	@touch $@
 
-.kafka/.installed: tests/bench/kafka.xml $(VENV)/.installed-dev
+.kafka/.installed: bench/kafka.xml $(VENV)/.installed-dev
 	mvn --quiet --batch-mode --file $< dependency:copy-dependencies -DoutputDirectory='$(CURDIR)/.kafka'
 	$(BIN)/python $(PIP_INSTALL) 'confluent-kafka>=2.11,<3'
 	@touch $@

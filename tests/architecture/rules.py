@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 SOURCE_ROOTS: Final = ("client/src", "broker/src")
 """Where packages live; the rules on layers and fences hold here."""
 
-HAND_WRITTEN_ROOTS: Final = (*SOURCE_ROOTS, "tests", "deploy", "docs")
+HAND_WRITTEN_ROOTS: Final = (*SOURCE_ROOTS, "tests", "bench", "deploy", "docs")
 """Where the rules on form hold."""
 
 GENERATED: Final = re.compile(r".*/v1/.*_pb2\.pyi?$")

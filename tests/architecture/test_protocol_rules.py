@@ -7,7 +7,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 RULE_BOOK = ROOT / "docs/internals/protocol.md"
 
-CITING_ROOTS = ("client", "broker", "proto", "tests", "deploy", "docs")
+CITING_ROOTS = ("client", "broker", "proto", "tests", "bench", "deploy", "docs")
 CITING_SUFFIXES = frozenset({".py", ".proto", ".md", ".yml"})
 
 _NUMBER = r"[A-Z]?\d+"

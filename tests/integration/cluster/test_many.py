@@ -1,6 +1,6 @@
 """Many partitions and a lost broker: each of them has a leader within seconds, and what was acknowledged.
 
-As many as leave this test within half a minute on a busy machine; `python -m tests.bench.many` is the same
+As many as leave this test within half a minute on a busy machine; `python -m bench.many` is the same
 with a thousand, and prints its times.
 """
 
@@ -11,9 +11,9 @@ from collections.abc import AsyncIterator
 
 import pytest_asyncio
 
+from bench.many import Many, Times, lose_one
 from millpond.client import Client
 from millpond.testing import LocalCluster
-from tests.bench.many import Many, Times, lose_one
 
 PARTITIONS = 150
 LED_SECONDS = 20.0

@@ -15,8 +15,8 @@ from contextlib import closing
 import pytest
 
 import millpond.sync
+from bench.mqtt import PAYLOAD, close, line, publish
 from millpond.testing import LocalCluster
-from tests.bench.mqtt import PAYLOAD, close, line, publish
 from tests.integration.gateway.mqtt_devices import Device, Gateway, gateway
 
 

@@ -1,0 +1,75 @@
+"""What a file of `systems/` provides: servers, and a client that is written as its users would write it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from bench.compare.settings import Setting
+
+TOGETHER: Final = 1_000
+"""Records in one list, and those that a client without batches of its own has under way."""
+QUIET_SECONDS: Final = 0.01
+"""How long a reader waits for a list to fill."""
+
+Parts = Iterable[list[bytes]]
+Note = Callable[[bytes], None]
+
+
+class Skipped(Exception):
+    """A system cannot be measured here, or not in this setting. The text says why."""
+
+
+class Server(NamedTuple):
+    """A system that runs."""
+
+    address: dict[str, Any]
+    """What its client has to know, as JSON."""
+    version: str
+
+
+class Client:
+    """One topic of a system.
+
+    Beside `open` and `close`, a client has as many of these coroutines as its system can do:
+
+    - `create()` makes the topic.
+    - `send(value)` returns when the record is acknowledged; `offer(value)` does not wait.
+    - `send_each(parts)` makes a call for each record, `send_many(parts)` for each part. Both return when all
+      records are acknowledged.
+    - `read()` and `read_columns()` yield lists of values from the first record on, empty ones while there are
+      none.
+    - `join(group)` returns when this member has its share; `read_share()` then yields it as `read` does.
+    - `drain(count)` takes so many jobs, acknowledges each, and returns when that is stored.
+    - `follow(note)` calls a function with each record as it comes; `handle(note)` also acknowledges each job.
+      Both go on until they are cancelled.
+    """
+
+    def __init__(self, address: dict[str, Any], topic: str, purpose: str, setting: Setting) -> None:
+        self.address = address
+        self.topic = topic
+        self.purpose = purpose
+        self.setting = setting
+
+    async def open(self, *, is_prompt: bool) -> None:
+        """Connect. `is_prompt`: for the least delay, and not for the most records."""
+
+    async def close(self) -> None:
+        """Send what is left, and end."""
+
+
+class System(NamedTuple):
+    """See the module."""
+
+    serve: Callable[[Path, Setting, ExitStack], Server]
+    """Starts servers with their data in a directory. The stack ends them. Raises Skipped."""
+    client: type[Client]
+    needs_warming: bool = False
+    """Whether it compiles itself while it runs, and so gets a long round that does not count."""
+
+
+def key_of(value: bytes) -> bytes:
+    """Where a topic has many partitions, keys spread its records over all of them."""
+    return value[:16]

@@ -1,0 +1,21 @@
+"""One file for each system. Each is imported only where it is used, since its client may not be installed."""
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import Final
+
+from bench.compare.system import Skipped, System
+
+OURS: Final = "millpond"
+PEERS: Final = {"Kafka": "kafka", "NATS": "nats", "Redis": "redis", "RabbitMQ": "rabbitmq"}
+YARDSTICKS: Final = {"first version": "first_version", "bare gRPC": "bare_grpc"}
+MODULES: Final = {OURS: "ours", **PEERS, **YARDSTICKS}
+
+
+def load(name: str) -> System:
+    """Raises Skipped."""
+    try:
+        return import_module(f"{__name__}.{MODULES[name]}").SYSTEM
+    except ModuleNotFoundError as error:
+        raise Skipped(f"the client {error.name} is not installed: make compare installs it") from None

@@ -1,0 +1,115 @@
+"""This product, through its SDK with the default options."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, ExitStack
+from pathlib import Path
+
+import millpond
+from bench.compare.settings import MEMBERS, Setting
+from bench.compare.system import QUIET_SECONDS, TOGETHER, Client, Note, Parts, Server, System, key_of
+from millpond.testing import LocalCluster
+
+
+def serve(directory: Path, setting: Setting, stack: ExitStack) -> Server:
+    cluster = stack.enter_context(LocalCluster(brokers=setting.nodes, data_dir=directory))
+    return Server({"bootstrap": cluster.bootstrap}, millpond.__version__)
+
+
+class Sender(Client):
+    """The calls that send many records."""
+
+    async def open(self, *, is_prompt: bool) -> None:
+        del is_prompt  # one producer serves both purposes
+        self._stack = AsyncExitStack()
+        self._client = await self._stack.enter_async_context(millpond.connect(self.address["bootstrap"]))
+        self._producer = await self._stack.enter_async_context(self._client.producer())
+
+    async def close(self) -> None:
+        await self._stack.aclose()
+
+    async def create(self) -> None:
+        partitions = MEMBERS if self.purpose in ("shared", "jobs") else self.setting.partitions
+        config = {"flush": "commit" if self.setting.sync else "interval"}
+        await self._client.admin.create_topic(self.topic, partitions=partitions, config=config, timeout=120)
+
+    async def send_each(self, parts: Parts) -> None:
+        # The call that does not wait, as Kafka's `produce` does not.
+        send, has_keys = self._producer.topic(self.topic).send_nowait, self.setting.partitions > 1
+        for part in parts:
+            for value in part:
+                while True:
+                    try:
+                        send(value, key=key_of(value)) if has_keys else send(value)
+                        break
+                    except millpond.errors.BufferFull:
+                        await self._producer.room()
+        await self._producer.flush()
+
+    async def send_many(self, parts: Parts) -> None:
+        under_way = None
+        for part in parts:  # the next call is made while the last one waits for its acknowledgements
+            keys = list(map(key_of, part)) if self.setting.partitions > 1 else None
+            last, under_way = (
+                under_way,
+                asyncio.create_task(self._producer.send_many(self.topic, part, keys=keys)),
+            )
+            if last is not None:
+                await last
+        await under_way
+
+
+class Millpond(Sender):
+    async def send(self, value: bytes) -> None:
+        await self._producer.send(self.topic, value)
+
+    async def offer(self, value: bytes) -> None:
+        await self._producer.enqueue(self.topic, value)
+
+    async def read(self) -> AsyncIterator[list[bytes]]:
+        consumer = await self._stack.enter_async_context(self._client.consumer(self.topic))
+        while True:
+            yield [record.value for record in await consumer.poll(TOGETHER, QUIET_SECONDS)]
+
+    async def read_columns(self) -> AsyncIterator[list[bytes]]:
+        consumer = await self._stack.enter_async_context(self._client.consumer(self.topic))
+        async for batch in consumer.batches():
+            yield batch.values
+
+    async def join(self, group: str) -> None:
+        member = self._client.consumer(self.topic, group=group, start="end")
+        self._member = await self._stack.enter_async_context(member)
+        while len(self._member.assignment) != 1:
+            await self._member.poll(timeout=QUIET_SECONDS)
+
+    async def read_share(self) -> AsyncIterator[list[bytes]]:
+        ((topic, partition),) = self._member.assignment
+        await self._member.seek(topic, partition, offset=0)
+        while True:
+            yield [record.value for record in await self._member.poll(TOGETHER, QUIET_SECONDS)]
+
+    async def drain(self, count: int) -> None:
+        last = {}
+        worker = await self._stack.enter_async_context(self._client.worker(self.topic, group=self.topic))
+        async for message in worker:
+            last[message.partition] = message.ack()
+            if not (count := count - 1):
+                break
+        for settlement in last.values():
+            await settlement
+
+    async def follow(self, note: Note) -> None:
+        async for record in await self._stack.enter_async_context(self._client.consumer(self.topic)):
+            note(record.value)
+
+    async def handle(self, note: Note) -> None:
+        async def take(message: millpond.Message) -> None:
+            note(message.value)
+
+        worker = await self._stack.enter_async_context(self._client.worker(self.topic, group=self.topic))
+        await worker.run(take)
+
+
+SYSTEM = System(serve, Millpond)
