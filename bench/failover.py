@@ -23,7 +23,7 @@ from millpond.client import Client
 from millpond.errors import MillpondError
 from millpond.producer import Producer
 from millpond.testing import LocalCluster
-from tests import proofs
+from tests.support import results as proofs
 
 PARTITIONS = 3
 BROKERS = 3

@@ -18,7 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from tests.proofs import note
+from tests.support.results import note
 
 CONTROL_GROUPS: Final = Path("/sys/fs/cgroup")
 BETWEEN_SECONDS: Final = (2.0, 7.0)

@@ -19,8 +19,8 @@ from typing import Any, Final
 
 from millpond.client import Client
 from millpond.testing import LocalCluster
-from tests.awake import awake
-from tests.proofs import note
+from tests.support.awake import awake
+from tests.support.results import note
 
 BANK: Final = Path(__file__).parents[2] / "docs" / "examples" / "bank" / "bank.py"
 OPENING_CENTS: Final = 10_000

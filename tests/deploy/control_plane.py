@@ -16,7 +16,7 @@ from typing import Any
 
 from millpond._local.certificates import Authority
 from millpond._local.ports import free_ports
-from tests.awake import awake
+from tests.support.awake import awake
 
 CHART = Path(__file__).parents[2] / "deploy" / "helm" / "millpond"
 PROGRAMS = ("helm", "etcd", "kube-apiserver", "kube-controller-manager")

@@ -15,9 +15,9 @@ import time
 
 from millpond.testing import LocalCluster
 from tests.integration.gateway.conftest import running
-from tests.proofs import note
 from tests.soak.mix import Mix
 from tests.soak.resources import Usage, leaks, slopes, usage_of
+from tests.support.results import note
 
 POLL_SECONDS = 5.0
 TELL_SECONDS = 60.0

@@ -22,7 +22,7 @@ from pathlib import Path
 from millpond.client import Client
 from millpond.errors import InvalidConfig
 from tests.integration.cluster.conftest import healed
-from tests.proofs import note
+from tests.support.results import note
 from tests.upgrade.account import Account
 from tests.upgrade.client import PARTITIONS
 from tests.upgrade.cluster import FIRST, ROOT, SOURCES, UpgradedCluster, unpack

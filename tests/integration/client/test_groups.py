@@ -25,10 +25,10 @@ from millpond.errors import (
 from millpond.group_consumer import GroupConsumer
 from millpond.wire.record import TopicPartition
 from millpond_broker.core.groups.state import Position
-from tests.awake import awake
 from tests.integration.client.scripted import ScriptedBroker
 from tests.integration.client.scripted_groups import ScriptedCoordinator
 from tests.integration.client.test_scripted import until
+from tests.support.awake import awake
 from tests.unit._core.producer.leader import TOPIC_ID
 
 BEGUN = dict.fromkeys(range(4), 0)

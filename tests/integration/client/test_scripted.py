@@ -27,8 +27,8 @@ from millpond.errors import (
     UnknownPartition,
     UnknownTopic,
 )
-from tests.awake import awake
 from tests.integration.client.scripted import ScriptedBroker
+from tests.support.awake import awake
 
 
 @pytest_asyncio.fixture

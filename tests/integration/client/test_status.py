@@ -18,8 +18,8 @@ from millpond._transport.admin import status as survey
 from millpond._transport.connection import Connection
 from millpond.errors import BrokerNotReady, ClientClosed, ClusterUnavailable, InternalError, MillpondError
 from millpond.v1 import metadata_pb2
-from tests.awake import awake
 from tests.integration.client.scripted import ScriptedBroker
+from tests.support.awake import awake
 
 Pair = tuple[ScriptedBroker, ScriptedBroker]
 

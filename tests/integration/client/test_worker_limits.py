@@ -14,7 +14,7 @@ import pytest
 
 from millpond.client import Client
 from millpond.testing import LocalCluster
-from tests.awake import awake
+from tests.support.awake import awake
 
 WAIT_SECONDS = 60
 

@@ -15,7 +15,7 @@ import pytest
 from millpond.client import Client
 from millpond.errors import InvalidConfig, InvalidGroupName, UnknownTopic
 from millpond.testing import LocalCluster
-from tests.awake import awake
+from tests.support.awake import awake
 
 WAIT_SECONDS = 60
 

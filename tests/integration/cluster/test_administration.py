@@ -21,9 +21,9 @@ from millpond.errors import (
     UnknownTopic,
 )
 from millpond.testing import LocalCluster
-from tests.awake import awake
 from tests.integration.cluster.conftest import controller_of, healed, led_by
 from tests.integration.cluster.load import Load
+from tests.support.awake import awake
 
 
 async def millpond_command(cluster: LocalCluster, *arguments: str, status: int = 0) -> list[dict[str, Any]]:

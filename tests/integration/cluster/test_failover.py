@@ -9,10 +9,10 @@ import pytest
 from millpond.client import Client
 from millpond.errors import DeliveryTimeout, MillpondError, NotEnoughReplicas, NotLeader, Outcome
 from millpond.testing import LocalCluster
-from tests.awake import Stalls, awake
 from tests.integration.cluster.conftest import controller_of, healed, leaderships, led_by
 from tests.integration.cluster.load import IN_FLIGHT_MAX, Load, Reading
 from tests.integration.cluster.raw import RawProducer
+from tests.support.awake import Stalls, awake
 
 STALL_SECONDS = 0.5
 """Of the machine: the last attempt may have got its answer after its time."""

@@ -19,9 +19,9 @@ from millpond.errors import InvalidRequest, MillpondError, ProducerFenced, Trans
 from millpond.producer import Producer
 from millpond.testing import LocalCluster
 from millpond.worker import Message
-from tests.awake import awake
 from tests.integration.cluster import copier
 from tests.integration.cluster.conftest import controller_of, healed, led_by
+from tests.support.awake import awake
 
 PARTITIONS = range(3)
 PORTION = 300

@@ -17,7 +17,7 @@ from millpond_broker.listening import bind
 from millpond_broker.rpc import mixed_port
 from millpond_broker.rpc.encryption import Encryption, try_handshake
 from millpond_broker.rpc.peers.handshake import Reason, unreached
-from tests.awake import awake
+from tests.support.awake import awake
 
 METHOD = "/test.Echo/Say"
 SECONDS_MAX = 20.0

@@ -15,7 +15,7 @@ import millpond
 from millpond._local.certificates import Authority
 from millpond.errors import ClusterUnavailable
 from millpond.testing import LocalCluster
-from tests.awake import awake
+from tests.support.awake import awake
 
 AT_ONCE_SECONDS = 10.0
 """A refusal takes milliseconds; a client that waits does so for its timeout."""

@@ -14,11 +14,11 @@ import millpond
 from millpond.client import Client
 from millpond.errors import NotEnoughBrokers
 from millpond.testing import LocalCluster
-from tests.awake import Stalls
 from tests.integration.cluster.conftest import HEALED_SECONDS, controller_of, healed, led_by
 from tests.integration.cluster.load import Load, Reading
 from tests.integration.cluster.test_administration import millpond_command
 from tests.integration.followers.conftest import BROKERS
+from tests.support.awake import Stalls
 
 FAIL_OVER_SECONDS = 20.0
 """Most that a test waits for the next acknowledgement after what it did."""

@@ -9,8 +9,8 @@ from collections import Counter
 from contextlib import ExitStack, closing
 
 from millpond.testing import LocalCluster
-from tests.awake import awake
 from tests.integration.gateway.mqtt_devices import Device, gateway, properties, told
+from tests.support.awake import awake
 
 JOBS = 150
 """Of each sender, and as many readings."""

@@ -13,8 +13,8 @@ import pytest
 
 from millpond import embedded
 from millpond._transport.runner import tasks
-from tests.awake import awake
 from tests.integration.handlers import misbehaving
+from tests.support.awake import awake
 
 WAIT_SECONDS = 100.0
 WAYS = {

@@ -15,9 +15,9 @@ import pytest
 
 from millpond.errors import RequestFailed, TransactionAborted
 from millpond.receipts import Received
-from tests.awake import awake
 from tests.integration.handlers import misbehaving
 from tests.integration.handlers.conftest import Place, until
+from tests.support.awake import awake
 
 POOL = {"run_in": "process"}
 

@@ -16,7 +16,7 @@ from millpond._local.certificates import Authority
 from millpond.errors import InvalidConfig, InvalidRequest, Unauthenticated
 from millpond.receipts import Outcome
 from millpond.testing import LocalCluster
-from tests.awake import awake
+from tests.support.awake import awake
 
 REVOKED_SECONDS_MAX = 3.0
 

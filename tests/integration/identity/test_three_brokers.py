@@ -16,7 +16,7 @@ from millpond._transport.connection import METADATA, NOTHING
 from millpond.errors import Unauthenticated
 from millpond.testing import LocalCluster
 from millpond.v1 import metadata_pb2
-from tests.awake import awake
+from tests.support.awake import awake
 
 REVOKED_SECONDS_MAX = 3.0
 MESSAGES = 60

@@ -9,7 +9,7 @@ from typing import Any
 from prometheus_client.parser import text_string_to_metric_families
 
 from millpond.testing import LocalCluster
-from tests.awake import awake
+from tests.support.awake import awake
 
 SEEN_SECONDS_MAX = 60.0
 """Looks are 5 seconds apart, longer on a busy machine."""

@@ -7,11 +7,11 @@ import time
 import pytest
 
 from millpond_broker.rpc.peers.voter_connection import ATTEMPT_SECONDS_MAX, HURRIED_SECONDS
-from tests.awake import awake
 from tests.integration.peers.conftest import MakeVoter
 from tests.integration.peers.nameserver import NameServer
 from tests.integration.peers.processes import VoterProcess
 from tests.integration.peers.voters import until
+from tests.support.awake import awake
 
 
 def test_a_peer_that_stands_still_is_lost_within_seconds_and_found_when_it_goes_on(voter: MakeVoter) -> None:

@@ -12,10 +12,10 @@ from millpond_broker.rpc.peers.frames import FRAME_PAYLOAD_BYTES_MAX, MESSAGE_BY
 from millpond_broker.rpc.peers.handshake import Reason
 from millpond_broker.rpc.peers.voter_connection import QUEUED_BYTES_MAX, QUEUED_MESSAGES_MAX
 from millpond_broker.v1 import peer_pb2 as pb
-from tests.awake import awake
 from tests.integration.peers.conftest import MakeVoter
 from tests.integration.peers.raw import RawPeer
 from tests.integration.peers.voters import link_all, until
+from tests.support.awake import awake
 
 
 def test_a_link_whose_receiver_has_no_room_is_broken_at_that_message_and_made_again(voter: MakeVoter) -> None:

@@ -16,10 +16,10 @@ from millpond_broker.rpc.peers.handshake import NONCE_BYTES, Opener
 from millpond_broker.rpc.peers.handshake_limit import HANDSHAKE_SECONDS_MAX, HANDSHAKES_MAX
 from millpond_broker.rpc.peers.server import CONNECTIONS_MAX, IDLE_MS_MAX, STREAMS_MAX
 from millpond_broker.v1 import peer_pb2 as pb
-from tests.awake import awake
 from tests.integration.peers.conftest import MakeVoter
 from tests.integration.peers.raw import RawPeer
 from tests.integration.peers.voters import Recorder, Voter, link_all, sockets, until
+from tests.support.awake import awake
 
 TLS_HELLO = bytes.fromhex("16030100c5010000c10303") + bytes(186)
 HTTP_GET = b"GET /metrics HTTP/1.1\r\nHost: broker\r\n\r\n"

@@ -11,7 +11,7 @@ from pathlib import Path
 from millpond_broker.peers.voter_port import PeerIdentity
 from millpond_broker.rpc.peers.server import PeerPortOptions
 from millpond_broker.rpc.peers.voter_links import GrpcPeerLinks
-from tests.awake import awake
+from tests.support.awake import awake
 
 SECRET = b"a secret of the whole cluster"
 WAIT_SECONDS = 30.0

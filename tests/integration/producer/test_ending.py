@@ -12,8 +12,8 @@ import pytest
 import millpond
 from millpond.errors import DeliveryFailed, DeliveryTimeout, UnknownTopic
 from millpond.testing import LocalCluster
-from tests.awake import awake
 from tests.integration.broker.serving import OPTIONS, Served, serving
+from tests.support.awake import awake
 
 
 async def test_a_send_that_was_told_of_its_timeout_is_not_told_again(topic: str, served: Served) -> None:

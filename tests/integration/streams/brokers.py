@@ -14,8 +14,8 @@ from millpond_broker.peers.port import Peer, PeerStream, Purpose
 from millpond_broker.peers.replication_messages import Acknowledged, Pushed
 from millpond_broker.rpc.peers.port import PeerPort
 from millpond_broker.rpc.peers.server import PeerPortOptions
-from tests.awake import awake
 from tests.integration.peers.voters import SECRET, WAIT_SECONDS, sockets
+from tests.support.awake import awake
 
 TOPIC = b"t" * 16
 

@@ -14,10 +14,10 @@ from pathlib import Path
 import pytest
 
 from millpond_broker.peers.port import Peer, PeerStream, PeerUnreachable, Purpose, StreamClosed
-from tests.awake import awake
 from tests.integration.peers.voters import WAIT_SECONDS
 from tests.integration.streams.brokers import Broker, question, receive, until
 from tests.integration.streams.conftest import MakeBroker
+from tests.support.awake import awake
 
 ROOT = Path(__file__).parents[3]
 

@@ -17,7 +17,6 @@ from millpond_broker.rpc.peers.port import PeerPort
 from millpond_broker.rpc.peers.server import PeerPortOptions
 from millpond_broker.rpc.peers.stream import QUEUED_BYTES_MAX, RECEIVED_BYTES_MAX, GrpcPeerStream
 from millpond_broker.rpc.peers.streams import SERVED_PER_PEER_MAX
-from tests.awake import awake
 from tests.integration.peers.voters import SECRET, WAIT_SECONDS, Recorder
 from tests.integration.streams.brokers import (
     Broker,
@@ -30,6 +29,7 @@ from tests.integration.streams.brokers import (
     until,
 )
 from tests.integration.streams.conftest import MakeBroker
+from tests.support.awake import awake
 
 MIB = 1 << 20
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.awake import Stalls
 from tests.integration.voters.voters import Load, Voters
+from tests.support.awake import Stalls
 
 STALL_SECONDS = 0.5
 """A machine that stands still for so long may need another leader."""

@@ -19,9 +19,9 @@ from pathlib import Path
 from typing import TypeVar
 
 from millpond._core.history.operations import to_lines
-from tests import proofs
 from tests.sim.cluster.covered import lines_told
 from tests.sim.cluster.run import RUN_SECONDS, Report, run_seed
+from tests.support import results as proofs
 
 R = TypeVar("R", bound=Report)
 

@@ -16,11 +16,11 @@ from collections import Counter
 from functools import partial
 from pathlib import Path
 
-from tests import proofs
 from tests.sim.cluster.__main__ import TOLD_MAX, collect
 from tests.sim.cluster.covered import lines_told
 from tests.sim.mixed.features import Meeting, meetings_told
 from tests.sim.mixed.run import RUN_SECONDS, MixedReport, Plan, covering_plan, run
+from tests.support import results as proofs
 
 
 def main() -> int:

@@ -13,10 +13,10 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
-from tests import proofs
 from tests.sim.raft.mutants import MUTANTS
 from tests.sim.raft.report import Report
 from tests.sim.raft.seeds import run_mutant, run_plan, run_stock
+from tests.support import results as proofs
 
 TOLD_MAX = 20
 """Failures that are told one by one."""

@@ -9,8 +9,8 @@ import pytest
 
 from millpond import embedded
 from millpond.errors import InvalidConfig
-from tests.awake import awake
 from tests.integration.stored.test_stored import extracted
+from tests.support.awake import awake
 
 COMPACT = {"cleanup_policy": "compact"}
 

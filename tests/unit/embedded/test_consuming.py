@@ -14,7 +14,7 @@ import pytest
 from millpond import embedded
 from millpond.errors import ClientClosed, InvalidGroupName, InvalidRecord, UnknownPartition
 from millpond.wire.partitioner import partition_for
-from tests.awake import awake
+from tests.support.awake import awake
 from tests.unit.embedded.watched import WAIT_SECONDS_MAX
 
 

@@ -16,7 +16,7 @@ import pytest
 from millpond import embedded
 from millpond.embedded import work, work_log
 from millpond.errors import ClientClosed, CorruptBatch, InvalidConfig, InvalidGroupName, OperationTimeout
-from tests.awake import awake
+from tests.support.awake import awake
 from tests.unit.embedded.taking import WAIT_SECONDS, taken
 
 
