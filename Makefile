@@ -79,7 +79,7 @@ up: ## three brokers in containers, healthy, on 127.0.0.1:7070 …; PORT=n other
 down: ## stop them; their data stay, but with VOLUMES=1
 	@'$(PYTHON)' deploy/docker/cluster.py down $(CLUSTER) $(if $(VOLUMES),--volumes)
 
-chaos: $(VENV)/.installed-dev ## MINUTES=n of faults on three containers: SEED=n, NEMESIS=kill,pause,…; to tests/proofs.txt
+chaos: $(VENV)/.installed-dev ## MINUTES=n of faults on three containers: SEED=n, NEMESIS=kill,pause,…
 	COMPOSE='$(COMPOSE)' $(BIN)/python -m tests.chaos --minutes $(MINUTES) --nemesis $(NEMESIS) \
 		$(if $(SEED),--seed $(SEED)) $(CHAOS_ARGS)
 
@@ -117,22 +117,21 @@ check-architecture: $(VENV)/.installed-dev
 check-tests: $(VENV)/.installed-dev
 	$(PYTEST) $(PROOFS:%=--ignore=%) $(PYTEST_ARGS)
 
-storage-fuzz: $(VENV)/.installed-dev ## EXAMPLES=n runs of the log on the simulated disk; the result goes to tests/proofs.txt
+storage-fuzz: $(VENV)/.installed-dev ## EXAMPLES=n runs of the log on the simulated disk
 	@if EXAMPLES=$(EXAMPLES) $(BIN)/python -m pytest --quiet --timeout=0 tests/property/test_log.py; \
 	then result=clean; else result=FAILED; fi; \
-	echo "$$(date -u +%F) $$(git describe --always --dirty) storage-fuzz EXAMPLES=$(EXAMPLES) $$result" \
-		| tee -a tests/proofs.txt; [ $$result = clean ]
+	echo "$$(date -u +%F) $$(git describe --always --dirty) storage-fuzz EXAMPLES=$(EXAMPLES) $$result"; [ $$result = clean ]
 
-fuzz: $(VENV)/.installed-dev ## SEEDS=n runs of the metadata group under faults, from FIRST on; to tests/proofs.txt
+fuzz: $(VENV)/.installed-dev ## SEEDS=n runs of the metadata group under faults, from FIRST on
 	$(BIN)/python -m tests.sim.raft --seeds $(SEEDS) --first $(FIRST)
 
-sim: $(VENV)/.installed-dev ## SEEDS=n runs of the mixed world, where all features meet under faults, from FIRST on, or one: SEED=n; COVERAGE=1: lines; to tests/proofs.txt
+sim: $(VENV)/.installed-dev ## SEEDS=n runs of the mixed world, where all features meet under faults, from FIRST on, or one: SEED=n; COVERAGE=1: lines
 	PYTHONHASHSEED=0 $(BIN)/python -m tests.sim.mixed $(if $(COVERAGE),--coverage) $(if $(SEED),--replay $(SEED),--seeds $(SEEDS) --first $(FIRST))
 
 sim-cluster: $(VENV)/.installed-dev ## likewise of replication, judged on the wire; GROUP=1, QUEUE=1: each with a consumer group, a work queue
 	PYTHONHASHSEED=0 $(BIN)/python -m tests.sim.cluster $(if $(COVERAGE),--coverage) $(if $(GROUP),--group) $(if $(QUEUE),--queue) $(if $(SEED),--replay $(SEED),--seeds $(SEEDS) --first $(FIRST))
 
-failover: $(VENV)/.installed-dev ## KILLS=n times SIGKILL of a leader: until the next acknowledged write, and is all read; to tests/proofs.txt
+failover: $(VENV)/.installed-dev ## KILLS=n times SIGKILL of a leader: until the next acknowledged write, and is all read
 	$(BIN)/python -m bench.failover --kills $(KILLS)
 
 deploy-check: $(VENV)/.installed-dev .tools/.installed ## the Helm chart and the alerts, by the programs that read them; upgrades and drains on Kubernetes' control plane
@@ -142,16 +141,16 @@ deploy-check: $(VENV)/.installed-dev .tools/.installed ## the Helm chart and the
 kafka-check: $(VENV)/.installed-dev .kafka/.installed .kafka/kcat/.installed ## Kafka's own tools, Kafka Connect and kcat against the Kafka gateway: needs Java 17 and Maven
 	KAFKA_JARS='$(CURDIR)/.kafka' $(BIN)/python -m pytest --quiet tests/integration/kafka/test_tools.py
 
-upgrade: $(VENV)/.installed-dev ## three brokers of an earlier version, FROM=commit, get today's one by one under load, with an account of every record; to tests/proofs.txt
+upgrade: $(VENV)/.installed-dev ## three brokers of an earlier version, FROM=commit, get today's one by one under load, with an account of every record
 	$(BIN)/python -m tests.upgrade $(if $(FROM),--commit $(FROM))
 
-bank: $(VENV)/.installed-dev ## MINUTES=n of kills for the bank of docs/examples and its brokers: SEED=n; to tests/proofs.txt
+bank: $(VENV)/.installed-dev ## MINUTES=n of kills for the bank of docs/examples and its brokers: SEED=n
 	$(BIN)/python -m tests.chaos.bank --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
-soak: $(VENV)/.installed-dev ## MINUTES=n of everything that clients do, at once: do memory, descriptors or threads grow? To tests/proofs.txt
+soak: $(VENV)/.installed-dev ## MINUTES=n of everything that clients do, at once: do memory, descriptors or threads grow?
 	$(BIN)/python -m tests.soak --minutes $(MINUTES)
 
-stalled: $(VENV)/.installed-dev ## all tests on a machine that stands still now and then (root, control groups); to tests/proofs.txt
+stalled: $(VENV)/.installed-dev ## all tests on a machine that stands still now and then (root, control groups)
 	$(BIN)/python -m tests.stalled $(PYTEST) $(PYTEST_ARGS)
 
 bench: $(VENV)/.installed-dev ## the benchmark table; writes bench.json

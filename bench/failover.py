@@ -3,8 +3,7 @@
 Three real brokers on loopback. Each kill is a SIGKILL of the broker that leads one partition; what is
 measured is from the signal to the next acknowledged write of that partition, begun after the signal. Half of
 the kills hit a leader that is not the controller, half one that is. At the end another process reads
-everything: every acknowledged (partition, offset, value) has to be there. The result goes to
-tests/proofs.txt.
+everything: every acknowledged (partition, offset, value) has to be there.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from millpond.client import Client
 from millpond.errors import MillpondError
 from millpond.producer import Producer
 from millpond.testing import LocalCluster
-from tests.support import results as proofs
+from tests.support.results import print_result
 
 PARTITIONS = 3
 BROKERS = 3
@@ -124,7 +123,7 @@ async def measure(kills: int) -> bool:
         p99 = found[min(len(found) - 1, int(len(found) * 0.99))]
         told.append(f"{name} median {found[len(found) // 2]:.3f} s p99 {p99:.3f} s max {found[-1]:.3f} s")
     lost = f"{missing} of {len(acknowledged)} acknowledged not read by a fresh process"
-    proofs.note(f"failover KILLS={kills} {'; '.join(told)}; {lost}")
+    print_result(f"failover KILLS={kills} {'; '.join(told)}; {lost}")
     return not missing
 
 

@@ -18,7 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from tests.support.results import note
+from tests.support.results import print_result
 
 CONTROL_GROUPS: Final = Path("/sys/fs/cgroup")
 BETWEEN_SECONDS: Final = (2.0, 7.0)
@@ -77,7 +77,7 @@ def main() -> int:
     finally:
         freezer.close()
     result = "clean" if process.returncode == 0 else f"FAILED ({process.returncode})"
-    note(f"stalled SEED={options.seed}: {stalls} stalls of up to {options.seconds_max} s, {result}")
+    print_result(f"stalled SEED={options.seed}: {stalls} stalls of up to {options.seconds_max} s, {result}")
     return process.returncode
 
 

@@ -4,7 +4,7 @@ The image and the compose file of `make up`, in a project of their own. Writers,
 members of a consumer group are processes on this host with the SDK, and one sends jobs through the gateway;
 the nemesis strikes through the Docker SDK; one line a second says how it stands. In the end all is healed,
 a process that knows nothing reads everything, the logs of all replicas are compared, and the checker judges
-the history of all of them. The result goes to tests/proofs.txt, the exit status tells it too, and what
+the history of all of them. The last line and the exit status tell the result, and what
 failed leaves its history and logs in build/.
 """
 
@@ -13,7 +13,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import random
-import subprocess
 import sys
 import time
 from collections import Counter
@@ -34,8 +33,8 @@ from tests.chaos.observer import Observer
 from tests.chaos.report import Report
 from tests.chaos.timeline import Timeline
 from tests.chaos.workers import CRASHED, MIN_INSYNC, PARTITIONS, TOPIC, WORKERS, Workers
+from tests.support.results import print_result
 
-PROOFS: Final = Path("tests/proofs.txt")
 RESULTS: Final = Path("build")
 WARM_SECONDS: Final = 3.0
 """Of undisturbed work first: everybody has found its leaders."""
@@ -186,19 +185,10 @@ def tell(wrong: Sequence[str]) -> None:
         print(f"WRONG: {kind}, {count} times:", *shown, sep="\n    ")
 
 
-def prove(options: argparse.Namespace, told: str, failed: int) -> None:
-    """A line in tests/proofs.txt."""
-    git = ["git", "describe", "--always"]
-    commit = subprocess.run(git, capture_output=True, text=True, check=True).stdout.strip()
-    git = ["git", "status", "--porcelain", "--", ".", f":(exclude){PROOFS}"]  # which this itself changes
-    if subprocess.run(git, capture_output=True, text=True, check=True).stdout:
-        commit += "-dirty"
+def conclude(options: argparse.Namespace, told: str, failed: int) -> None:
+    """Print the result of the run."""
     what = f"chaos MINUTES={options.minutes:g} SEED={options.seed} NEMESIS={options.nemesis}"
-    line = f"{datetime.now(UTC):%F} {commit} {what} {f'FAILED ({failed})' if failed else 'clean'}: {told}"
-    print(line)
-    if not options.unproven and options.acks == "all" and not options.plant_loss:
-        with PROOFS.open("a") as proofs:
-            proofs.write(line + "\n")
+    print_result(f"{what} {f'FAILED ({failed})' if failed else 'clean'}: {told}")
 
 
 def main() -> int:
@@ -233,7 +223,7 @@ def main() -> int:
             if pause is None
         ]
         tell(wrong)
-        prove(options, told, len(wrong))
+        conclude(options, told, len(wrong))
         if wrong:
             write_history(history, directory / "history.jsonl")
             print(f"history and logs: {directory}; again, with its times more or less: SEED={options.seed}")
@@ -258,7 +248,6 @@ def _options() -> argparse.Namespace:
     parser.add_argument("--nemesis", default="all", help=f"all, or some, with commas: {', '.join(NAMES)}")
     parser.add_argument("--project", default="millpond-chaos", help="of compose; its containers are removed")
     parser.add_argument("--port", type=int, default=17070, help="of broker 1, as for make up")
-    parser.add_argument("--unproven", action="store_true", help="leave tests/proofs.txt as it is")
     # Two ways to see that a run can fail. What acks=leader acknowledges, one disk has, and the first leader
     # that is cut off loses: noted as acks=all, it has to be found. The other needs no luck.
     parser.add_argument(

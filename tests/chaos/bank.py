@@ -20,7 +20,7 @@ from typing import Any, Final
 from millpond.client import Client
 from millpond.testing import LocalCluster
 from tests.support.awake import awake
-from tests.support.results import note
+from tests.support.results import print_result
 
 BANK: Final = Path(__file__).parents[2] / "docs" / "examples" / "bank" / "bank.py"
 OPENING_CENTS: Final = 10_000
@@ -174,7 +174,7 @@ async def prove(seconds: float, seed: int) -> tuple[list[str], Counter[str]]:
 
 
 def main() -> int:
-    """Run, and add the result to tests/proofs.txt."""
+    """Run, and print the result."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--minutes", type=float, default=1.0)
     parser.add_argument("--seed", type=int, default=0)
@@ -182,7 +182,9 @@ def main() -> int:
     wrong, counts = asyncio.run(prove(given.minutes * 60, given.seed))
     print(*wrong[:20], sep="\n")
     facts = ", ".join(f"{count} {what}" for what, count in counts.items())
-    note(f"bank MINUTES={given.minutes:g} SEED={given.seed} {'FAILED' if wrong else 'clean'}: {facts}")
+    print_result(
+        f"bank MINUTES={given.minutes:g} SEED={given.seed} {'FAILED' if wrong else 'clean'}: {facts}"
+    )
     return bool(wrong)
 
 

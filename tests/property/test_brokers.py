@@ -37,7 +37,7 @@ RUN = (
 def told(*arguments: str, hash_seed: str = "0") -> subprocess.CompletedProcess[str]:
     """What the simulator says, in processes of its own."""
     return subprocess.run(
-        [sys.executable, "-m", "tests.sim.cluster", "--unproven", *arguments],
+        [sys.executable, "-m", "tests.sim.cluster", *arguments],
         capture_output=True,
         text=True,
         check=False,

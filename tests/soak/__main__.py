@@ -2,7 +2,7 @@
 
 Three brokers, a gateway for all protocols, and one program with all kinds of clients. Every few seconds their
 memory, descriptors and threads are noted. The run is clean if nothing failed and nothing grows beyond the
-bounds in `tests.soak.resources`; the result goes to tests/proofs.txt, and the exit status tells it too.
+bounds in `tests.soak.resources`; the last line and the exit status tell the result.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from millpond.testing import LocalCluster
 from tests.integration.gateway.conftest import running
 from tests.soak.mix import Mix
 from tests.soak.resources import Usage, leaks, slopes, usage_of
-from tests.support.results import note
+from tests.support.results import print_result
 
 POLL_SECONDS = 5.0
 TELL_SECONDS = 60.0
@@ -47,7 +47,6 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.soak", description=__doc__)
     parser.add_argument("--minutes", type=float, default=60.0)
     parser.add_argument("--pace", type=float, default=1.0, help="of the load")
-    parser.add_argument("--unproven", action="store_true", help="leave tests/proofs.txt as it is")
     options = parser.parse_args()
     with LocalCluster(brokers=3) as cluster, running(cluster.bootstrap, *PROTOCOLS) as gateway:
         mix = Mix(cluster.bootstrap, gateway.ready, options.pace)
@@ -64,10 +63,7 @@ def main() -> int:
     most = max(slopes(found).memory_mib for found in samples.values())
     told = f"{mix.counts.total()} operations; memory grows by at most {most:.1f} MiB an hour"
     line = f"soak MINUTES={options.minutes:g} {f'FAILED ({len(wrong)})' if wrong else 'clean'}: {told}"
-    if options.unproven:
-        print(line)
-    else:
-        note(line)
+    print_result(line)
     return int(bool(wrong))
 
 

@@ -3,8 +3,7 @@
 Three brokers of an earlier commit get today's code one by one, after two of them have gone there and back.
 Clients of both versions write and read meanwhile. If the earlier one has consumer groups and work queues,
 they share those, too; otherwise today's client begins with them once all brokers can. The run is clean if
-everything that was acknowledged is there once, in order, and has reached whom it should. The result goes to
-tests/proofs.txt.
+everything that was acknowledged is there once, in order, and has reached whom it should.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from pathlib import Path
 from millpond.client import Client
 from millpond.errors import InvalidConfig
 from tests.integration.cluster.conftest import healed
-from tests.support.results import note
+from tests.support.results import print_result
 from tests.upgrade.account import Account
 from tests.upgrade.client import PARTITIONS
 from tests.upgrade.cluster import FIRST, ROOT, SOURCES, UpgradedCluster, unpack
@@ -178,7 +177,6 @@ def main() -> int:
     """0: clean."""
     parser = argparse.ArgumentParser(prog="python -m tests.upgrade", description=__doc__)
     parser.add_argument("--commit", default=FIRST, help="of the earlier version")
-    parser.add_argument("--unproven", action="store_true", help="leave tests/proofs.txt as it is")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
         if not unpack(options.commit, Path(directory)):
@@ -192,10 +190,7 @@ def main() -> int:
         f"upgrade FROM={options.commit} {outcome}: {len(account.sent['records'])} records and"
         f" {len(account.sent['jobs'])} jobs acknowledged, {account.longest_wait_s:.2f} s at most for one"
     )
-    if options.unproven:
-        print(told)
-    else:
-        note(told)
+    print_result(told)
     return int(bool(account.wrong))
 
 

@@ -1,6 +1,6 @@
 """Whole brokers under faults: `python -m tests.sim.cluster --seeds 1000`, or `make sim-cluster`.
 
-Runs seeds on all cores, and appends the result to tests/proofs.txt. A seed that fails tells how to run it
+Runs seeds on all cores, and prints the result. A seed that fails tells how to run it
 again: the same seed at the same commit is the same run. `--replay SEED` shows its last events, and writes its
 history beside it with `--history`.
 """
@@ -21,7 +21,7 @@ from typing import TypeVar
 from millpond._core.history.operations import to_lines
 from tests.sim.cluster.covered import lines_told
 from tests.sim.cluster.run import RUN_SECONDS, Report, run_seed
-from tests.support import results as proofs
+from tests.support.results import print_result
 
 R = TypeVar("R", bound=Report)
 
@@ -72,8 +72,8 @@ def main() -> int:
                 print("\n".join(lines_told(coverage)))
     _tell_modules(reports)
     _tell(reports, time.monotonic() - began, options)
-    if options.replay is None and not options.unproven:
-        _prove(
+    if options.replay is None:
+        _print_result(
             reports,
             f"{' GROUP=1' if options.group else ''}{' QUEUE=1' if options.queue else ''}",
         )
@@ -96,7 +96,6 @@ def _options() -> argparse.Namespace:
     )
     parser.add_argument("--fingerprint", action="store_true", help="of the seed that is replayed")
     parser.add_argument("--coverage", action="store_true", help="which lines of the product run: slow")
-    parser.add_argument("--unproven", action="store_true", help="leave tests/proofs.txt as it is")
     parser.add_argument("--processes", type=int, help="as many as there are cores if not given")
     return parser.parse_args()
 
@@ -148,11 +147,11 @@ def _tell_modules(reports: Sequence[Report]) -> None:
         print(f"  {package}: {' '.join(names)}")
 
 
-def _prove(reports: Sequence[Report], what: str) -> None:
+def _print_result(reports: Sequence[Report], what: str) -> None:
     failed = sum(report.anomaly is not None for report in reports)
     seeds = f"{reports[0].seed}-{reports[-1].seed}"
     result = "clean" if not failed else f"FAILED ({failed})"
-    proofs.note(f"sim-cluster SEEDS={len(reports)} ({seeds}){what} {result}")
+    print_result(f"sim-cluster SEEDS={len(reports)} ({seeds}){what} {result}")
 
 
 if __name__ == "__main__":

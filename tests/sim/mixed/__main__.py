@@ -1,7 +1,7 @@
 """The mixed world under faults: `python -m tests.sim.mixed --seeds 300`, or `make sim`.
 
-Runs seeds on all cores, tells how often each pair of features has met, and appends the result to
-tests/proofs.txt. The same seed at the same commit is the same run: `--replay SEED` shows its last events.
+Runs seeds on all cores, and tells how often each pair of features has met.
+The same seed at the same commit is the same run: `--replay SEED` shows its last events.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.sim.cluster.__main__ import TOLD_MAX, collect
 from tests.sim.cluster.covered import lines_told
 from tests.sim.mixed.features import Meeting, meetings_told
 from tests.sim.mixed.run import RUN_SECONDS, MixedReport, Plan, covering_plan, run
-from tests.support import results as proofs
+from tests.support.results import print_result
 
 
 def main() -> int:
@@ -46,9 +46,8 @@ def main() -> int:
             print("\n".join(lines_told(coverage)))
     _tell(reports, time.monotonic() - began, options.seconds)
     failed = sum(report.anomaly is not None for report in reports)
-    if not options.unproven:
-        result = f"FAILED ({failed})" if failed else "clean"
-        proofs.note(f"sim SEEDS={len(seeds)} ({seeds[0]}-{seeds[-1]}) {result}")
+    result = f"FAILED ({failed})" if failed else "clean"
+    print_result(f"sim SEEDS={len(seeds)} ({seeds[0]}-{seeds[-1]}) {result}")
     return int(failed > 0)
 
 
@@ -59,7 +58,6 @@ def _options() -> argparse.Namespace:
     parser.add_argument("--seconds", type=float, default=RUN_SECONDS, help="of faults, in each of them")
     parser.add_argument("--replay", type=int, metavar="SEED", help="this seed alone, with its last events")
     parser.add_argument("--coverage", action="store_true", help="which lines of the product run: slow")
-    parser.add_argument("--unproven", action="store_true", help="leave tests/proofs.txt as it is")
     parser.add_argument("--processes", type=int, help="as many as there are cores if not given")
     return parser.parse_args()
 

@@ -1,6 +1,6 @@
 """The fuzz of the metadata group: `python -m tests.sim.raft --seeds 1000`.
 
-Runs seeds on all cores, and appends the result to tests/proofs.txt. A seed that fails tells how to run it
+Runs seeds on all cores, and prints the result. A seed that fails tells how to run it
 again: the same seed at the same commit is the same run.
 """
 
@@ -16,7 +16,7 @@ from functools import partial
 from tests.sim.raft.mutants import MUTANTS
 from tests.sim.raft.report import Report
 from tests.sim.raft.seeds import run_mutant, run_plan, run_stock
-from tests.support import results as proofs
+from tests.support.results import print_result
 
 TOLD_MAX = 20
 """Failures that are told one by one."""
@@ -42,7 +42,7 @@ def main() -> int:
     failed = [report for report in reports if report.anomaly]
     wants_some = options.stock or options.mutant is not None
     if not wants_some and options.replay is None:
-        _prove(reports, options, len(failed))
+        _print_result(reports, options, len(failed))
     return int(bool(failed) != wants_some)
 
 
@@ -112,11 +112,11 @@ def _tell(reports: Sequence[Report], seconds: float, options: argparse.Namespace
         print(f"{report.anomaly}: python -m tests.sim.raft {again}")
 
 
-def _prove(reports: Sequence[Report], options: argparse.Namespace, failed: int) -> None:
+def _print_result(reports: Sequence[Report], options: argparse.Namespace, failed: int) -> None:
     nodes = "" if options.nodes is None else f" NODES={options.nodes}"
     seeds = f"{reports[0].seed}-{reports[-1].seed}"
     result = "clean" if not failed else f"FAILED ({failed})"
-    proofs.note(f"fuzz SEEDS={len(reports)} ({seeds}){nodes} {result}")
+    print_result(f"fuzz SEEDS={len(reports)} ({seeds}){nodes} {result}")
 
 
 if __name__ == "__main__":
