@@ -5,8 +5,8 @@ is pure: `decide` reads its state and returns events, a reply and effects; `appl
 changes the state, for serving and for loading alike. A snapshot needs no format of its own, because it
 consists of events, too: applied to a new machine, they make the same state.
 
-The host has the partition, the clock and the callers. `Coordinator` is the part of it that decides nothing
-but the order of things, so that every host keeps the same one.
+The host owns the partition, the clock and the callers. `Coordinator` is the part of the host that fixes the
+order of the steps (decide, append, apply, reply), so that every host follows the same order.
 """
 
 from __future__ import annotations
@@ -23,16 +23,18 @@ Event = tuple[Any, ...]
 """A NamedTuple whose fields are strings, numbers, booleans, None, or flat tuples of these."""
 
 FORMAT: Final = 1
-"""Of the bytes of an event."""
+"""The version of the encoding of events."""
 SLICE_BYTES: Final = 64 << 10
-"""Of a snapshot, encoded in one go: about a millisecond's work, so that the event loop gets its turns."""
+"""The size of one slice of a snapshot. Encoding it takes about 1 ms, so the event loop stays responsive."""
 SNAPSHOT_AFTER_BYTES: Final = 1 << 20
-"""Events that are always cheap enough to load again."""
+"""Up to this many bytes of events are cheap enough to replay, and never call for a snapshot."""
 
 
 class Decision(NamedTuple):
-    """What a machine makes of one request. A MillpondError as the reply is raised at the caller; like every
-    reply, it may rest on events that are not committed yet, and waits for them (rule H4).
+    """A machine's response to one request.
+
+    If the reply is a MillpondError, it is raised to the caller. Like every reply, the error may depend on
+    events that are not committed yet, and waits until they are (rule H4).
     """
 
     events: Sequence[Event] = ()
@@ -46,20 +48,24 @@ class StateMachine(Protocol):
     codec: EventCodec
 
     def decide(self, request: Any, now_ms: int) -> Decision:
-        """What to do about a request at this instant (ms since 1970). Changes nothing."""
+        """Decide a request at `now_ms` (ms since 1970), without changing the state."""
 
     def apply(self, event: Any) -> None:
         """Change the state. Never fails for an event that `decide` returned."""
 
     def snapshot(self) -> Iterator[Event]:
-        """Events that make this state in a new machine. The state is copied before this returns; the events
-        are made as they are asked for, while the machine goes on (rule H7).
+        """Return events that rebuild this state in a new machine (rule H7).
+
+        The state is copied before this method returns. The events are generated lazily, while the machine
+        keeps serving.
         """
 
 
 class EventCodec:
-    """Events as bytes. `kinds`: the stored name of each kind of event. `levels`: the cluster's feature level
-    that kinds need which came later; until all brokers know them, none is stored.
+    """Encodes events as bytes, and decodes them.
+
+    `kinds`: the event classes by their stored names. `levels`: for kinds that were added later, the feature
+    level that the cluster needs. Such an event is not stored until all brokers know its kind.
 
     A kind may gain fields at its end, with defaults, which are not stored. An event that has more fields than
     this version knows is refused, like one of an unknown kind.
@@ -72,13 +78,13 @@ class EventCodec:
         assert len(self._names) == len(kinds), "one name for each kind"
 
     def level_of(self, events: Iterable[Event]) -> int:
-        """The feature level that these events need; 0: any."""
+        """Return the feature level that these events need, or 0 if any level will do."""
         if not self._levels:
             return 0
         return max((self._levels.get(type(event), 0) for event in events), default=0)
 
     def encode(self, event: Event) -> bytes:
-        """The bytes of an event."""
+        """Encode an event as JSON, without trailing fields that have their default value."""
         kind = type(event)
         end = len(event)
         for default in reversed(getattr(kind, "_field_defaults", {}).values()):
@@ -88,7 +94,7 @@ class EventCodec:
         return json.dumps((FORMAT, self._names[kind], *event[:end]), separators=(",", ":")).encode()
 
     def decode(self, data: bytes) -> Event:
-        """The event that `encode` was given. Raises UnsupportedFormat."""
+        """Decode the result of `encode`. Raises UnsupportedFormat."""
         try:
             version, name, *fields = json.loads(data.decode())
         except (ValueError, TypeError):
@@ -105,14 +111,14 @@ class EventCodec:
 
 
 class Call(NamedTuple):
-    """A request, and whatever the host knows its caller by."""
+    """A request, and the host's handle for its caller."""
 
     caller: object
     request: object
 
 
 class Answer(NamedTuple):
-    """What may leave the broker now. `caller` may have been told meanwhile that the outcome is unknown."""
+    """A reply and its effects. `caller` may already have been told that the outcome is unknown."""
 
     caller: object
     reply: object
@@ -123,7 +129,7 @@ class Coordinator:
     """A loaded machine under one leader epoch. Make a new one, with a new machine, after each election.
 
     `append` writes events as one batch under this epoch, or raises; it returns the log end. Without events it
-    writes nothing. `feature_level` is the cluster's.
+    writes nothing. `feature_level` returns the cluster's feature level.
     """
 
     def __init__(
@@ -138,8 +144,10 @@ class Coordinator:
         self._waiting: Waiters[Answer] = Waiters()
 
     def serve(self, calls: Sequence[Call], now_ms: int) -> None:
-        """Decide, append, apply, in one synchronous step (rule H3). Raises what `append` raises; the state is
-        unchanged then. Several calls share one batch only if none changes what another one reads: commits.
+        """Decide, append and apply in one synchronous step (rule H3).
+
+        Raises what `append` raises, and then leaves the state unchanged. Calls may share a batch only if none
+        changes what another reads, as is the case for offset commits.
         """
         decisions = [self._decide(call.request, now_ms) for call in calls]
         events = [event for decision in decisions for event in decision.events]
@@ -150,7 +158,7 @@ class Coordinator:
             self._waiting.add(log_end, Answer(call.caller, decision.reply, decision.effects))
 
     def _decide(self, request: object, now_ms: int) -> Decision:
-        """Nothing that an older broker could not load: it may lead next (rule H2)."""
+        """Decide a request, but refuse events that an older broker, which may lead next, cannot load (H2)."""
         decision = self.machine.decide(request, now_ms)
         level = self.machine.codec.level_of(decision.events)
         if level > self._feature_level():
@@ -159,27 +167,32 @@ class Coordinator:
         return decision
 
     def committed(self, high_watermark: int) -> list[Answer]:
-        """What may leave now, in order, replies without events included (rule H4)."""
+        """Return, in order, the answers that may be sent now, including those without events (rule H4)."""
         return self._waiting.reached(high_watermark)
 
     def lost(self) -> list[object]:
-        """The callers whose outcome is unknown because the epoch has ended. Discard the machine (rule H5)."""
+        """Return the callers whose outcome is unknown because the leader epoch ended (rule H5).
+
+        Discard the machine afterwards.
+        """
         return [answer.caller for answer in self._waiting.clear()]
 
 
 def load(machine: StateMachine, records: Iterable[bytes]) -> None:
-    """Apply stored events: those of a snapshot, then those that came after it was taken, also the ones that
-    lie between its slices. Raises UnsupportedFormat (rule H2).
+    """Apply a snapshot's events, then all events written since the snapshot was taken.
+
+    The latter include events that lie between the snapshot's slices. Raises UnsupportedFormat (rule H2).
     """
     for record in records:
         machine.apply(machine.codec.decode(record))
 
 
 def slices(machine: StateMachine, bytes_max: int = SLICE_BYTES) -> Iterator[list[bytes]]:
-    """A snapshot of this instant, to be written one slice at a time (rule H7). A slice exceeds `bytes_max` by
-    less than one event.
+    """Take a snapshot now, and return it in slices to be written one at a time (rule H7).
+
+    A slice exceeds `bytes_max` by less than one event.
     """
-    events = machine.snapshot()  # not in the generator, which would copy at the first slice only
+    events = machine.snapshot()  # outside the generator, which would copy the state only at the first slice
     return _slices(machine.codec, events, bytes_max)
 
 

@@ -1,7 +1,7 @@
 """How the log of a coordinator is written and read: rules H6 and H7.
 
-A record without a key is an event. Records with a key make a snapshot: the key is the offset at which it was
-taken, and names it; the last one has no value, and says that the snapshot is complete.
+A record without a key is an event. Records with a key form a snapshot: the key is the offset at which the
+snapshot was taken, and identifies it. A last record without a value marks the snapshot as complete.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ _KEY_BYTES: Final = 8
 
 
 def event_batch(events: Sequence[bytes], now_ms: int) -> bytes:
-    """The batch of these events."""
+    """Encode events as a record batch."""
     return bytes(encode_batch(events, now_ms).data)
 
 
 def snapshot_batch(taken_at: int, events: Sequence[bytes], now_ms: int) -> bytes:
-    """One slice of the snapshot of that offset; without events: its end."""
+    """Encode one slice of the snapshot taken at offset `taken_at`, or its end marker if `events` is empty."""
     key = taken_at.to_bytes(_KEY_BYTES, "big")
     values: list[bytes | None] = [*events] or [None]
     return bytes(encode_batch(values, now_ms, keys=[key] * len(values)).data)
@@ -38,7 +38,7 @@ class StoredState:
         self._open: dict[int, list[bytes]] = {}
 
     def add(self, batch: DecodedBatch) -> None:
-        """The next batch. Raises UnsupportedFormat."""
+        """Add the next batch of the log. Raises UnsupportedFormat."""
         keys = batch.keys or [None] * len(batch.values)
         for offset, key, value in zip(batch.offsets, keys, batch.values, strict=True):
             if key is None and value is not None:
@@ -52,17 +52,17 @@ class StoredState:
 
     def _complete(self, taken_at: int) -> None:
         self._snapshot_at, self._snapshot = taken_at, self._open.get(taken_at, [])
-        self._open.clear()  # snapshots are written one after another: an older one was given up
+        self._open.clear()  # snapshots are written one after another, so any older one was abandoned
         self._events = [event for event in self._events if event[0] >= taken_at]
 
     @property
     def snapshot_bytes(self) -> int:
-        """The size of the snapshot; 0: there is none."""
+        """The size of the snapshot, or 0 if there is none."""
         return sum(map(len, self._snapshot))
 
     @property
     def event_bytes(self) -> int:
-        """The size of the events after it."""
+        """The size of the events after the snapshot."""
         return sum(len(event) for _, event in self._events)
 
     @property
@@ -71,7 +71,7 @@ class StoredState:
         return self._log_start > 0 and self._snapshot_at is None
 
     def records(self) -> Iterator[bytes]:
-        """Events that make the state, in order. Raises CorruptBatch if the log lacks some of them."""
+        """Yield the events that rebuild the state, in order. Raises CorruptBatch if the log lacks some."""
         if self.lacks_beginning:
             raise CorruptBatch(reason=f"the log begins at {self._log_start}, without a complete snapshot")
         yield from self._snapshot

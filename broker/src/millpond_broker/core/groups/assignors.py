@@ -13,16 +13,16 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 Partition = tuple[str, int]
-"""Topic id and number."""
+"""A topic id and a partition number."""
 Plan = dict[Partition, str]
 """The member for each partition that has a subscriber."""
 Assignor = Callable[[Mapping[str, Collection[str]], Mapping[str, int], Mapping[Partition, str]], Plan]
-"""From topic ids by member, partitions by topic id, and the member that each partition belongs to now."""
+"""Arguments: topic ids by member, partition counts by topic id, and the current member of each partition."""
 
 
 VISITS_MAX: Final = 500_000
-"""Members looked at while loads are evened out: some 50 ms. Only hundreds of members that all subscribe to
-different topics need more; their loads stay less even than they could be.
+"""The most members visited while loads are evened out, which takes about 50 ms. Only hundreds of members that
+all subscribe to different topics need more; their loads stay less even than they could be.
 """
 
 
@@ -30,14 +30,15 @@ class Pools(NamedTuple):
     """Topics with the same subscribers, which are interchangeable, form a pool."""
 
     members: Sequence[Sequence[str]]
-    """Of each pool, sorted."""
+    """The sorted members of each pool."""
     by_topic: Mapping[str, int]
-    """In the order of the topics that the assignor was given."""
+    """The pool of each topic, in the order in which the assignor was given the topics."""
 
 
 def pools(subscriptions: Mapping[str, Collection[str]], partitions: Mapping[str, int]) -> Pools:
-    """The members that may read each topic. Those with equal subscriptions, maybe hundreds, are looked at
-    once.
+    """Group topics into pools by their subscribers.
+
+    Members with equal subscriptions, of which there may be hundreds, are examined once.
     """
     alike: dict[frozenset[str], list[str]] = {}
     for member in sorted(subscriptions):
@@ -63,7 +64,7 @@ def balanced(
     partitions: Mapping[str, int],
     current: Mapping[Partition, str],
 ) -> Plan:
-    """Members are at most one partition apart, then as few partitions as possible move.
+    """Assign so that loads differ by at most one partition, moving as few partitions as possible.
 
     If members subscribe to different topics, the loads are as even as the subscriptions allow, and few
     partitions move, not always the fewest.
@@ -76,19 +77,20 @@ def balanced(
 
 
 class _Balance:
-    """A plan in the making."""
+    """The working state of the `balanced` assignor."""
 
     def __init__(self, of: Pools, subscriptions: Mapping[str, Collection[str]]) -> None:
         self._pools = of
         self._members = sorted(subscriptions)
         self._load = dict.fromkeys(self._members, 0)
         self._held: dict[str, dict[int, list[Partition]]] = {member: {} for member in self._members}
-        """By pool. What moves to a member stands behind what it had, and is the first to move on."""
+        """Each member's partitions, by pool. Newly received ones come last, and are the first to move again.
+        """
         self._free: list[list[Partition]] = [[] for _ in of.members]
         self._visits = 0
 
     def keep(self, partitions: Mapping[str, int], current: Mapping[Partition, str]) -> None:
-        """Partitions stay where they are, unless their member left or no longer subscribes to the topic."""
+        """Keep partitions where they are, unless their member left or no longer subscribes to the topic."""
         may_read = [frozenset(members) for members in self._pools.members]
         for topic, pool in self._pools.by_topic.items():
             for number in range(partitions[topic]):
@@ -101,7 +103,7 @@ class _Balance:
                     self._free[pool].append(partition)
 
     def give_out(self) -> None:
-        """Each free partition goes to the member with the least; first those that few members may read."""
+        """Give each free partition to the least loaded member, starting with pools that have few members."""
         for pool in sorted(range(len(self._free)), key=lambda pool: (len(self._pools.members[pool]), pool)):
             heap = [(self._load[member], member) for member in self._pools.members[pool]]
             heapq.heapify(heap)
@@ -111,9 +113,10 @@ class _Balance:
                 heapq.heapreplace(heap, (load + 1, member))
 
     def even_out(self) -> None:
-        """Partitions move from the member with the most to the one with the least that they can reach, if
-        necessary by way of others. A member that can reach only members with as much or one less is done, and
-        so are those it can reach: no later move touches them.
+        """Move partitions from the most loaded member to the least loaded one that they can reach.
+
+        A move may pass through other members. If all reachable members have the same load or one partition
+        less, the member is finished, and so are they: no later move touches them.
         """
         todo = dict.fromkeys(self._members)
         level = sum(self._load.values()) // max(1, len(self._load))
@@ -128,18 +131,20 @@ class _Balance:
                 for member in reached:
                     todo.pop(member, None)
                 continue
-            # As many at once as leave the one above the average and the other below: those have to move.
+            # Move as many at once as keep the source above the average and the target below: that many must
+            # move anyway.
             count = max(1, min(self._load[source] - level - 1, level - self._load[target]))
             self._move(reached, target, count)
 
     def _reach(self, source: str, least: int) -> dict[str, tuple[str, int]]:
-        """Members that a partition of `source` can get to, nearest first, each with the member before it and
-        the pool of the partition that moves between the two. `source` itself comes first. The search ends at
-        a member that has the least of all.
+        """Find the members that a partition of `source` can reach, breadth first, starting with `source`.
+
+        Each member maps to its predecessor on the path, and to the pool of the partition that would move
+        between the two. The search stops at a member whose load is `least`.
         """
         reached = {source: (source, -1)}
         queue, seen = [source], set()
-        for member in queue:  # grows meanwhile
+        for member in queue:  # the queue grows during the loop
             for pool, held in self._held[member].items():
                 if not held or pool in seen:
                     continue
@@ -173,7 +178,7 @@ class _Balance:
         self._load[member] += len(partitions)
 
     def plan(self) -> Plan:
-        """What came out."""
+        """Return the resulting assignment."""
         return {
             partition: member
             for member, by_pool in self._held.items()
@@ -187,8 +192,10 @@ def ranges(
     partitions: Mapping[str, int],
     _current: Mapping[Partition, str],
 ) -> Plan:
-    """Neighbouring partitions of each topic go together, and equal numbers of topics with the same
-    subscribers to the same member, so that it can join them. The first members have one more of every topic.
+    """Assign each member a contiguous range of every topic's partitions.
+
+    In topics with the same subscribers, equal partition numbers go to the same member, so that it can join
+    the topics. If a topic does not divide evenly, the first members get one more partition.
     """
     of = pools(subscriptions, partitions)
     plan: Plan = {}
@@ -208,7 +215,7 @@ def round_robin(
     partitions: Mapping[str, int],
     _current: Mapping[Partition, str],
 ) -> Plan:
-    """Partitions are dealt out in turn, over all topics that have the same subscribers."""
+    """Deal partitions out round robin, across all topics that have the same subscribers."""
     of = pools(subscriptions, partitions)
     dealt = [0] * len(of.members)
     plan: Plan = {}
@@ -224,4 +231,4 @@ DEFAULT: Final = "balanced"
 ASSIGNORS: Final[Mapping[str, Assignor]] = MappingProxyType(
     {DEFAULT: balanced, "range": ranges, "round-robin": round_robin}
 )
-"""By the name that members ask for."""
+"""The assignors, by the name that members request."""

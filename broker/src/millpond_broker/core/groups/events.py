@@ -1,8 +1,8 @@
 """What can happen to consumer groups: the log of a coordinator consists of these.
 
 Each event is about one group. Topics are named by their ids in hexadecimal, so that a topic that was deleted
-and made again is another one. Fields are only added at the end, with a default that means what their absence
-did.
+and recreated counts as a different topic. Fields are only added at the end, with a default that means what
+their absence did.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from millpond_broker.core.coordination import EventCodec
 from millpond_broker.core.metadata.commands import GROUP_BEGINNINGS_LEVEL, TRANSACTIONS_LEVEL
 
 AS_KNOWN: Final = -1
-"""Older than all metadata."""
+"""A metadata version older than any real one. In `Joined`, it means "keep the pattern's known topics"."""
 
 
 class GroupCreated(NamedTuple):
-    """A name is taken, by consumers or by workers. The other fields are those of a group in a snapshot."""
+    """A group name is claimed, by consumers or by workers. Only snapshots set the fields that have defaults."""
 
     group: str
     kind: str
@@ -27,9 +27,10 @@ class GroupCreated(NamedTuple):
 
 
 class Joined(NamedTuple):
-    """A member joined, or subscribes to something else. `pattern`: the topics are those that it matched in
-    this version of the metadata, and count for all members with the same pattern; with version `AS_KNOWN`
-    there are none, and those that the group knows stay.
+    """A member joined, or changed its subscription.
+
+    With a `pattern`, `topics` are its matches in `metadata_version`, and apply to all members with the same
+    pattern. If the version is `AS_KNOWN`, `topics` is empty and the group keeps the matches that it has.
     """
 
     group: str
@@ -53,7 +54,7 @@ class Left(NamedTuple):
 
 
 class Assigned(NamedTuple):
-    """A member holds these partitions from this epoch on. It is told."""
+    """A member holds these partitions from this epoch on. The member is notified."""
 
     group: str
     member: str
@@ -63,8 +64,9 @@ class Assigned(NamedTuple):
 
 
 class Revoked(NamedTuple):
-    """A member is asked for these partitions, for another one, or for none (""). It is told, and holds them
-    until it confirms. Later events may change the receiver.
+    """A member must give up these partitions, to `receiver` or to nobody ("").
+
+    The member is notified, and holds the partitions until it confirms. Later events may change the receiver.
     """
 
     group: str
@@ -76,8 +78,9 @@ class Revoked(NamedTuple):
 
 
 class Released(NamedTuple):
-    """These partitions have no holder any more. Unless the member confirmed them it is told: their topic is
-    gone.
+    """These partitions no longer have a holder.
+
+    Either the member confirmed their revocation, or their topic was deleted and the member is notified.
     """
 
     group: str
@@ -94,7 +97,7 @@ class Rebalanced(NamedTuple):
 
 
 class Committed(NamedTuple):
-    """Positions in one topic, in columns."""
+    """Positions committed in one topic, as parallel tuples."""
 
     group: str
     topic_id: str
@@ -103,11 +106,11 @@ class Committed(NamedTuple):
     leader_epochs: tuple[int, ...]
     notes: tuple[str, ...]
     metadata_version: int = 0
-    """In which the topic was seen, if no member committed this."""
+    """The metadata version in which the topic was seen. Set only if the commit is not from a member."""
 
 
 class Staged(NamedTuple):
-    """Positions in one topic that a transaction commits. They count once it has ended."""
+    """Positions in one topic that a transaction commits. They take effect when the transaction commits."""
 
     group: str
     producer_id: int
@@ -121,7 +124,7 @@ class Staged(NamedTuple):
 
 
 class StagedEnded(NamedTuple):
-    """The transaction has ended: its positions count, or are dropped."""
+    """The transaction has ended: its positions take effect, or are dropped."""
 
     group: str
     producer_id: int
@@ -130,14 +133,14 @@ class StagedEnded(NamedTuple):
 
 
 class Counted(NamedTuple):
-    """The group has seen a topic with this many partitions. Further ones are younger than the group."""
+    """The group has seen a topic with this many partitions. Partitions added later are newer than the group."""
 
     group: str
     topic_id: str
     partitions: int
     """0: the topic is gone."""
     topic: str = ""
-    """Its name. Another topic with that name is younger than the group, too."""
+    """The topic's name. A later topic with the same name is also newer than the group."""
 
 
 class OffsetsDeleted(NamedTuple):
@@ -178,4 +181,4 @@ CODEC: Final = EventCodec(
     },
     {"staged": TRANSACTIONS_LEVEL, "staged-ended": TRANSACTIONS_LEVEL, "counted": GROUP_BEGINNINGS_LEVEL},
 )
-"""These names are stored."""
+"""The names of the events are stored in the log, and must not change."""

@@ -1,4 +1,4 @@
-"""How far the reader of a partition is behind, as the leader of the partition tells it (rule G8)."""
+"""How far a partition's consumer is behind, as the partition's leader reports it (rule G8)."""
 
 from __future__ import annotations
 
@@ -14,13 +14,15 @@ class ReadPosition(NamedTuple):
 
 
 class Lag(NamedTuple):
-    """What a group has not committed of one partition: the number of records below the high watermark, and
-    the timestamp (ms) of the first of them; None if there are none.
+    """The records of one partition that a group has not committed.
+
+    `records` counts those below the high watermark. `timestamp` (ms) is that of the first, or None if there
+    are none.
     """
 
     records: int
     timestamp: int | None
 
     def seconds(self, now_ms: int) -> float:
-        """The age of the first record. 0 if it has a time in the future."""
+        """Return the age of the first record, or 0 if its timestamp is in the future."""
         return 0.0 if self.timestamp is None else max(0, now_ms - self.timestamp) / 1000

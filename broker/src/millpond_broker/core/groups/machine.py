@@ -1,4 +1,4 @@
-"""Consumer groups as a state machine: what becomes of each request (rule H2)."""
+"""The state machine of consumer groups, which decides each request (rule H2)."""
 
 from __future__ import annotations
 
@@ -34,15 +34,15 @@ from millpond_broker.core.groups.state import (
 )
 
 MEMBERS_MAX: Final = 1000
-"""In one group. Members beyond the number of partitions have nothing to read."""
+"""The most members in one group. Members beyond the number of partitions have nothing to read."""
 TOPICS_MAX: Final = 2000
-"""In one subscription: with the longest names half a MiB, which one record has to hold."""
+"""The most topics in a subscription. With the longest names they take 512 KiB, which one record must hold."""
 TEXT_CHARACTERS_MAX: Final = 1024
-"""Of a pattern, and of what a client calls itself."""
+"""The maximum length of a member id, pattern, client id or address."""
 NOTE_CHARACTERS_MAX: Final = 256
-"""Of the note beside a position: with `COLUMN_ROWS_MAX` of them an event still fits in a record."""
+"""The maximum length of a position's note: an event with `COLUMN_ROWS_MAX` notes still fits in a record."""
 SESSION_MS_MIN: Final = 1000
-"""Three heartbeats have to fit."""
+"""Three heartbeats must fit in a session."""
 SESSION_MS_MAX: Final = 30 * 60_000
 """The partitions of a dead member can go unread for this long."""
 
@@ -68,7 +68,7 @@ class GroupMachine:
             return Decision(reply=error)
 
     def unbalanced(self) -> list[str]:
-        """Groups whose members changed since their last `Rebalance`."""
+        """Return the groups whose members changed since their last `Rebalance`."""
         return [name for name, group in self.state.groups.items() if not group.is_balanced]
 
     # --- members -------------------------------------------------------------------------------------
@@ -157,13 +157,13 @@ class GroupMachine:
     def _end_staged(self, request: r.EndStaged, _now_ms: int) -> Decision:
         group = self.state.groups.get(request.group)
         if group is None or request.transaction not in group.staged:
-            return Decision()  # told before, or the group was deleted
+            return Decision()  # a repeated request, or the group was deleted
         return Decision([e.StagedEnded(request.group, *request.transaction, request.is_committed)])
 
     def _fetch(self, request: r.FetchPositions, _now_ms: int) -> Decision:
         group = self.state.groups.get(request.group)
         if group is not None and group.is_staged(request.partitions):
-            # Members of every version ask again after a moment.
+            # Clients of every version retry this error after a moment.
             raise OperationTimeout(what="a transaction that commits these offsets", timeout=0.0)
         known = {} if group is None else group.positions
         found = (
@@ -309,7 +309,7 @@ def _joined(request: r.Join, epoch: int) -> e.Joined:
 
 
 def _is_same(group: Group, known: Member, joined: e.Joined) -> bool:
-    """Whether a member only returned on another stream: nothing to store."""
+    """Whether a member merely reconnected with the same settings, so that nothing needs to be stored."""
     topics = group.topics_of(known)
     return topics == joined.topics and known.pattern == joined.pattern and known[3:] == joined[6:]
 

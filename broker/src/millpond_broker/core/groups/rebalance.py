@@ -1,7 +1,7 @@
-"""Fits the assignment of a group to its members and topics, without stopping the members it does not concern.
+"""Fits a group's assignment to its members and topics, without stopping unaffected members.
 
 The assignor says which member each partition is meant for. A partition without a holder is assigned at once;
-one that another member holds is revoked, and follows when that member confirms (rules G3 and G4).
+one that another member holds is revoked, and moves when that member confirms (rules G3 and G4).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from millpond_broker.core.groups.state import Group, Position, committed
 
 
 def rebalance(request: Rebalance, group: Group, epoch: int) -> Decision:
-    """`epoch`: a new one, for what is assigned or revoked now."""
+    """Decide one rebalance. `epoch` is a new epoch, for whatever is assigned or revoked now."""
     name, topics, counts_partitions = request
     if topics.version < group.metadata_version:
         return Decision(reply=False)
@@ -43,9 +43,9 @@ def rebalance(request: Rebalance, group: Group, epoch: int) -> Decision:
 
 
 def _grown(name: str, group: Group, topics: Topics, topic_ids: Iterable[str]) -> Iterator[Event]:
-    """Let the group begin at offset 0 in partitions that are younger than it (rule G10).
+    """Yield events that start the group at offset 0 in partitions newer than the group (rule G10).
 
-    They were added to a topic that it reads, or belong to one that was made anew.
+    Such partitions were added to a topic that the group reads, or belong to a topic that was recreated.
     """
     for topic_id in topic_ids:
         topic, partitions = topics.by_id.get(topic_id, ("", 0))
@@ -62,7 +62,7 @@ def _grown(name: str, group: Group, topics: Topics, topic_ids: Iterable[str]) ->
 
 
 def _subscriptions(group: Group, topics: Topics) -> dict[str, frozenset[str]]:
-    """Topic ids by member. Members with equal subscriptions, often all of them, share one set."""
+    """Return the topic ids by member. Members with equal subscriptions, often all of them, share one set."""
     ids: dict[tuple[str, ...], frozenset[str]] = {}
     subscriptions: dict[str, frozenset[str]] = {}
     for member_id, member in group.members.items():
@@ -75,7 +75,7 @@ def _subscriptions(group: Group, topics: Topics) -> dict[str, frozenset[str]]:
 
 
 def _partitions(subscriptions: Mapping[str, frozenset[str]], topics: Topics) -> dict[str, int]:
-    """Partitions by topic id, in the order of the topics' names, for topics that have a subscriber."""
+    """Return the partition count of each subscribed topic by topic id, in the order of the topics' names."""
     wanted: set[str] = set()
     for ids in {id(ids): ids for ids in subscriptions.values()}.values():
         wanted |= ids
@@ -83,8 +83,10 @@ def _partitions(subscriptions: Mapping[str, frozenset[str]], topics: Topics) -> 
 
 
 def _holds_exactly(group: Group, partitions: Mapping[str, int]) -> bool:
-    """Whether members hold all partitions of these topics and no others. They hold those of one topic from 0
-    on, so that the last one of each and the total tell.
+    """Whether the members hold all partitions of these topics, and no others.
+
+    The partitions held of a topic are numbered from 0 without gaps, so it is enough to check the total and
+    each topic's last partition.
     """
     return len(group.held) == sum(partitions.values()) and all(
         (topic_id, count - 1) in group.held for topic_id, count in partitions.items()
@@ -92,13 +94,16 @@ def _holds_exactly(group: Group, partitions: Mapping[str, int]) -> bool:
 
 
 def assignor_of(group: Group) -> str:
-    """The one that most members ask for; of several, the first by name. A rolling deploy changes it once."""
+    """Return the assignor that most members request. In a tie, the first by name wins.
+
+    During a rolling deploy, the assignor therefore changes only once.
+    """
     votes = Counter(member.assignor for member in group.members.values())
     return min(votes, key=lambda name: (-votes[name], name), default=DEFAULT)
 
 
 class _Moves:
-    """The steps of one rebalance, those of the same kind in one topic gathered into one event."""
+    """Collects the steps of one rebalance. Steps of the same kind in one topic become one event."""
 
     def __init__(self, group: str, epoch: int) -> None:
         self._group = group
@@ -109,7 +114,7 @@ class _Moves:
         self._released: dict[tuple[str, str], list[int]] = {}
 
     def towards(self, partition: Partition, member: str, group: Group) -> None:
-        """It is meant for this member."""
+        """Record the step, if any, that moves `partition` towards `member`."""
         topic_id, number = partition
         holding = group.held.get(partition)
         if holding is None:
@@ -120,7 +125,7 @@ class _Moves:
             steps.setdefault((holding.member, topic_id, member), []).append(number)
 
     def away(self, partition: Partition, group: Group, topics: Topics) -> None:
-        """No member subscribes to it, or it no longer exists."""
+        """Record the step for a held partition that has no subscriber, or no longer exists."""
         topic_id, number = partition
         holding = group.held[partition]
         if topic_id not in topics.by_id:
@@ -130,7 +135,7 @@ class _Moves:
             steps.setdefault((holding.member, topic_id, ""), []).append(number)
 
     def events(self) -> tuple[list[Event], list[Event]]:
-        """All of them, and those that members have to be told."""
+        """Return all events, and the subset that must be sent to members."""
         told: list[Event] = [
             *(e.Released(self._group, *of, tuple(sorted(numbers))) for of, numbers in self._released.items()),
             *self._revocations(self._revoked),

@@ -1,4 +1,4 @@
-"""What a coordinator of consumer groups can be asked, and what it answers."""
+"""The requests that a group coordinator serves, and their replies."""
 
 from __future__ import annotations
 
@@ -14,23 +14,24 @@ from millpond_broker.core.transactions.log import Transaction
 
 
 class Join(NamedTuple):
-    """A member joins, returns on a new stream, or subscribes to something else. With a pattern, `topics` are
-    those that the member found to match it in this version of the metadata: a regular expression can take
-    forever, and does so in the process that it came from.
+    """A member joins, reconnects on a new stream, or changes its subscription.
 
-    The reply is an `Assignment`. Later changes follow it on the same stream, which gets none before.
+    With a pattern, `topics` are the matches that the member found in `metadata_version`. The client does the
+    matching because a regular expression can run forever, which then harms only that client.
+
+    The reply is an `Assignment`. Later changes follow on the same stream; none is sent before the reply.
     """
 
     group: str
     member: str
-    """Random. A member that starts, or has to start over, draws another one."""
+    """A random id. A member draws a new one whenever it starts or has to start over."""
     topics: tuple[str, ...]
     pattern: str = ""
     metadata_version: int = 0
     is_returning: bool = False
-    """It had an assignment under this id. If the group does not know it, it was lost, and starts over."""
+    """Whether the member had an assignment under this id. If the group has dropped it, it starts over."""
     previous: str = ""
-    """Its id before it started over, under which it reads nothing any more."""
+    """The member's id before it started over. It no longer reads anything under that id."""
     assignor: str = DEFAULT
     session_ms: int = 10_000
     client_id: str = ""
@@ -38,18 +39,19 @@ class Join(NamedTuple):
 
 
 class Assignment(NamedTuple):
-    """All that a member holds. What came to it before on another stream no longer matters."""
+    """All partitions that a member holds. Supersedes whatever the member received on an earlier stream."""
 
     epoch: int
-    """For its commits, until an `Assigned` or `Revoked` brings a later one."""
+    """The epoch for the member's commits, until an `Assigned` or `Revoked` brings a later one."""
     partitions: tuple[Partition, ...]
     revoked: tuple[Partition, ...]
-    """Those of them that it has to finish with and confirm."""
+    """Those of `partitions` that the member must finish and then confirm."""
 
 
 class Stage(NamedTuple):
-    """A member commits positions as part of a transaction. The reply names the partitions that it does not
-    hold; nothing is stored then.
+    """A member commits positions as part of a transaction.
+
+    The reply lists the partitions that the member does not hold. If there are any, nothing is stored.
     """
 
     group: str
@@ -75,8 +77,9 @@ class Leave(NamedTuple):
 
 
 class Confirm(NamedTuple):
-    """A member has finished with partitions that it was asked for up to this epoch, and committed. Others are
-    ignored: a late request must not give away what the member got back and reads again.
+    """A member has finished and committed partitions that were revoked up to this epoch.
+
+    Other partitions are ignored: a late request must not give away one that the member has since got back.
     """
 
     group: str
@@ -86,8 +89,10 @@ class Confirm(NamedTuple):
 
 
 class Commit(NamedTuple):
-    """A member commits positions (rule G6). The reply is a tuple of the partitions that are refused because
-    it does not hold them, or not since its epoch; the others are stored.
+    """A member commits positions (rule G6).
+
+    The reply is a tuple of the refused partitions: those that the member does not hold, or was assigned only
+    after `epoch`. The other positions are stored.
     """
 
     group: str
@@ -97,7 +102,7 @@ class Commit(NamedTuple):
 
 
 class FetchPositions(NamedTuple):
-    """The reply is a mapping, without partitions that have no position."""
+    """Read committed positions. The reply maps partitions to positions, and omits those that have none."""
 
     group: str
     partitions: Sequence[Partition]
@@ -120,7 +125,7 @@ class Topics:
     version: int
     by_name: Mapping[str, Topic]
     by_id: Mapping[str, tuple[str, int]] = field(init=False, repr=False, compare=False)
-    """Names and numbers of partitions."""
+    """The name and partition count of each topic, by topic id."""
 
     def __post_init__(self) -> None:
         by_id = {topic.topic_id: (name, topic.partitions) for name, topic in self.by_name.items()}
@@ -128,10 +133,14 @@ class Topics:
 
 
 class Rebalance(NamedTuple):
-    """Fit the assignment of a group to its members and topics. Due for groups that `GroupMachine.unbalanced`
-    names, up to 50 ms later so that members that start together are assigned together, and for every group
-    when topics changed. Its effects are `Assigned`, `Revoked` and `Released`, each for the member it names.
-    The reply is False if these metadata are older than the group's: try again with newer ones.
+    """Fit the assignment of a group to its members and topics.
+
+    The host sends this request for every group when topics change, and for the groups that
+    `GroupMachine.unbalanced` returns. For the latter it waits up to 50 ms, so that members that start
+    together are assigned together.
+
+    The effects are `Assigned`, `Revoked` and `Released`, each for the member that it names. The reply is
+    False if `topics` is older than the group's metadata: retry with newer metadata.
     """
 
     group: str
@@ -157,7 +166,7 @@ class ClaimName(NamedTuple):
 
 
 class ReleaseName(NamedTuple):
-    """Give up a name that belongs to workers, whose last queue is gone. Others are left alone."""
+    """Release a workers' group name after its last queue is deleted. Does nothing for a consumer group."""
 
     group: str
 
@@ -177,11 +186,11 @@ class DeleteGroup(NamedTuple):
 
 
 class ListGroups(NamedTuple):
-    """The reply is a tuple of `GroupSummary`."""
+    """List all groups. The reply is a tuple of `GroupSummary`."""
 
 
 class GroupSummary(NamedTuple):
-    """`state`: empty, rebalancing while partitions are on their way, or stable."""
+    """One group in a listing. `state` is "empty", "stable", or "rebalancing" while partitions are moving."""
 
     group: str
     kind: str
@@ -190,7 +199,7 @@ class GroupSummary(NamedTuple):
 
 
 class DescribeGroup(NamedTuple):
-    """The reply is a `GroupDescription`."""
+    """Describe one group. The reply is a `GroupDescription`."""
 
     group: str
 

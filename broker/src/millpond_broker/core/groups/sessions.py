@@ -14,14 +14,14 @@ from millpond_broker.core.groups.state import Group, GroupsState, Member
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SessionOptions:
-    """Bounds of members' sessions, in ms. How long a session is, each member says."""
+    """Time limits for members' sessions, in ms. Each member chooses its own session timeout."""
 
     confirm_ms: int = 60_000
-    """In which a member has to confirm partitions that it was asked for."""
+    """How long a member has to confirm a revocation."""
     predecessor_ms: int = 5_000
-    """Added after a load: the coordinator before may have answered heartbeats until its own lease ended."""
+    """Added to sessions after a load: the previous coordinator may answer heartbeats until its lease ends."""
     tick_gap_ms_max: int = 1_000
-    """A longer time between two ticks was a pause of the coordinator, in which it heard no member."""
+    """A longer gap between two ticks means that the coordinator was paused, and received no heartbeats."""
 
 
 @dataclass(slots=True)
@@ -30,12 +30,14 @@ class _Session:
     expires_at_ms: int
     renewed_at_ms: int = 0
     is_over: bool = False
-    """It is never renewed again, even if the member's removal has yet to be stored."""
+    """Whether the session has ended. It is never renewed, even if the member's removal is not yet stored."""
 
 
 class Sessions:
-    """The sessions of all members in a state that was just loaded. The host calls `tick` several times a
-    second, after the heartbeats that have arrived, and sends `Leave` for those whose sessions ended.
+    """Tracks the sessions of all members, starting from a state that was just loaded.
+
+    The host calls `tick` several times a second, after handling the heartbeats that have arrived, and sends
+    `Leave` for the members whose sessions ended.
     """
 
     def __init__(self, state: GroupsState, now_ms: int, options: SessionOptions | None = None) -> None:
@@ -44,15 +46,16 @@ class Sessions:
         self._ticked_at_ms = now_ms
         self._sessions: dict[tuple[str, str], _Session] = {}
         self._revoked_at_ms: dict[tuple[str, str, int], int] = {}
-        """When a member was first seen to hold partitions that were revoked in this epoch."""
+        """When each revocation was first seen unconfirmed, by group, member and epoch."""
         for name, group in state.groups.items():
             for member_id, member in group.members.items():
                 self._session(name, member_id, member, now_ms + self._options.predecessor_ms)
         self._note_revoked(now_ms)
 
     def renew(self, group: str, member: str, now_ms: int) -> bool:
-        """Whether to answer a heartbeat. The answer keeps the member's session open, from when it was sent.
-        Raises UnknownMember.
+        """Renew a member's session, and return whether to answer its heartbeat. Raises UnknownMember.
+
+        The member counts the renewed session from when it sent the heartbeat.
         """
         of = self._state.groups.get(group)
         known = None if of is None else of.members.get(member)
@@ -66,12 +69,12 @@ class Sessions:
         return True
 
     def renewed_at_ms(self, group: str, member: str) -> int:
-        """When the member's latest heartbeat was answered; 0 if none was."""
+        """Return when the member's latest heartbeat was answered; 0 if none was."""
         session = self._sessions.get((group, member))
         return 0 if session is None else session.renewed_at_ms
 
     def tick(self, now_ms: int) -> dict[str, list[str]]:
-        """Members whose sessions have ended, by group, until the state no longer has them."""
+        """Return the members whose sessions ended, by group. Each is reported until it leaves the state."""
         gap_ms = now_ms - self._ticked_at_ms
         self._ticked_at_ms = now_ms
         if gap_ms > self._options.tick_gap_ms_max:
@@ -91,7 +94,7 @@ class Sessions:
         return ended
 
     def _session(self, group: str, member_id: str, member: Member, now_ms: int) -> _Session:
-        """The member's; a new one if it has just joined, maybe again."""
+        """Return the member's session, and start a new one if the member has just joined or rejoined."""
         session = self._sessions.get((group, member_id))
         if session is None or session.joined_epoch != member.joined_epoch:
             session = _Session(member.joined_epoch, now_ms + member.session_ms)
@@ -108,7 +111,7 @@ class Sessions:
         }
 
     def _is_overdue(self, name: str, group: Group, member: str, now_ms: int) -> bool:
-        """Whether the member has not confirmed in time (rule G4)."""
+        """Whether the member has failed to confirm a revocation in time (rule G4)."""
         return any(
             self._revoked_at_ms.get((name, member, epoch), now_ms) + self._options.confirm_ms <= now_ms
             for epoch in set(group.revoked.get(member, {}).values())

@@ -1,4 +1,4 @@
-"""Consumer groups as they are, and the only code that changes them: `GroupsState.apply`."""
+"""The state of consumer groups, and the only code that changes it: `GroupsState.apply`."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ CONSUMERS: Final = "consumers"
 WORKERS: Final = "workers"
 
 COLUMN_ROWS_MAX: Final = 500
-"""Positions in one event."""
+"""The most positions in one event."""
 DELETED_NAMES_MAX: Final = 1000
-"""Names of deleted topics that a group remembers. One with a pattern may see ever new ones."""
+"""How many names of deleted topics a group remembers. A group with a pattern may keep seeing new names."""
 
 
 class Member(NamedTuple):
-    """One start of a consumer. `topics` is empty if it has a pattern: see `Group.patterns`."""
+    """One run of a consumer. With a pattern, `topics` is empty: see `Group.patterns`."""
 
     joined_epoch: int
     topics: tuple[str, ...]
@@ -34,21 +34,21 @@ class Member(NamedTuple):
 
 
 class Matches(NamedTuple):
-    """The topics that a pattern stands for, and the metadata in which they were looked up."""
+    """The topics that match a pattern, and the metadata version in which they were matched."""
 
     metadata_version: int
     topics: tuple[str, ...]
 
 
 class Holding(NamedTuple):
-    """A partition belongs to a member until it confirms that it let go (rule G3)."""
+    """A member's hold on a partition, which lasts until the member confirms its revocation (rule G3)."""
 
     member: str
     since_epoch: int
     revoked_epoch: int = 0
-    """Since when it is asked for the partition; 0: it is not."""
+    """The epoch in which the partition was revoked, or 0 if it is not revoked."""
     receiver: str = ""
-    """The next member then; "": none."""
+    """The member that gets the partition after the revocation, or "" for none."""
 
     @property
     def target(self) -> str:
@@ -60,13 +60,15 @@ class Holding(NamedTuple):
         return self.member == member and self.since_epoch <= epoch
 
     def allows_confirmation(self, member: str, epoch: int) -> bool:
-        """Whether this member was asked for the partition in this epoch or an earlier one (rule G3)."""
+        """Whether the partition was revoked from this member in this epoch or an earlier one (rule G3)."""
         return self.member == member and 0 < self.revoked_epoch <= epoch
 
 
 class Position(NamedTuple):
-    """Where a group goes on in a partition (rule G6). `leader_epoch`: of the latest record that was
-    read before it, by which a consumer notices that the log has lost some of them; -1: not known.
+    """Where a group resumes reading a partition (rule G6).
+
+    `leader_epoch` is that of the last record read, or -1 if unknown. A consumer uses it to detect that the
+    log has lost records that were already read.
     """
 
     next_offset: int
@@ -90,35 +92,35 @@ class Group:
     empty_since_ms: int | None
     """None while there are members."""
     epoch: int = 0
-    """Of its latest change of members or assignment."""
+    """The epoch of the latest change of members or assignment."""
     metadata_version: int = 0
-    """No topic in this state is newer. Older metadata prove nothing about it (rule G9)."""
+    """No topic in this group's state is newer than this version. Older metadata prove nothing (rule G9)."""
     is_balanced: bool = True
     """False: members changed, and `Rebalance` is due."""
     members: dict[str, Member] = field(default_factory=dict)
     patterns: dict[str, Matches] = field(default_factory=dict)
-    """Of the members' patterns. Members find new topics at different moments; the newest list
-    counts for all, so that a new topic moves partitions once.
+    """The matches of the members' patterns. Members discover new topics at different moments; the newest list
+    applies to all of them, so that a new topic moves partitions only once.
     """
     held: dict[Partition, Holding] = field(default_factory=dict)
     revoked: dict[str, dict[Partition, int]] = field(default_factory=dict)
-    """The epochs at which members were asked for partitions that they still hold."""
+    """By member, the revoked partitions that it still holds, each with the epoch of its revocation."""
     positions: dict[str, dict[int, Position]] = field(default_factory=dict)
-    """By topic id and partition."""
+    """The committed positions, by topic id and partition."""
     counted: dict[str, int] = field(default_factory=dict)
-    """By topic id, how many partitions it had at the last look (rule G10)."""
+    """By topic id, how many partitions the topic had when the group last saw it (rule G10)."""
     named: dict[str, str] = field(default_factory=dict)
     """By name, the id of the topic that was counted last, also if it has been deleted since (rule G10)."""
     staged: dict[Transaction, StagedPositions] = field(default_factory=dict)
-    """Of transactions that have not ended, as far as the group knows (rule 23)."""
+    """The positions of transactions that, as far as the group knows, are still open (rule 23)."""
 
     @property
     def depends_on_topics(self) -> bool:
-        """Whether a change of topics can concern it. None concerns a group that only keeps a queue's name."""
+        """Whether a change of topics can affect the group. Never true if it only reserves a queue's name."""
         return bool(self.members or self.held or self.positions or self.counted)
 
     def is_staged(self, partitions: Iterable[Partition]) -> bool:
-        """Whether it is not known yet where the group goes on in one of these."""
+        """Whether an open transaction has staged a position in one of these partitions."""
         return bool(self.staged) and any(
             number in staged.positions.get(topic_id, ())
             for topic_id, number in partitions
@@ -126,7 +128,7 @@ class Group:
         )
 
     def topics_of(self, member: Member) -> tuple[str, ...]:
-        """The names that it subscribes to."""
+        """Return the names of the topics that a member subscribes to."""
         return self.patterns[member.pattern].topics if member.pattern else member.topics
 
     def hold(self, partition: Partition, holding: Holding | None) -> None:
@@ -149,8 +151,8 @@ class GroupsState:
     def __init__(self) -> None:
         self.groups: dict[str, Group] = {}
         self.epoch = 0
-        """The greatest epoch that any group ever had. They share one count, so that a member of a deleted
-        group never has an epoch that counts in a new group of the same name.
+        """The highest epoch that any group ever had. Groups share one counter, so that the epoch of a member
+        of a deleted group is never valid in a new group of the same name.
         """
 
     def apply(self, event: Event) -> None:
@@ -223,7 +225,7 @@ class GroupsState:
             partition = (event.topic_id, number)
             held = group.held[partition]
             assert held.member == event.member, "only its holder is asked for a partition"
-            since = held.revoked_epoch or event.epoch  # its time to confirm does not restart
+            since = held.revoked_epoch or event.epoch  # a new receiver does not restart the time to confirm
             group.hold(partition, Holding(held.member, held.since_epoch, since, event.receiver))
         self._reached(group, event.epoch)
 
@@ -297,7 +299,7 @@ class GroupsState:
     }
 
     def snapshot(self) -> Iterator[Event]:
-        """Events that make this state. What can change is copied now; all else is immutable (rule H7)."""
+        """Return events that rebuild this state (rule H7). Mutable parts are copied before returning."""
         copies = [
             (
                 name,
@@ -334,7 +336,7 @@ def _events(groups: list[tuple[str, Group]], epoch: int) -> Iterator[Event]:
         patterns = group.patterns.copy()
         for member_id, member in group.members.items():
             matches = Matches(e.AS_KNOWN, member.topics)
-            if member.pattern:  # the first member with it brings the topics
+            if member.pattern:  # only the first member with a pattern carries its matches
                 matches = patterns.pop(member.pattern, matches)
             yield e.Joined(
                 name,
@@ -362,7 +364,7 @@ def _events(groups: list[tuple[str, Group]], epoch: int) -> Iterator[Event]:
 def committed(
     group: str, topic_id: str, positions: Mapping[int, Position], metadata_version: int = 0
 ) -> Iterator[e.Committed]:
-    """Positions in one topic as events."""
+    """Yield the events that commit positions in one topic."""
     rows = iter(positions.items())
     while some := dict(islice(rows, COLUMN_ROWS_MAX)):
         next_offsets, leader_epochs, notes = zip(*some.values(), strict=True)
@@ -372,7 +374,7 @@ def committed(
 def stage(
     group: str, transaction: Transaction, member: str, topic_id: str, positions: Mapping[int, Position]
 ) -> Iterator[e.Staged]:
-    """Positions in one topic that a transaction commits, as events."""
+    """Yield the events that stage a transaction's positions in one topic."""
     for event in committed(group, topic_id, positions):
         yield e.Staged(
             group,

@@ -1,4 +1,4 @@
-"""Members that make no progress although they are alive and have more and more to read (rule G8)."""
+"""Detects members that are alive but make no progress while their lag grows (rule G8)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from millpond_broker.core.groups.assignors import Partition
 
 STUCK_MS: Final = 60_000
-"""Without a commit. A member also has this time to finish with partitions that another one is to get."""
+"""How long a member may go without a commit. It has the same time to confirm a revocation."""
 
 MemberName = tuple[str, str]
 """A group, and the id of one of its members."""
@@ -20,14 +20,14 @@ class Progress(NamedTuple):
 
     positions: Mapping[Partition, int]
     lag_records: int | None
-    """None if it is not known for one of them."""
+    """None if the lag of any of the partitions is unknown."""
     heard_at_ms: int
-    """When its latest heartbeat arrived."""
+    """When the member's latest heartbeat arrived."""
 
 
 @dataclass(slots=True)
 class _Standing:
-    """A member that has something to read, since its latest commit."""
+    """What has been observed, since its latest commit, of a member that has lag."""
 
     positions: Mapping[Partition, int]
     since_ms: int
@@ -36,14 +36,14 @@ class _Standing:
 
 
 class StuckMembers:
-    """Compares the progress of all members from one look to the next."""
+    """Compares the progress of all members from one check to the next."""
 
     def __init__(self) -> None:
         self._standing: dict[MemberName, _Standing] = {}
         self._by_group: dict[str, frozenset[str]] = {}
 
     def look(self, members: Mapping[MemberName, Progress], now_ms: int) -> list[MemberName]:
-        """Take in the progress of all members. Return those that are stuck since this look."""
+        """Record the progress of all members, and return those that have newly become stuck."""
         found = []
         before, self._standing = self._standing, {}
         for name, (positions, lag_records, heard_at_ms) in members.items():
@@ -72,5 +72,5 @@ class StuckMembers:
         return found
 
     def of(self, group: str) -> frozenset[str]:
-        """The ids of the group's members that were stuck at the latest look."""
+        """Return the ids of the group's members that were stuck at the latest check."""
         return self._by_group.get(group, frozenset())
