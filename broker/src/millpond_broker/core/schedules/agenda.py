@@ -1,7 +1,7 @@
-"""Which messages are due when, for a million of them: 16 bytes each, in arrays (rule S2).
+"""An index of messages by due time that scales to millions: 16 bytes each, in arrays (rule S2).
 
-A message is known by an *instant*, which is the time it is due and where it goes, and by a *number*, which is
-the offset at which it was first written. Its bytes stay in the log; this remembers at which offset.
+A message is identified by an *instant*, an integer that packs its due time and its target, and by a *number*,
+the offset at which it was first written. Its bytes stay in the log; the index holds their current offset.
 """
 
 from __future__ import annotations
@@ -15,30 +15,30 @@ from operator import add
 from typing import Final, NamedTuple
 
 TARGET_BITS: Final = 20
-"""The lowest bits of an instant say where the message goes, so that this takes no memory of its own."""
+"""The lowest bits of an instant hold the message's target, which thus needs no memory of its own."""
 TARGETS_MAX: Final = 1 << TARGET_BITS
 LEAF_MAX: Final = 1024
-"""Messages in one array. An insertion moves half of them on average, in a microsecond."""
+"""The most messages in one leaf. An insertion moves half of them on average, in a microsecond."""
 _SHIFT_MAX: Final = (1 << 32) - 1
 
 
 def instant(due_ms: int, target: int) -> int:
-    """What messages are sorted by. `target` is less than TARGETS_MAX."""
+    """Pack a due time and a target, which is less than TARGETS_MAX, into the sort key of a message."""
     return due_ms << TARGET_BITS | target
 
 
 def due_ms_of(when: int) -> int:
-    """The time of an instant."""
+    """Return the due time of an instant."""
     return when >> TARGET_BITS
 
 
 def target_of(when: int) -> int:
-    """The target of an instant."""
+    """Return the target of an instant."""
     return when & (TARGETS_MAX - 1)
 
 
 class Entry(NamedTuple):
-    """One message, and where its bytes are now."""
+    """One message: its instant, its number, and the current offset of its bytes."""
 
     when: int
     number: int
@@ -46,7 +46,7 @@ class Entry(NamedTuple):
 
 
 class _Leaf:
-    """Messages in order. `shifts` is how far each is from where it was first written; None: no distance."""
+    """A sorted run of messages. `shifts` holds each one's offset minus its number; None if all are 0."""
 
     __slots__ = ("numbers", "shifts", "whens")
 
@@ -56,7 +56,7 @@ class _Leaf:
         self.shifts = shifts
 
     def position(self, when: int, number: int) -> int:
-        """Where the message is, or belongs."""
+        """Return the index of a message, or the index at which to insert it."""
         at = bisect_left(self.whens, when)
         if at < len(self.whens) and self.whens[at] == when:
             at = bisect_left(self.numbers, number, at, bisect_right(self.whens, when, at))
@@ -70,7 +70,7 @@ class _Leaf:
         return Entry(self.whens[at], number, number + (0 if self.shifts is None else self.shifts[at]))
 
     def entries(self, count: int) -> list[Entry]:
-        """The first ones. They are created in C, because a broker may be behind with a million of them."""
+        """Return the first `count` entries. The loop runs in C, because a million may be overdue."""
         numbers: Sequence[int] = self.numbers[:count]
         offsets = numbers if self.shifts is None else map(add, numbers, self.shifts)
         return list(map(tuple.__new__, repeat(Entry), zip(self.whens, numbers, offsets, strict=False)))
@@ -97,7 +97,7 @@ class _Leaf:
                 del column[start:end]
 
     def split(self, at: int) -> _Leaf:
-        """Cut off what begins there."""
+        """Remove the messages from index `at` on, and return them as a new leaf."""
         shifts = None if self.shifts is None else self.shifts[at:]
         rest = _Leaf(self.whens[at:], self.numbers[at:], shifts)
         # Copies, because an array that gets shorter may keep its memory.
@@ -115,11 +115,11 @@ _FIRST: Final = (-1, -1)
 
 
 class Agenda:
-    """Messages in the order in which they are due, and among those in the order of their numbers."""
+    """Messages sorted by instant, then by number."""
 
     def __init__(self) -> None:
         self._leaves = [_Leaf(array("Q"), array("Q"), None)]
-        # All messages of a leaf are at or after its start, and before the next one.
+        # Each leaf holds the messages from its own start up to, but excluding, the next leaf's start.
         self._starts: list[tuple[int, int]] = [_FIRST]
         self._size = 0
 
@@ -128,14 +128,14 @@ class Agenda:
 
     @property
     def size_bytes(self) -> int:
-        """The memory of the arrays."""
+        """The memory that the arrays use."""
         return sum(leaf.size_bytes for leaf in self._leaves)
 
     def add(self, when: int, number: int, offset: int) -> None:
         """Add a message that is not there yet."""
         index = bisect_right(self._starts, (when, number)) - 1
         leaf = self._leaves[index]
-        # Few calls, because a broker that takes over adds a million.
+        # Inlined for speed: a broker that takes over may add a million messages.
         whens = leaf.whens
         at = len(whens)
         if at and (when < whens[-1] or (when == whens[-1] and number <= leaf.numbers[-1])):
@@ -151,19 +151,19 @@ class Agenda:
         self._size += 1
         if len(whens) > LEAF_MAX:
             is_last = index == len(self._leaves) - 1 and at == LEAF_MAX
-            middle = LEAF_MAX if is_last else LEAF_MAX // 2  # full leaves, if messages come in order
+            middle = LEAF_MAX if is_last else LEAF_MAX // 2  # keeps leaves full if messages come in order
             rest = leaf.split(middle)
             self._leaves.insert(index + 1, rest)
             self._starts.insert(index + 1, (rest.whens[0], rest.numbers[0]))
 
     def find(self, when: int, number: int) -> int | None:
-        """The offset of a message; None: it is not there."""
+        """Return the offset of a message, or None if it is absent."""
         leaf = self._leaves[bisect_right(self._starts, (when, number)) - 1]
         at = leaf.position(when, number)
         return leaf.entry(at).offset if leaf.has(at, when, number) else None
 
     def move(self, when: int, number: int, offset: int) -> bool:
-        """The bytes of a message are at another offset now. Whether it is there."""
+        """Record a message's new offset. Return whether the message was found."""
         leaf = self._leaves[bisect_right(self._starts, (when, number)) - 1]
         at = leaf.position(when, number)
         if not leaf.has(at, when, number):
@@ -172,7 +172,7 @@ class Agenda:
         return True
 
     def pop(self, when: int, number: int) -> int | None:
-        """Remove a message, and return its offset; None: it is not there."""
+        """Remove a message and return its offset, or None if it is absent."""
         index = bisect_right(self._starts, (when, number)) - 1
         leaf = self._leaves[index]
         at = leaf.position(when, number)
@@ -183,11 +183,11 @@ class Agenda:
         return offset
 
     def first(self) -> int | None:
-        """The earliest instant; None: there are no messages."""
+        """Return the earliest instant, or None if there are no messages."""
         return self._leaves[0].whens[0] if self._size else None
 
     def head(self, count: int) -> list[Entry]:
-        """Up to this many messages from the first one on."""
+        """Return the first `count` messages, or all if there are fewer."""
         found: list[Entry] = []
         for leaf in self._leaves:
             found += leaf.entries(count - len(found))
@@ -196,7 +196,7 @@ class Agenda:
         return found
 
     def matching(self, targets: Container[int], count: int) -> list[Entry]:
-        """Up to this many messages that go to these targets."""
+        """Return up to `count` messages for these targets."""
         matches = (
             leaf.entry(at)
             for leaf in self._leaves
@@ -206,8 +206,9 @@ class Agenda:
         return list(islice(matches, count))
 
     def take(self, count: int, before: int) -> _Leaf | None:
-        """Remove and return up to this many messages with instants below `before`, from the first one on. It
-        may be fewer than there are. None: there are none.
+        """Remove and return up to `count` of the first messages whose instants are below `before`.
+
+        Takes from the first leaf only, so more such messages may remain. Returns None if there are none.
         """
         leaf = self._leaves[0]
         end = min(count, bisect_left(leaf.whens, before))
@@ -223,7 +224,7 @@ class Agenda:
         return leaf
 
     def put(self, leaf: _Leaf) -> None:
-        """Add messages that were taken elsewhere."""
+        """Add the messages that `take` returned from another agenda."""
         last = self._leaves[-1]
         if last.whens and (last.whens[-1], last.numbers[-1]) < (leaf.whens[0], leaf.numbers[0]):
             self._leaves.append(leaf)
@@ -234,7 +235,7 @@ class Agenda:
                 self.add(*leaf.entry(at))
 
     def pop_head(self, keys: Sequence[tuple[int, int]]) -> list[int] | None:
-        """Remove these messages, if they are the first ones, and return their offsets; None: they are not."""
+        """Remove these messages and return their offsets, if they are the first ones. Else return None."""
         head = self.head(len(keys))
         if [entry[:2] for entry in head] != keys:
             return None
@@ -255,9 +256,7 @@ class Agenda:
 
 
 class Late(NamedTuple):
-    """How many messages for a target are due and not posted, the first one's time, and how many were set
-    aside.
-    """
+    """A target's backlog: how many messages are due, the earliest due time, and how many are set aside."""
 
     due: int
     first_ms: int | None
@@ -265,9 +264,10 @@ class Late(NamedTuple):
 
 
 class Pending:
-    """All scheduled messages: later ones by time, and those that are due by target, so that a target that
-    cannot take its messages holds up no other. Messages that their target does not take as they are were set
-    aside, and hold up nothing.
+    """All scheduled messages: future ones by time, and due ones by target.
+
+    A target that cannot accept its messages therefore blocks no other target. A message that its target
+    rejects is set aside, and blocks nothing.
     """
 
     def __init__(self) -> None:
@@ -275,26 +275,26 @@ class Pending:
         self._due: dict[int, Agenda] = {}
         self._aside: dict[int, Agenda] = {}
         self.counts: Final[Counter[int]] = Counter()
-        """All messages, by target."""
+        """The number of messages, by target."""
 
     def __len__(self) -> int:
         return len(self.later) + sum(map(len, (*self._due.values(), *self._aside.values())))
 
     @property
     def size_bytes(self) -> int:
-        """The memory of the arrays."""
+        """The memory that the arrays use."""
         agendas = (self.later, *self._due.values(), *self._aside.values())
         return sum(agenda.size_bytes for agenda in agendas)
 
     def _of(self, target: int) -> Iterator[Agenda]:
-        """Where messages for a target are."""
+        """Yield the agendas that may hold messages for a target."""
         for agendas in (self._due, self._aside):
             if (agenda := agendas.get(target)) is not None:
                 yield agenda
         yield self.later
 
     def _tidy(self, target: int) -> None:
-        """Forget what is empty."""
+        """Drop the target's empty agendas, and its count if that is 0."""
         for agendas in (self._due, self._aside):
             if target in agendas and not agendas[target]:
                 del agendas[target]
@@ -307,7 +307,7 @@ class Pending:
         self.counts[target_of(when)] += 1
 
     def find(self, when: int, number: int) -> int | None:
-        """The offset of a message; None: it is not there."""
+        """Return the offset of a message, or None if it is absent."""
         target = target_of(when)
         for agendas in (self._due, self._aside):
             if (agenda := agendas.get(target)) is not None:
@@ -317,18 +317,18 @@ class Pending:
         return self.later.find(when, number)
 
     def move(self, when: int, number: int, offset: int) -> bool:
-        """The bytes of a message are at another offset now. Whether it is there."""
+        """Record a message's new offset. Return whether the message was found."""
         return any(agenda.move(when, number, offset) for agenda in self._of(target_of(when)))
 
     def pop(self, when: int, number: int) -> int | None:
-        """Remove a message, and return its offset; None: it is not there."""
+        """Remove a message and return its offset, or None if it is absent."""
         return self.pop_all([(when, number)])[0]
 
     def pop_all(self, keys: Sequence[tuple[int, int]]) -> list[int | None]:
-        """The same for several messages of one target, most of which are the next ones there."""
+        """Like `pop`, for several messages of one target. Fastest if they are the target's next ones."""
         target = target_of(keys[0][0])
         found: Sequence[int | None] | None = None
-        for agenda in (self._due.get(target), self.later):  # the latter while a broker takes over
+        for agenda in (self._due.get(target), self.later):  # they are in `later` while a new leader loads
             found = agenda.pop_head(keys) if found is None and agenda is not None else found
         if found is None:
             found = [self._pop(target, when, number) for when, number in keys]
@@ -341,8 +341,9 @@ class Pending:
         return next((offset for offset in found if offset is not None), None)
 
     def ripen(self, now_ms: int, count: int) -> int:
-        """Up to this many messages whose time has come are due from now on, whatever the clock does. Return
-        how many.
+        """Mark up to `count` messages whose time has come as due, and return how many.
+
+        They stay due even if the clock goes back.
         """
         ripe = self.later.take(count, instant(now_ms + 1, 0))
         if ripe is None:
@@ -356,11 +357,11 @@ class Pending:
         return len(ripe.whens)
 
     def targets(self) -> list[int]:
-        """Where messages are due, or were set aside."""
+        """Return the targets that have messages due or set aside."""
         return list(self._due | self._aside)
 
     def due(self, target: int, count: int) -> list[Entry]:
-        """Up to this many messages that are due there, in order."""
+        """Return up to `count` of the target's due messages, in order."""
         agenda = self._due.get(target)
         return [] if agenda is None else agenda.head(count)
 
@@ -370,13 +371,13 @@ class Pending:
         return sum(map(len, self._due.values()))
 
     def late(self, target: int) -> Late:
-        """What is due there."""
+        """Return the target's backlog."""
         due, aside = self._due.get(target), self._aside.get(target)
         first = None if due is None else due.first()
         return Late(len(due or ()), None if first is None else due_ms_of(first), len(aside or ()))
 
     def of_targets(self, targets: Collection[int], count: int) -> list[Entry]:
-        """Up to this many messages that go to any of these targets, those that are due first."""
+        """Return up to `count` messages for any of these targets, the due ones first."""
         count = min(count, sum(self.counts[target] for target in targets))
         due = (agenda for target in targets for agenda in self._of(target) if agenda is not self.later)
         found = sorted(entry for agenda in due for entry in agenda.head(count))[:count]
@@ -387,7 +388,7 @@ class Pending:
     # --- messages that are not taken ------------------------------------------------------------------
 
     def set_aside(self, entry: Entry) -> None:
-        """A message that is due is not taken as it is. Others go on without it."""
+        """Set aside a due message that its target rejects, so that later messages can proceed."""
         target = target_of(entry.when)
         offset = self._due[target].pop(entry.when, entry.number)
         assert offset is not None, "it is due"
@@ -400,7 +401,7 @@ class Pending:
         return aside is not None and aside.find(entry.when, entry.number) is not None
 
     def take_back(self, target: int) -> None:
-        """What was set aside is due again."""
+        """Make the target's messages that were set aside due again."""
         if (aside := self._aside.pop(target, None)) is not None:
             due = self._due.setdefault(target, Agenda())
             for entry in aside.head(len(aside)):

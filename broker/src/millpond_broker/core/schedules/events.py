@@ -14,7 +14,7 @@ from millpond_broker.core.schedules.messages import MESSAGE
 
 
 class Scheduled(NamedTuple):
-    """A message, new or written again (`messages.py`). One with the same id is replaced."""
+    """A message (see `messages.py`), new or rewritten. It replaces any message with the same id."""
 
     data: bytes
 
@@ -27,11 +27,11 @@ class Removed(NamedTuple):
     due_ms: tuple[int, ...]
     numbers: tuple[int, ...]
     sizes: tuple[int, ...]
-    """Of their records here."""
+    """The sizes of the messages' records in this log."""
 
 
 class Opened(NamedTuple):
-    """These messages are being posted, as one batch. Nothing can stop that any more (rule S1)."""
+    """These messages are being posted, as one batch. They can no longer be cancelled (rule S1)."""
 
     topic_id: str
     priority: int
@@ -39,7 +39,7 @@ class Opened(NamedTuple):
     numbers: tuple[int, ...]
     sizes: tuple[int, ...]
     posted_to: str
-    """The topic for that priority."""
+    """The topic that holds messages of this priority."""
     partition: int
     producer_id: int
     sequence: int
@@ -48,7 +48,7 @@ class Opened(NamedTuple):
 
 
 class Closed(NamedTuple):
-    """The open batch for this partition is there, or the topic was deleted."""
+    """The open batch for this partition was written to it, or the topic was deleted."""
 
     topic_id: str
     priority: int
@@ -61,11 +61,11 @@ class Cancelling(NamedTuple):
     topic_id: str
     id: str
     owner: str = ""
-    """A message that has another owner by the time of the commit stays. Needs `OWN_RIGHTS_LEVEL`."""
+    """If the message has a different owner at commit time, it is kept. Needs `OWN_RIGHTS_LEVEL`."""
 
 
 class Released(NamedTuple):
-    """The batch at this offset, of a committed transaction, has had its effect (rule S4)."""
+    """A committed transaction's batch at this offset has taken effect (rule S4)."""
 
     producer_id: int
     epoch: int
@@ -76,11 +76,11 @@ class ScheduleCodec(EventCodec):
     """Encodes events as bytes. Messages have their own format, because there are so many of them."""
 
     def encode(self, event: Event) -> bytes:
-        """The bytes of an event."""
+        """Encode an event."""
         return event.data if isinstance(event, Scheduled) else super().encode(event)
 
     def decode(self, data: bytes) -> Event:
-        """The event that `encode` was given. Raises UnsupportedFormat."""
+        """Decode the result of `encode`. Raises UnsupportedFormat."""
         return Scheduled(data) if data[:1] == _MESSAGE else super().decode(data)
 
 
@@ -90,4 +90,4 @@ CODEC: Final = ScheduleCodec(
     {"removed": Removed, "opened": Opened, "closed": Closed, "cancelling": Cancelling, "released": Released},
     {"cancelling": STAGED_SCHEDULES_LEVEL, "released": STAGED_SCHEDULES_LEVEL},
 )
-"""These names are stored."""
+"""The names of the events are stored in the log, and must not change."""

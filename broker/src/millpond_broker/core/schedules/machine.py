@@ -1,8 +1,8 @@
 """Scheduled messages as a replicated state machine (rules S1 and S2).
 
-Its log holds the messages, and is the only copy of them. So there are no snapshots: what is still needed of
-the oldest part of the log is written again, and the log is trimmed (rule H7). Whatever takes a message out is
-stored after all copies of it, so that the log makes the same state from wherever it begins.
+The log holds the only copy of the messages, so there are no snapshots. Instead, whatever is still needed from
+the oldest part of the log is rewritten at its end, and the log is trimmed (rule H7). An event that removes a
+message is stored after all copies of that message, so the log yields the same state wherever it begins.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from millpond_broker.core.schedules.messages import (
 from millpond_broker.core.transactions.log import Transaction
 
 REMOVED_MAX: Final = 10_000
-"""Messages that are known to have been removed, for those who ask again because they got no answer."""
+"""How many removed messages are remembered, for clients that retry a cancellation after a lost response."""
 
 
 class Target(NamedTuple):
@@ -50,26 +50,26 @@ class Place(NamedTuple):
 
 
 Name = bytes | tuple[int, int]
-"""A topic id and a chosen id, or when a message is due, in ms, and its number."""
+"""Identifies a message: its topic id followed by its user-chosen id, or its due time (ms) and its number."""
 Read = Callable[[Iterable[int]], Mapping[int, bytes]]
 """Reads the records at some offsets."""
 
 
 class Schedule(NamedTuple):
-    """Store these messages. The reply says of each whether it has replaced one."""
+    """Store these messages. The reply says for each whether it replaced another message."""
 
     messages: Sequence[Message]
 
 
 class Remove(NamedTuple):
-    """Forget these messages, whose records have these sizes. The reply is how many were there."""
+    """Remove these messages, whose records have these sizes. The reply is how many were found."""
 
     entries: Sequence[Entry]
     sizes: Sequence[int]
 
 
 class Post(NamedTuple):
-    """Batches are there, and others are to follow. `again`: the next runs of messages that are in them."""
+    """Close batches that were written, and open new ones. `again`: the next runs of recurring messages."""
 
     closed: Sequence[Place] = ()
     opened: Sequence[e.Opened] = ()
@@ -77,8 +77,9 @@ class Post(NamedTuple):
 
 
 class Rewrite(NamedTuple):
-    """Write these pending messages again, and the batches for these partitions with theirs (rule H7). Records
-    are offsets and bytes.
+    """Rewrite pending messages, and open batches with their messages, at the end of the log (rule H7).
+
+    Each record is a pair of offset and bytes.
     """
 
     records: Sequence[tuple[int, bytes]]
@@ -86,7 +87,7 @@ class Rewrite(NamedTuple):
 
 
 class Release(NamedTuple):
-    """Do what a batch of a committed transaction asks for (rule S4). Its messages have their numbers."""
+    """Carry out the request in a committed transaction's batch (rule S4). Its messages are already numbered."""
 
     transaction: Transaction
     offset: int
@@ -95,14 +96,14 @@ class Release(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """A batch that is being posted. `offsets`: where its messages are, by number."""
+    """A batch that is being posted. `offsets`: the log offsets of its messages, by number."""
 
     opened: e.Opened
     offsets: dict[int, int]
 
     @property
     def place(self) -> Place:
-        """Where it is going."""
+        """The partition that the batch goes to."""
         return Place(self.opened.topic_id, self.opened.priority, self.opened.partition)
 
 
@@ -113,7 +114,10 @@ class _Named(NamedTuple):
 
 
 class ScheduleMachine:
-    """See the module. `next_offset` is that of the next event to be applied, and set by the host."""
+    """The scheduled messages of one coordinator partition. Implements `StateMachine`.
+
+    `next_offset` is the offset of the next event to apply, and is set by the host.
+    """
 
     codec: EventCodec = e.CODEC
 
@@ -122,26 +126,27 @@ class ScheduleMachine:
         self.targets: Final[list[Target]] = []
         self.batches: Final[dict[Place, Batch]] = {}
         self.staged: Final[dict[Transaction, list[int]]] = {}
-        """The offsets of the batches of transactions that have had no effect yet, in order. The host adds
-        them, and drops those that were aborted."""
+        """By transaction, the offsets of its batches that have not taken effect yet, in order. The host adds
+        them, and drops those of aborted transactions.
+        """
         self.next_offset = 0
         self.live_bytes = 0
         """The size of the records of pending messages."""
         self._target_numbers: dict[tuple[bytes, int], int] = {}
         self._posting: dict[int, Batch] = {}
-        # Messages with chosen ids, by topic id and id, and the other way round.
+        # Messages with user-chosen ids, by topic id and id; and the reverse mapping, from their numbers.
         self._named: dict[bytes, _Named] = {}
         self._names: dict[int, bytes] = {}
-        # Those of them that are posted again and again, by number.
+        # The numbers of the named messages that recur.
         self._with_runs: dict[int, None] = {}
         self._recently_removed: dict[Name, None] = {}
 
     def decide(self, request: Any, _now_ms: int) -> Decision:
-        """As `coordination.StateMachine`."""
+        """See `coordination.StateMachine`."""
         return self._deciders[type(request)](self, request)
 
     def apply(self, event: Event) -> None:
-        """As `coordination.StateMachine`."""
+        """See `coordination.StateMachine`."""
         self._appliers[type(event)](self, event)
         self.next_offset += 1
 
@@ -161,24 +166,24 @@ class ScheduleMachine:
             self.next_offset += 1
 
     def snapshot(self) -> Iterator[Event]:
-        """Only the batches that are being posted: the log has the messages."""
+        """Return only the batches that are being posted, because the log holds the messages."""
         return iter([batch.opened for batch in self.batches.values()])
 
     # --- reading --------------------------------------------------------------------------------------
 
     def named(self, topic_id: bytes, chosen: str) -> Entry | None:
-        """The message with a chosen id; None: there is none that could still be cancelled."""
+        """Return the message with this user-chosen id, or None if there is none that can still be cancelled."""
         found = self._named.get(topic_id + chosen.encode())
         return None if found is None else self._entry(found.when, found.number)
 
     def with_runs(self) -> list[Entry]:
-        """The next runs of all cron schedules."""
+        """Return the next runs of all cron schedules."""
         named = (self._named[self._names[number]] for number in self._with_runs)
         found = (self._entry(each.when, each.number) for each in named)
         return [entry for entry in found if entry is not None]
 
     def numbered(self, topic_id: bytes, due_ms: int, number: int) -> Entry | None:
-        """A message without one, likewise."""
+        """Like `named`, for a message that is identified by its due time and number."""
         found = (self._entry(instant(due_ms, target), number) for target in self.targets_of(topic_id))
         return next((entry for entry in found if entry is not None), None)
 
@@ -187,7 +192,7 @@ class ScheduleMachine:
         return None if offset is None else Entry(when, number, offset)
 
     def next_ended(self, still_open: Container[Transaction]) -> Transaction | None:
-        """The next staged transaction that has ended, as all earlier ones of its producer have."""
+        """Return the next staged transaction that has ended, and whose producer has no earlier one open."""
         waiting = set()
         for transaction in self.staged:
             if transaction in still_open:
@@ -197,20 +202,21 @@ class ScheduleMachine:
         return None
 
     def was_removed(self, name: Name) -> bool:
-        """Whether a message was there and was cancelled lately."""
+        """Whether a message existed and was cancelled recently."""
         return name in self._recently_removed
 
     def targets_of(self, topic_id: bytes) -> list[int]:
-        """The topic, in all priorities."""
+        """Return the numbers of the topic's targets, one for each priority in use."""
         return [number for number, target in enumerate(self.targets) if target.topic_id == topic_id]
 
     def target_number(self, place: Place) -> int:
-        """What a known target is called in instants."""
+        """Return the number that stands for a known target in instants."""
         return self._target_numbers[Target(bytes.fromhex(place.topic_id), place.priority)]
 
     def still_needed(self, offset: int, values: Sequence[bytes], read: Read) -> Rewrite:
-        """What is needed of the records from this offset on: messages that are still to be posted, and have
-        no later copy.
+        """Return what must be rewritten of the records `values`, which begin at `offset`.
+
+        These are the messages that are still to be posted and have no later copy.
         """
         needed: list[tuple[int, bytes]] = []
         batches: dict[Place, Sequence[tuple[int, bytes]]] = {}
@@ -230,7 +236,7 @@ class ScheduleMachine:
 
     @property
     def has_room(self) -> bool:
-        """Whether there can be messages for other topics. Only a new leader forgets old ones."""
+        """Whether another target can be added. Unused targets are forgotten only when a new leader loads."""
         return len(self.targets) < TARGETS_MAX
 
     # --- deciding -------------------------------------------------------------------------------------
@@ -273,7 +279,7 @@ class ScheduleMachine:
             for offset, data in records:
                 message = decode_message(data)
                 number = offset if message.number == NEW else message.number
-                # Its id may belong to another message by now.
+                # Drop the id, which may belong to another message by now.
                 plain = encode_message(message._replace(number=number, id="", cron="", timezone=""))
                 events.append(e.Scheduled(plain))
                 sizes[number] = len(plain)
@@ -301,7 +307,7 @@ class ScheduleMachine:
         if head.number != NEW and (before := self.pending.find(when, number)) is not None:
             self.pending.move(when, number, offset)
             if before == number:
-                self.live_bytes += NUMBER_BYTES  # which the first record did not need
+                self.live_bytes += NUMBER_BYTES  # the first record did not store the number
             if head.id:
                 self._named[head.topic_id + head.id] = _Named(when, number, size)
             return
@@ -328,8 +334,9 @@ class ScheduleMachine:
         self._names[named.number] = name
 
     def _take_all(self, event: e.Removed | e.Opened) -> dict[int, int]:
-        """Take messages out, and return their offsets by number. Events at the beginning of the log may be
-        about messages that are not there any more.
+        """Remove the event's messages, and return their offsets by number.
+
+        Events at the start of the log may refer to messages that were trimmed away.
         """
         target = self._target_numbers.get((bytes.fromhex(event.topic_id), event.priority))
         if target is None:
@@ -346,7 +353,7 @@ class ScheduleMachine:
         return offsets
 
     def _forget(self, number: int, size: int) -> None:
-        """A message is not pending any more."""
+        """Drop the size and the name of a message that is no longer pending."""
         self.live_bytes -= size
         if (name := self._names.pop(number, None)) is not None:
             del self._named[name]
@@ -363,7 +370,7 @@ class ScheduleMachine:
     def _opened(self, event: e.Opened) -> None:
         batch = Batch(event, self._take_all(event))
         before = self.batches.get(batch.place)
-        if before is not None:  # written again, or posted under another producer id
+        if before is not None:  # the batch was rewritten, or is posted under another producer id
             assert before.opened.numbers == event.numbers, "one batch is open for each partition"
             batch.offsets.update(before.offsets)
         self.batches[batch.place] = batch
@@ -377,7 +384,7 @@ class ScheduleMachine:
     def _released(self, event: e.Released) -> None:
         transaction = Transaction(event.producer_id, event.epoch)
         offsets = self.staged.get(transaction, ())
-        if offsets and offsets[0] == event.offset:  # else the log begins behind that batch
+        if offsets and offsets[0] == event.offset:  # otherwise the log starts after that batch
             del self.staged[transaction][0]
             if not offsets:
                 del self.staged[transaction]

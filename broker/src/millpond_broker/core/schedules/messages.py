@@ -1,4 +1,4 @@
-"""How a scheduled message is stored: a head of fixed length, then what its flags say, then the value.
+"""The stored format of a scheduled message: a fixed head, the parts that its flags announce, the value.
 
 Loading reads only the head, and the id if there is one.
 """
@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from millpond.wire.companions import EXPIRES, LAST_RUN, PRIORITIES
 
 MESSAGE: Final = 1
-"""The first byte. Other events begin with `[`."""
+"""The first byte of a message. Other events begin with `[`."""
 _HEAD: Final = struct.Struct(">BBQ16s")
 _NUMBER: Final = struct.Struct(">Q")
 NUMBER_BYTES: Final = _NUMBER.size
@@ -27,14 +27,14 @@ _HAS_VALUE: Final = 64
 _HAS_OWNER: Final = 128
 """The last free flag. A message with further parts needs another first byte."""
 _UNUSUAL: Final = _HAS_NUMBER | _HAS_ID | _HAS_PRIORITY
-"""With one of these, the head is longer."""
+"""The flags whose parts `decode_head` must read in addition to the fixed head."""
 
 NORMAL: Final = PRIORITIES.index("normal")
-"""The position of the topic itself among its priorities."""
+"""The index of the default priority, whose messages go to the topic itself."""
 NEW: Final = -1
 TIME_DIGITS_MAX: Final = 16
 RUN_TTL: Final = "millpond-run-ttl"
-"""Header of a stored cron schedule: how many ms each run lives. A run has `EXPIRES` in its place."""
+"""A header of a stored cron schedule: each run's time to live, in ms. A posted run has `EXPIRES` instead."""
 
 
 class Message(NamedTuple):
@@ -46,18 +46,18 @@ class Message(NamedTuple):
     key: bytes | None = None
     headers: tuple[tuple[str, bytes], ...] = ()
     id: str = ""
-    """If it was chosen."""
+    """The id that the user chose, if any."""
     priority: int = NORMAL
     cron: str = ""
     timezone: str = ""
     number: int = NEW
-    """The offset at which it was first written; NEW: this one."""
+    """The offset at which the message was first written, or NEW if this record is the first copy."""
     owner: str = ""
-    """The principal that has scheduled it; empty: that is not known, and every writer may cancel it."""
+    """The principal that scheduled the message. Empty if unknown, and then any writer may cancel it."""
 
     @property
     def size_bytes(self) -> int:
-        """Of what will be in the topic."""
+        """The size of the key, value and headers as they will be posted."""
         size = len(self.key or b"") + len(self.value or b"")
         for name, value in self.posted_headers:
             size += len(name.encode()) + len(value)
@@ -65,36 +65,36 @@ class Message(NamedTuple):
 
     @property
     def last_run_ms(self) -> int:
-        """When the run before this one was due; 0: there was none."""
+        """When the previous run was due, or 0 if there was none."""
         text = next((value for name, value in self.headers if name == LAST_RUN), b"")
         return min(int(text), self.due_ms) if text.isdigit() and len(text) < TIME_DIGITS_MAX else 0
 
     @property
     def ttl_ms(self) -> int:
-        """How long each run of a cron schedule lives; 0: there is no limit."""
+        """The time to live of each run of a cron schedule, or 0 for no limit."""
         text = next((value for name, value in self.headers if name == RUN_TTL), b"") if self.cron else b""
         return int(text) if text.isdigit() and len(text) < TIME_DIGITS_MAX else 0
 
     @property
     def given_headers(self) -> tuple[tuple[str, bytes], ...]:
-        """Its headers without the one for `ttl_ms`."""
+        """The headers without `RUN_TTL`."""
         return tuple(header for header in self.headers if header[0] != RUN_TTL) if self.cron else self.headers
 
     @property
     def posted_headers(self) -> tuple[tuple[str, bytes], ...]:
-        """The headers that it has in its topic."""
+        """The headers with which the message is posted."""
         if not (self.cron and (ttl_ms := self.ttl_ms)):
             return self.headers
         return (*self.given_headers, (EXPIRES, str(self.due_ms + ttl_ms).encode()))
 
     def after(self, last_run_ms: int) -> Message:
-        """The same message, for a run after the one at this time."""
+        """Return a copy whose header records `last_run_ms` as the previous run."""
         headers = [header for header in self.headers if header[0] != LAST_RUN]
         return self._replace(headers=(*headers, (LAST_RUN, str(last_run_ms).encode())))
 
 
 class Head(NamedTuple):
-    """What loading needs."""
+    """The fields of a message that loading needs."""
 
     due_ms: int
     topic_id: bytes
@@ -104,7 +104,7 @@ class Head(NamedTuple):
 
 
 def encode_message(message: Message) -> bytes:
-    """The bytes of a message."""
+    """Encode a message for the log."""
     flags, parts = 0, []
     if message.number != NEW:
         flags |= _HAS_NUMBER
@@ -142,7 +142,7 @@ def _with_length(length: struct.Struct, data: bytes) -> tuple[bytes, bytes]:
 
 
 def numbered(data: bytes, number: int) -> bytes:
-    """The same message, to be written again: it keeps its number."""
+    """Return an encoded message with its number added, so that it keeps the number when it is rewritten."""
     _, flags, *others = _HEAD.unpack_from(data)
     if flags & _HAS_NUMBER:
         return data
@@ -151,12 +151,12 @@ def numbered(data: bytes, number: int) -> bytes:
 
 
 def has_runs(data: bytes) -> bool:
-    """Whether a message is posted again and again."""
+    """Whether an encoded message recurs."""
     return bool(data[1] & _HAS_CRON)
 
 
 def plain_head(data: bytes) -> tuple[int, bytes] | None:
-    """When a message is due, and its topic, if there is nothing else to know of it."""
+    """Return the due time and topic id of a message without number, id or priority. Else return None."""
     if data[0] != MESSAGE or data[1] & _UNUSUAL:
         return None
     _, _, due_ms, topic_id = _HEAD.unpack_from(data)
@@ -164,7 +164,7 @@ def plain_head(data: bytes) -> tuple[int, bytes] | None:
 
 
 def decode_head(data: bytes) -> Head:
-    """Only what loading needs."""
+    """Decode only the fields that loading needs."""
     _, flags, due_ms, topic_id = _HEAD.unpack_from(data)
     if not flags & _UNUSUAL:
         return Head(due_ms, topic_id, NORMAL, NEW, b"")
@@ -174,9 +174,9 @@ def decode_head(data: bytes) -> Head:
 
 
 def decode_message(data: bytes) -> Message:
-    """The message that `encode_message` was given."""
+    """Decode the result of `encode_message`."""
     _, flags, due_ms, topic_id = _HEAD.unpack_from(data)
-    if flags == _HAS_VALUE:  # as most of them
+    if flags == _HAS_VALUE:  # the common case
         return Message(due_ms, topic_id, data[_HEAD.size :])
     reader = _Reader(data, flags)
     number, chosen, priority = reader.number(), reader.id(), reader.priority()

@@ -1,4 +1,4 @@
-"""What clients ask to be scheduled, and whether that makes sense."""
+"""Validates the messages that clients ask to schedule."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from millpond_broker.core.schedules.messages import NORMAL, RUN_TTL, Message
 from millpond_broker.core.storage.batch_changes import BatchSettings, lacks_key
 
 MILLISECONDS_FROM: Final = 10**11
-"""The spring of 1973. An earlier time is one in seconds."""
+"""The spring of 1973. A smaller timestamp was probably given in seconds by mistake."""
 TTL_MS_MAX: Final = 100 * YEAR_MS
 ID_BYTES_MAX: Final = 200
 BESIDE_MESSAGE_BYTES: Final = 4096
-"""What a batch has beside the key, the value and the headers of a message, once it is written again."""
+"""Room in a batch for everything but the key, value and headers of a message, even after a rewrite."""
 
 
 class NewMessage(NamedTuple):
@@ -36,15 +36,18 @@ class NewMessage(NamedTuple):
     cron: str = ""
     timezone: str = ""
     is_cancellation: bool = False
-    """It has none of them: a transaction cancels the message with this id."""
+    """Whether a transaction cancels the message with this id. Then no time, delay or `cron` is set."""
     ttl_ms: int | None = None
-    """How long each run of `cron` lives."""
+    """The time to live of each run of `cron`."""
     owner: str = ""
-    """The principal that schedules it; empty without security."""
+    """The principal that schedules the message; empty without security."""
 
 
 def accepted(new: NewMessage, topic: TopicImage, now_ms: int, batch_bytes_max: int) -> Message:
-    """The message to be stored. Raises InvalidRequest, InvalidRecord and RecordTooLarge."""
+    """Validate a new message, and return it as it is to be stored.
+
+    Raises InvalidRequest, InvalidRecord and RecordTooLarge.
+    """
     if new.key is None and BatchSettings.of(topic.config).needs_keys:
         raise lacks_key(topic.name)
     _check_id(new.id)
@@ -81,7 +84,7 @@ def accepted(new: NewMessage, topic: TopicImage, now_ms: int, batch_bytes_max: i
 
 
 def check_known_to_all(message: Message, feature_level: int) -> None:
-    """Raise InvalidRequest for what an older broker would get wrong if it took over."""
+    """Raise InvalidRequest for a message that an older broker would mishandle if it took over."""
     if feature_level < INTERVALS_LEVEL and (
         message.ttl_ms or interval_ms_of(message.cron) is not None or confuses_older_brokers(message.id)
     ):
@@ -97,7 +100,7 @@ def _check_id(chosen: str) -> None:
 
 
 def _due_ms(new: NewMessage, now_ms: int) -> int:
-    """When the message is due. A time that has passed is due at once."""
+    """Return when the message is due. A time that has passed is due at once."""
     if new.cron:
         return next_run(new.cron, new.timezone, now_ms)
     if new.delay_ms is not None:
