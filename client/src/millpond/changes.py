@@ -1,4 +1,4 @@
-"""What a transaction is to write: noted now, from any task or thread, and written when it commits."""
+"""The changes of a transaction: buffered from any task or thread, and written when it commits."""
 
 from __future__ import annotations
 
@@ -26,18 +26,19 @@ if TYPE_CHECKING:
     from millpond.table import Table
 
 CHANGES_MAX: Final = 1_000_000
-"""Of one transaction. They are in memory until its end, unlike what the producer itself sends in it."""
+"""The most changes in one transaction. They stay in memory until it ends, unlike the producer's own sends."""
 SCHEDULED_TOGETHER: Final = 200
-"""Scheduled messages that are under way at a time."""
+"""How many messages a commit schedules concurrently."""
 
 
 class Changes:
-    """The records, scheduled messages and changes of tables of one transaction. A handler of
-    `producer.process` gets one, and every `Transaction` is one.
+    """The records, scheduled messages and table changes of one transaction.
 
-    These methods wait for nothing, in the asyncio client as well. What they are given is copied, and written
-    at the commit, which raises TransactionAborted if something is refused. `set` and `delete` can only be
-    called inside the transaction, the others in any task or thread.
+    A handler of `producer.process` receives a `Changes`, and every `Transaction` is one.
+
+    These methods never wait, even in the asyncio client. Their arguments are copied, and written at the
+    commit, which raises TransactionAborted if a write is refused. `set` and `delete` can only be called
+    inside the transaction, the others in any task or thread.
     """
 
     def __init__(self, producer: Producer[Any, Any], below: Draft | None = None) -> None:
@@ -51,7 +52,7 @@ class Changes:
         self._takes_changes = False
 
     def _enter(self) -> None:
-        """The caller is inside from now on."""
+        """Mark the calling task or thread as inside the transaction."""
         self._takes_changes = True
         self._draft.enter()
 
@@ -70,7 +71,7 @@ class Changes:
         priority: Priority | None = None,
         ttl: Duration | None = None,
     ) -> None:
-        """Send a record with the transaction. The arguments are those of `Producer.send`."""
+        """Send a record as part of the transaction. The arguments are those of `Producer.send`."""
         self._note()
         had = self._in_trace(headers if ttl is None else expiring(headers, ttl))
         record = partial(
@@ -84,7 +85,7 @@ class Changes:
         self._calls.append(lambda deadline: record(self._topic(topic, priority), deadline))
 
     def schedule(self, topic: str, value: Any, **options: Any) -> None:
-        """Schedule a message with the transaction. The arguments are those of `Producer.schedule`."""
+        """Schedule a message as part of the transaction. The arguments are those of `Producer.schedule`."""
         self._note()
         had = self._in_trace(options.pop("headers", None))
         call = partial(self._producer.schedule, topic, copied(value), headers=had, **copied(options))
@@ -94,18 +95,21 @@ class Changes:
             self._calls.append(lambda _deadline: call())
 
     def cancel(self, topic: str, id: str) -> None:  # noqa: A002 - as in `Producer.cancel`
-        """Take back a scheduled message with the transaction, also one that was noted before in it."""
+        """Cancel a scheduled message as part of the transaction, even one that this transaction scheduled."""
         self._note()
         self._calls.append(lambda _deadline: self._producer.cancel(topic, id))
 
     def set(self, table: Table[Any, Any] | SyncTable[Any, Any], key: Any, value: Any) -> None:
-        """Store a value in a table with the transaction. Inside the transaction the table has it at once."""
+        """Store a value in a table as part of the transaction.
+
+        Reads inside the transaction see it at once.
+        """
         if value is None:
             raise TypeError("a table cannot store None; use delete()")
         self._change(table, key, copied(value))
 
     def delete(self, table: Table[Any, Any] | SyncTable[Any, Any], key: Any) -> None:
-        """Remove a key from a table with the transaction, whether the table has it or not."""
+        """Remove a key from a table as part of the transaction, whether or not the table has it."""
         self._change(table, key, None)
 
     def _change(self, table: Any, key: Any, value: Any) -> None:
@@ -115,7 +119,7 @@ class Changes:
         if key is None:
             raise TypeError("a key of a table cannot be None")
         self._note()
-        if not self._draft.has_caller:  # what it has read there lacks the changes so far: an update is lost
+        if not self._draft.has_caller:  # its reads did not see the changes so far, so an update would be lost
             raise InvalidRequest(
                 reason=f"this task or thread is not inside the transaction of {self._transactional.id!r},"
                 " and its tables do not show it; start it there, a thread with `asyncio.to_thread`"
@@ -133,14 +137,16 @@ class Changes:
         self._noted += 1
 
     def _in_trace(self, headers: HeadersLike | None) -> Headers:
-        """Headers with the trace that the caller is in: another task may do the writing."""
+        """Return the headers with the caller's trace context added, since another task may write them."""
         had, tracer = headers_of(headers), self._producer._connection.telemetry.tracer  # noqa: SLF001 - its other half
         around = None if tracer is None or context_in(had) else tracer.around.current()
         return had if around is None else with_context(had, around)
 
     def _absorb(self, other: Changes) -> bool:
-        """Add the changes of a job to these, unless it has read a value of a table that has changed since, or
-        that these change. Return whether they were added.
+        """Merge a job's changes into these, and return whether they were merged.
+
+        They are not if the job has read a table value that has changed since, or that these changes
+        overwrite.
         """
         drafts = other._draft.tables.values()
         for draft in drafts:
@@ -158,7 +164,7 @@ class Changes:
             return self._producer.topic(name, priority=priority)
 
     async def _write_changes(self, deadline: Deadline) -> None:
-        """Hand everything to the producer."""
+        """Pass all buffered changes to the producer."""
         for call in self._calls:
             await call(deadline)
         for at in range(0, len(self._unordered), SCHEDULED_TOGETHER):
@@ -173,12 +179,12 @@ class Changes:
 
 
 def _by_key(key: bytes | None, _value: bytes | None, partitions: int) -> int:
-    """As a table chooses, whatever `partitioner` the producer has."""
+    """Choose the partition as a table does, whatever `partitioner` the producer has."""
     return partition_for(key or b"", partitions)
 
 
 async def _write(topic: BoundTopic[Any, Any], deadline: Deadline, *, value: Any, **record: Any) -> None:
-    """As `enqueue`, but under the lock that the threads of a synchronous producer take."""
+    """Enqueue a record, holding the lock that the threads of a synchronous producer take."""
     await topic.learn(deadline)
     while True:
         try:

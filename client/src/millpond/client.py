@@ -90,7 +90,7 @@ class Client(Delivering):
 
     @property
     def receipts(self) -> Receipts:
-        """Messages of work queues without a worker, for programs that keep no stream, such as gateways."""
+        """Access to work queues without a worker, for programs that keep no stream open, such as gateways."""
         return Receipts(self.connection)
 
     @overload
@@ -147,8 +147,10 @@ class Client(Delivering):
 
     @shows_options_of(Consumer, GroupConsumer)
     def consumer(self, *topics: str, **options: Any) -> Consumer[Any, Any]:
-        """Return a consumer; await it or enter it with `async with` to open it. Options: see `Consumer`; and
-        `GroupConsumer` for those that have a `group`, and share their topics with others.
+        """Return a consumer; await it or enter it with `async with` to open it.
+
+        Options: see `Consumer`, and `GroupConsumer` for a consumer with a `group`, which shares its topics
+        with the other members.
         """
         self.connection.check()
         consumer: Consumer[Any, Any]
@@ -185,8 +187,9 @@ class Client(Delivering):
         return Table(self.connection, topic, **options)
 
     def stats(self) -> ClientStats:
-        """How much this client has sent and received since it was opened, how fast, and what has failed. May
-        be called in any thread.
+        """Return how much this client has sent and received since it was opened, how fast, and what failed.
+
+        May be called in any thread.
         """
         return stats_of(self.connection.telemetry.counters, self._client_id)
 
@@ -231,19 +234,20 @@ def connect(
     and to every later call without a timeout of its own.
 
     The other arguments encrypt the connections. `ca` is the file with the certificate of the authority that
-    has signed those of the brokers; with `tls=True` alone, the authorities that this system trusts count.
+    has signed those of the brokers; with `tls=True` alone, the system's trusted authorities are used.
     `certificate` and `key` are the files of this client's own certificate, for brokers that ask for one. They
     default to the environment variables MILLPOND_TLS (1 or 0), MILLPOND_CA, MILLPOND_CERTIFICATE and
     MILLPOND_KEY; `tls=False` ignores those.
 
     `token` identifies the caller to brokers that require credentials. It defaults to the environment variable
     MILLPOND_TOKEN. `token_file`, or else MILLPOND_TOKEN_FILE, names a file with the token; when that token is
-    renewed, the client goes on with the new one. To sign in with a password, pass `user=(name, password)`
-    instead, or set MILLPOND_USER and MILLPOND_PASSWORD. Without encryption, all can be read in transit.
+    renewed, the client switches to the new one. To sign in with a password, pass `user=(name, password)`
+    instead, or set MILLPOND_USER and MILLPOND_PASSWORD. Without encryption, tokens and passwords can be read
+    in transit.
 
-    `tracing` records what becomes of messages, for all of them with True; `millpond.tracing.Tracing` has the
+    `tracing` records traces of messages (of every message with True); `millpond.tracing.Tracing` has the
     settings. It defaults to the environment variable MILLPOND_TRACING, such as 0.01 for one message in a
-    hundred. `on_stats` is called every `stats_interval` seconds with what `Client.stats` returns.
+    hundred. `on_stats` is called every `stats_interval` seconds with the result of `Client.stats`.
 
     Connecting raises ClusterUnavailable, which lists each address that was tried, Unauthenticated if the
     brokers do not know the caller, and InvalidConfig for a file that cannot be used.

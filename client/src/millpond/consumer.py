@@ -96,9 +96,9 @@ class Consumer(Openable, Generic[K, V]):
     partitions: the partition numbers to read in each topic; by default all, including new ones.
     start: the position at which each partition starts: "beginning", "end", an offset, or a time (an aware
         datetime). Partitions created later are read from their beginning.
-    stop: with "end", iteration ends behind everything that was committed when the consumer was opened.
-        Opening waits for open transactions, and raises OperationTimeout if one holds up other records for
-        longer than the client's timeout.
+    stop: with "end", iteration ends after everything that was committed when the consumer was opened. Opening
+        waits for open transactions, and raises OperationTimeout if one holds up other records for longer than
+        the client's timeout.
     on_bad_record: what happens if a deserializer fails. "raise": DeserializationError is raised, and the
         position is past the record. "deliver": the record is returned with its raw bytes, and with `error`
         set.
@@ -112,7 +112,7 @@ class Consumer(Openable, Generic[K, V]):
         each further such time; `math.inf` waits for ever. After the error, iterating or polling continues
         without gaps or duplicates.
     read_from: "nearest" reads from a replica in the same `rack`, if there is one, and not from the leader.
-    rack: that of this client, as in `broker.rack`; by default the environment variable MILLPOND_RACK.
+    rack: this client's rack, as in `broker.rack`; by default the environment variable MILLPOND_RACK.
 
     A consumer can be used by one task at a time.
     """
@@ -189,7 +189,7 @@ class Consumer(Openable, Generic[K, V]):
         view = self._connection.view
         wanted = assign(view, self._subscription).wanted
         await self._begin(view, list(wanted), deadline)
-        if self._closed:  # by another task, meanwhile
+        if self._closed:  # another task closed the consumer meanwhile
             raise ClientClosed(what="consumer")
         self._fetching = self._new_fetching()
         self._fetching.start()
@@ -239,8 +239,9 @@ class Consumer(Openable, Generic[K, V]):
             )
 
     def _go_on(self) -> None:
-        """Continue behind the end that `stop` has set, after everything before it was returned. From now on,
-        an unreachable cluster is waited for.
+        """Continue past the end that `stop` set, after all records before it were returned.
+
+        From now on, the consumer waits indefinitely for an unreachable cluster.
         """
         self._stop, self._trouble_timeout = None, math.inf
         self._fetcher.go_on()
@@ -248,8 +249,9 @@ class Consumer(Openable, Generic[K, V]):
         self._fetching.moved()
 
     async def close(self, timeout: Duration | None = None) -> None:
-        """End its streams and tasks, within `timeout` seconds (about two, unless given). Closing twice is
-        closing once.
+        """Stop the consumer's streams and tasks within `timeout` seconds (by default about two).
+
+        Closing a closed consumer does nothing.
         """
         timeout = in_seconds(timeout)
         if self._closed:
@@ -263,12 +265,12 @@ class Consumer(Openable, Generic[K, V]):
             self._fetcher.clear()
 
     async def _end(self, timeout: float | None) -> None:
-        """End what runs in the background."""
+        """Stop the background work."""
         if self._fetching is not None:
             await self._fetching.close(timeout)
 
     def _is_fenced(self) -> bool:
-        """Whether it may not hand out what lies ready."""
+        """Whether the consumer must not return the records that it has buffered."""
         return False
 
     def _check(self) -> None:
@@ -298,7 +300,7 @@ class Consumer(Openable, Generic[K, V]):
         self._missing = frozenset(missing)
 
     def _allow_holes(self, view: ClusterView) -> None:
-        """Offsets may be missing from now on in topics that were altered to be compacted."""
+        """Allow missing offsets in topics that were altered to be compacted."""
         for key, cursor in self._fetcher.cursors.items():
             if key.topic in view.topics and view.topics[key.topic].compacted:
                 cursor.holes = True
@@ -362,18 +364,18 @@ class Consumer(Openable, Generic[K, V]):
         *,
         timeout: Duration | None = None,
     ) -> None:
-        """Groups alone have offsets to commit: raises InvalidConfig."""
+        """Raise InvalidConfig, because only a consumer with a `group` has offsets to commit."""
         raise InvalidConfig(key="group", reason="only a consumer with group= commits, and this one has none")
 
     # --- positions ---------------------------------------------------------------------------------------
 
     @property
     def assignment(self) -> list[TopicPartition]:
-        """The partitions that are read now."""
+        """The partitions that this consumer currently reads."""
         return sorted(self._fetcher.cursors)
 
     def position(self, topic: str, partition: int) -> int:
-        """The offset of the next record. Raises UnknownPartition if the topic has no such partition."""
+        """Return the offset of the next record. Raises UnknownPartition if there is no such partition."""
         return self._hand.position(self._cursor_of(topic, partition))
 
     async def seek(
@@ -421,17 +423,18 @@ class Consumer(Openable, Generic[K, V]):
         self._fetching.moved()
 
     def pause(self, *partitions: TopicPartition) -> None:
-        """Return no records of these partitions until `resume`; without any, of all that are read now.
+        """Return no records of these partitions until `resume`; with no arguments, pause all current ones.
 
-        Their positions stay, and other partitions go on. In a group, a pause ends when the consumer loses the
-        partition, and one that it does not read now is ignored. Raises as `position`.
+        Their positions are kept, and other partitions continue. In a group, a pause ends when the consumer
+        loses the partition, and a partition that it does not currently read is ignored. Raises the errors of
+        `position`.
         """
         for cursor in self._cursors_of(partitions):
             self._hand.pause(cursor)
         self._until = 0
 
     def resume(self, *partitions: TopicPartition) -> None:
-        """Go on where these partitions were paused; without any, in all. Raises as `pause`."""
+        """Resume these paused partitions; with no arguments, all. Raises the errors of `pause`."""
         for cursor in self._cursors_of(partitions):
             cursor.paused = False
 
@@ -441,7 +444,10 @@ class Consumer(Openable, Generic[K, V]):
         return sorted(key for key, cursor in self._fetcher.cursors.items() if cursor.paused)
 
     def _cursors_of(self, partitions: Sequence[TopicPartition]) -> list[Cursor]:
-        """The cursors to pause or resume. Subscriptions are planned again once the caller has done so."""
+        """Return the cursors to pause or resume.
+
+        Subscriptions are planned again after the caller's change.
+        """
         self._check()
         assert self._fetching is not None, "checked"
         found = []
@@ -451,7 +457,7 @@ class Consumer(Openable, Generic[K, V]):
             try:
                 found.append(self._cursor_of(*key))
             except InvalidRequest:
-                if not self._has_group:  # which may take a partition away at any moment
+                if not self._has_group:  # a group may take a partition away at any moment
                     raise
         self._fetching.moved()
         return found

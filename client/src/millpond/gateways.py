@@ -1,7 +1,7 @@
-"""What gateways need beyond the API of programs.
+"""What gateways need beyond the API for applications.
 
-That is the cluster's metadata, encoded batches, and groups and transactions of clients that are not this
-package's. Programs do not need it, and it may change with any version.
+This covers cluster metadata, encoded batches, and groups and transactions on behalf of third-party clients.
+Applications do not need this module, and it may change with any version.
 """
 
 from __future__ import annotations
@@ -75,7 +75,10 @@ __all__ = [
 
 
 class Question(NamedTuple):
-    """About the offsets of one partition. `timestamp`, in ms: also ask for the first record from then on."""
+    """A query for the offsets of one partition.
+
+    `timestamp`, in ms: also ask for the first record at or after that time.
+    """
 
     topic: TopicView
     partition: int
@@ -84,7 +87,7 @@ class Question(NamedTuple):
 
 
 def view_of(client: Client) -> ClusterView:
-    """The metadata as the client knows them now. They follow the cluster by themselves."""
+    """Return the client's current view of the cluster metadata, which the client keeps up to date."""
     return client.connection.view
 
 
@@ -97,7 +100,10 @@ async def find_topic(client: Client, name: str, timeout: Duration | None = None)
 async def ask_offsets(
     client: Client, questions: Sequence[Question], timeout: Duration
 ) -> dict[TopicPartition, OffsetAnswer | MillpondError]:
-    """Ask the leaders of partitions once where their logs begin and end. What is not known has its error."""
+    """Ask the partitions' leaders once where their logs begin and end.
+
+    A partition without a response maps to its error.
+    """
     timeout = in_seconds(timeout)
     connection = client.connection
     by_topic: dict[str, dict[TopicPartition, OffsetQuestion]] = {}
@@ -107,7 +113,7 @@ async def ask_offsets(
             each.topic, each.partition, each.timestamp, uncommitted=each.is_uncommitted
         )
     answers: dict[TopicPartition, OffsetAnswer | MillpondError] = {}
-    # Topic by topic, because only one of the errors is known of those that are asked about together.
+    # One request per topic, because a request for several partitions reports only one error.
     results = await asyncio.gather(*(ask_leaders(connection, asked, timeout) for asked in by_topic.values()))
     for asked, (found, error) in zip(by_topic.values(), results, strict=True):
         for key in asked:
@@ -119,21 +125,23 @@ async def ask_offsets(
 async def epoch_ends(
     client: Client, questions: Sequence[EpochQuestion], timeout: Duration
 ) -> dict[TopicPartition, int | MillpondError]:
-    """For each partition where the records of a leader epoch end in its log, or why that is not known. A
-    reader that has read further than that has read records that are lost.
+    """Return, for each partition, the offset at which a leader epoch ends in its log, or an error.
+
+    A reader that is past that offset has read records that were since lost.
     """
     timeout = in_seconds(timeout)
     return await _epoch_ends(client.connection, questions, timeout)
 
 
 def batch_writer(client: Client) -> BatchWriter:
-    """Write encoded batches, with producer ids of others. It closes with the client."""
+    """Return a writer of encoded batches that carry other producers' ids. It closes with the client."""
     return BatchWriter(client.connection)
 
 
 def batch_reader(client: Client, *, buffer_bytes: int, is_uncommitted: bool) -> BatchReader:
-    """Read encoded batches for one client of a gateway. `is_uncommitted`: also those of transactions that are
-    open or were aborted.
+    """Return a reader of encoded batches for one client of a gateway.
+
+    `is_uncommitted`: also read the batches of open and aborted transactions.
     """
     return BatchReader(client.connection, buffer_bytes=buffer_bytes, is_uncommitted=is_uncommitted)
 
@@ -149,7 +157,7 @@ def group_delegate(
     topics: Iterable[str] = (),
     assignor: str = "balanced",
 ) -> GroupDelegate:
-    """Return a member of a group on behalf of others. Await it or enter it with `async with` to join.
+    """Return a group member that acts for other clients. Await it or enter it with `async with` to join.
 
     on_change: called whenever its partitions may have changed. member_id: a random id by which others know
     it. If the group drops it, it fails with UnknownMember and does not rejoin. is_returning: continue as the
@@ -174,9 +182,7 @@ def group_delegate(
 async def committed_offsets(
     client: Client, group: str, *, timeout: Duration | None = None
 ) -> dict[TopicPartition, GroupOffset] | None:
-    """Where a group goes on, in all partitions in which it has committed something. None if there is no such
-    group.
-    """
+    """Return a group's committed offsets by partition, or None if there is no such group."""
     timeout = in_seconds(timeout)
     return await _committed_offsets(client.connection, group, timeout=timeout)
 
@@ -188,9 +194,9 @@ async def set_offsets(
     *,
     timeout: Duration | None = None,
 ) -> None:
-    """Set offsets of a group that nobody is a member of. The group is made if there is none.
+    """Set the offsets of a group that has no members. The group is created if it does not exist.
 
-    Raises GroupNotEmpty, UnknownTopic and UnknownPartition. It takes the right to administer the group.
+    Raises GroupNotEmpty, UnknownTopic and UnknownPartition. Requires the right to administer the group.
     """
     timeout = in_seconds(timeout)
     await _set_offsets(client.connection, group, offsets, timeout=timeout)
@@ -199,9 +205,9 @@ async def set_offsets(
 def transaction_delegate(
     client: Client, transactional_id: str, timeout_ms: int, before: TransactionName | None = None
 ) -> TransactionDelegate:
-    """Return what begins and ends the transactions of a producer that is not a client of this package.
+    """Return a delegate that begins and ends the transactions of a third-party producer.
 
-    before: the first name that an earlier delegate of the same producer was given, in whose place it goes on.
+    before: the first name given to an earlier delegate of the same producer, which this one replaces.
     """
     return TransactionDelegate(client.connection, transactional_id, timeout_ms, before)
 

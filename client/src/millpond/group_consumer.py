@@ -1,7 +1,7 @@
 """`client.consumer(…, group=…)`: a consumer that shares its topics with the other members of a group.
 
-The group's coordinator says which partitions it reads (`_core.consumer.member`). What is finished, and may be
-committed or given up, `_core.consumer.share` knows.
+The group's coordinator assigns its partitions (`_core.consumer.member`). `_core.consumer.share` tracks which
+records are finished, and so which offsets may be committed and which partitions given up.
 """
 
 from __future__ import annotations
@@ -67,13 +67,13 @@ T = TypeVar("T")
 GROUP_OPTIONS: Final = frozenset(("assignor", "session_timeout", "commit_interval", "on_revoke"))
 """Options that mean nothing without `group`."""
 NEED_GROUP: Final = ("producer", "on_assign", "on_lost")
-"""Options that are refused without it."""
+"""Options that are refused without `group`."""
 FIRST_SECONDS: Final = 1.0
 """How long opening waits for the first partitions. There may be none left for this member."""
 COMMIT_SECONDS: Final = 5.0
-"""What the last commit and leaving the group may take."""
+"""The timeout for the last commit and for leaving the group."""
 LEAVE_SECONDS: Final = 1.0
-"""What leaving may take if nothing is left to commit. Otherwise the group waits until the session ends."""
+"""The timeout for leaving if nothing is left to commit. If leaving fails, the group waits out the session."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -87,32 +87,33 @@ class _AtExit:
         self._consumer = consumer
 
     async def deliver(self, timeout: float) -> None:
-        """Commit what is finished, and leave."""
+        """Commit the finished records, and leave the group."""
         await self._consumer.close(timeout)
 
 
 class GroupConsumer(Consumer[K, V]):
     """Reads topics together with the other consumers that name the same `group`.
 
-    Each partition is read by one of them, from where the group committed last. `start` counts where the group
-    has committed nothing. With `commit="auto"` the offsets of finished records are committed every
+    Each partition is read by one member, from the group's last committed offset. `start` applies where the
+    group has committed nothing. With `commit="auto"` the offsets of finished records are committed every
     `commit_interval` seconds, and when the consumer is closed; with "manual" the program calls `commit`.
-    `assignor` says how partitions are shared out: "balanced", "range" or "round-robin".
+    `assignor` chooses how partitions are distributed: "balanced", "range" or "round-robin".
 
     After `session_timeout` seconds without contact the group gives the partitions to others, and this
-    consumer hands out nothing until it has joined again.
+    consumer returns no records until it has joined again.
 
-    producer: one with a `transactional_id`, whose transactions alone commit the offsets. Each transaction of
-        the reading task commits everything that was handed out before its end, and after an abort those
-        records come again. A partition is not given up while a transaction has records of it.
-    on_assign: called with new partitions, before their first record is handed out; it may seek.
-    on_revoke: called with partitions that go to another member, once the record in hand is finished, and with
+    producer: a producer with a `transactional_id`; only its transactions then commit the offsets. Each
+        transaction of the reading task commits all records that were returned before its end, and after an
+        abort those records are delivered again. A partition is not given up while a transaction includes
+        records of it.
+    on_assign: called with new partitions, before their first record is returned; it may seek.
+    on_revoke: called with partitions that go to another member, once the current record is finished, and with
         all of them at `close`; it may commit.
-    on_lost: called with partitions that have gone without that, since the group has dropped this consumer or
-        their topic was deleted.
+    on_lost: called with partitions that were lost without `on_revoke`, because the group dropped this
+        consumer or their topic was deleted.
 
-    The callbacks may be `async`. `on_assign` and `on_lost` run when the program asks for records, and what
-    they raise is raised there.
+    The callbacks may be `async`. `on_assign` and `on_lost` run when the program asks for records, and their
+    exceptions are raised from that call.
     """
 
     def __init__(
@@ -185,11 +186,11 @@ class GroupConsumer(Consumer[K, V]):
         )
         self._group_end = GroupEnd(self._connection, self._member, self._share, self._hand, self._tell_all)
         self._is_asked = False
-        """The program waits for records."""
+        """Whether the program is waiting for records."""
         self._postponed: list[StartReading] = []
         """Assigned while the program works on records that it has lost: it may finish them yet."""
         self._begins: dict[Partition, StartReading] = {}
-        """Partitions that are not read yet, and what was said last of where they begin."""
+        """Partitions that are not read yet, each with the latest event that says where to start."""
         self._fenced_since: float | None = None
 
     # --- opening and closing ---------------------------------------------------------------------------
@@ -206,7 +207,7 @@ class GroupConsumer(Consumer[K, V]):
         }
         if self._stop is not None:
             await self._group_end.find(wanted, deadline, is_uncommitted=self._is_uncommitted)
-        if self._closed:  # by another task, meanwhile
+        if self._closed:  # another task closed the consumer meanwhile
             raise ClientClosed(what="consumer")
         if self._transactional is not None:
             self._binding.bind(self._transactional, is_declared=True)
@@ -227,17 +228,17 @@ class GroupConsumer(Consumer[K, V]):
     ) -> None:
         if kind is None and not self._closed and self._reader.has_finished:
             has_lapsed = self._is_fenced() or self._share.has_dropped_in_hand
-            self._share.asked()  # what is in hand is finished, too
+            self._share.asked()  # the current records count as finished, too
             self._begin_postponed()
             if has_lapsed and self._binding.is_auto:
-                # What was finished after the session had ended can be committed once it has joined again.
+                # Records finished after the session expired can be committed once the consumer has rejoined.
                 await self._wait_for(
                     lambda: not (self._is_fenced() or self._share.has_dropped), LEAVE_SECONDS
                 )
         await self.close()
 
     async def _wait_for(self, holds: Callable[[], bool], seconds: float) -> None:
-        """Wait until something holds that the group decides, but no longer than this."""
+        """Wait up to `seconds` for a condition that depends on the group."""
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 while not (holds() or self._closed):
@@ -245,9 +246,11 @@ class GroupConsumer(Consumer[K, V]):
                     await self._ready.wait()
 
     async def close(self, timeout: Duration | None = None) -> None:
-        """Commit what is finished, leave the group, and end its streams and tasks, within `timeout` seconds
-        (about seven, unless given). Leaving an `async with` block without an error also commits what is in
-        hand, unless another task has that, or was cancelled with it. Closing twice is closing once.
+        """Commit the finished records, leave the group, and stop the consumer's streams and tasks.
+
+        This takes at most `timeout` seconds (by default about seven). Leaving an `async with` block without
+        an error also commits the records that were returned last, unless another task has them, or was
+        cancelled while it had them. Closing a closed consumer does nothing.
         """
         timeout = in_seconds(timeout)
         began = self._now()
@@ -266,7 +269,7 @@ class GroupConsumer(Consumer[K, V]):
             try:
                 await super()._end(None if timeout is None else max(0.0, began + timeout - self._now()))
             finally:
-                await self._membership.close()  # first: it starts tasks
+                await self._membership.close()  # first, because the membership starts tasks
                 await self._tasks.stop()
 
     async def _leave(self, timeout: float) -> None:
@@ -290,7 +293,7 @@ class GroupConsumer(Consumer[K, V]):
         self._membership.wake()
 
     def _take_events(self) -> None:
-        """Do what the coordinator said."""
+        """Apply the coordinator's assignments and revocations."""
         while self._member.events:
             match self._member.events.popleft():
                 case StartReading() as begin:
@@ -311,7 +314,7 @@ class GroupConsumer(Consumer[K, V]):
                 self._tasks.start(self._begin_reading(begin), "group-begin")
 
     async def _begin_reading(self, begin: StartReading) -> None:
-        """Read partitions that were assigned, as soon as it is known where they begin."""
+        """Start reading newly assigned partitions as soon as their start offsets are known."""
         for partition, found in (await self._beginnings.find(begin.offsets)).items():
             if self._begins.get(partition) is not begin or not self._member.holds(partition):
                 continue
@@ -323,7 +326,7 @@ class GroupConsumer(Consumer[K, V]):
                 # Otherwise a record that blocks the event loop for a session would be read for ever.
                 position, is_floating, is_known = finished, False, True
             if key in self._fetcher.cursors:
-                self._fetcher.remove(key)  # of a topic that was deleted, and made again
+                self._fetcher.remove(key)  # the cursor of a topic that was deleted and created again
             stop_at = self._group_end.stops.get(partition, position.next_offset)
             cursor = self._fetcher.add(
                 key,
@@ -383,8 +386,10 @@ class GroupConsumer(Consumer[K, V]):
         *,
         timeout: Duration | None = None,
     ) -> None:
-        """Store where the group goes on, and wait until that is durable: behind everything that was handed
-        out, behind one record, or at the next offset of each partition given.
+        """Commit offsets, and wait until they are durable.
+
+        With no argument, commit past all records returned so far. With a record, commit past that record.
+        With a mapping, commit the given next offset of each partition.
 
         Raises CommitFenced for partitions that this consumer does not read any more, and for records of a
         deleted topic; OffsetOutOfRange for an offset past the end of its log.
@@ -400,7 +405,7 @@ class GroupConsumer(Consumer[K, V]):
             offsets = self._share.chosen(what)
         else:
             self._reader.look()
-            if self._callbacks.has_caller:  # the program may be at work on other partitions
+            if self._callbacks.has_caller:  # the program may still be processing records of other partitions
                 self._share.finish_others()
             else:
                 self._share.finish_all()
@@ -416,7 +421,7 @@ class GroupConsumer(Consumer[K, V]):
             if offsets or not self._member.is_committed:
                 await self._membership.commit(offsets, deadline)
         except CommitFenced:
-            self._share.take_missed()  # this says so
+            self._share.take_missed()  # this exception already reports the missed commit
             raise
         self._binding.committed_by_program(kept)
 
@@ -427,7 +432,7 @@ class GroupConsumer(Consumer[K, V]):
                 self._membership.wake()
 
     def _committed(self, error: MillpondError | None) -> None:
-        if error is not None and not isinstance(error, CommitFenced):  # `_lost` tells of those
+        if error is not None and not isinstance(error, CommitFenced):  # `_lost` logs fenced commits
             _log.warning("offsets of group %r could not be committed: %s", self._group, error)
 
     # --- records -----------------------------------------------------------------------------------------
@@ -443,20 +448,21 @@ class GroupConsumer(Consumer[K, V]):
         return hand.records[at]
 
     def _is_fenced(self) -> bool:
-        """Whether other members may read its partitions by now (rule G7)."""
+        """Whether other members may be reading this consumer's partitions by now (rule G7)."""
         return self._now() >= self._member.alive_until
 
     @property
     def finished(self) -> bool:
-        """Whether the group has read everything up to `stop="end"`, and this consumer has nothing in hand."""
+        """Whether the group has read up to `stop="end"`, and this consumer has no unfinished records."""
         return self._group_end.is_reached and self._hand.finished and not self._cut_short
 
     async def _ask(self, work: Callable[[], Awaitable[T]], what: InHand, *, is_claimed: bool = False) -> T:
-        """The program asks for more, so that it has finished with what it was given before. What it is given
-        now is in hand from then on. So is a record that could not be read.
+        """Fetch more for the program, which by asking has finished the records that it received before.
+
+        The records returned now count as in progress, and so does a record that could not be read.
         """
         self._check()
-        if self._is_asked:  # its record would count as finished while it works on it
+        if self._is_asked:  # the other task's record would count as finished while still in progress
             reason = (
                 "two tasks read from one consumer of a group; open one for each, or let one pass records on"
             )
@@ -494,7 +500,7 @@ class GroupConsumer(Consumer[K, V]):
     def poll(
         self, max_records: int = 500, timeout: Duration | None = 1.0
     ) -> Coroutine[Any, Any, list[Record[K, V]]]:
-        """Up to `max_records` records: what lies ready, or the first that come within `timeout` seconds."""
+        """Return up to `max_records` records: those that are ready, or the first within `timeout` seconds."""
         if not self._is_asked:
             self._reader.asks()  # now, since `asyncio.wait_for` may run the rest in a task of its own
         return self._ask(partial(self._poll, max_records, in_seconds(timeout)), InHand.ALL, is_claimed=True)
@@ -529,7 +535,10 @@ class GroupConsumer(Consumer[K, V]):
         return await super()._ready_with(attempt_in_session, deadline, wait=wait)
 
     def _resume_at_end(self, error: OffsetOutOfRange) -> bool:
-        """After an unclean election the group may have committed an offset that the log has not reached."""
+        """Seek to the log's end if the offset is past it, and return whether that was done.
+
+        After an unclean election the group may have committed an offset that the log has not reached.
+        """
         cursor = self._fetcher.cursors.get(TopicPartition(error.topic, error.partition))
         if cursor is None or error.offset <= error.log_end:
             return False
@@ -577,8 +586,9 @@ class GroupConsumer(Consumer[K, V]):
         return True
 
     async def seek(self, topic: str, partition: int, **where: Any) -> None:
-        """As for a consumer without a group. The group goes on there, too, once that is committed. An offset
-        past the end means the end.
+        """Seek as in `Consumer.seek`.
+
+        Once the new position is committed, it is also the group's. An offset past the end means the end.
         """
         self._check()
         if isinstance(offset := where.get("offset"), int):
@@ -594,8 +604,10 @@ class GroupConsumer(Consumer[K, V]):
 
 
 class BoundConsumer(GroupConsumer[K, V]):
-    """One with `producer=`. It has to know who reads, also through `wait_for(anext(consumer))`, and pays for
-    that with a call for each record.
+    """A group consumer with `producer=`.
+
+    It has to know which task reads, even through `wait_for(anext(consumer))`, which costs one extra call per
+    record.
     """
 
     def __anext__(self) -> Coroutine[Any, Any, Record[K, V]]:

@@ -1,7 +1,8 @@
 """`producer.process(…)`: each record of a group, or message of a queue, is handled in a transaction.
 
-Both clients use these coroutines. They get a function `wait`, through which they do all their waiting: on the
-event loop it awaits, and in a thread it blocks, so that the coroutine runs to its end there (`run_here`).
+The asyncio and the synchronous client share these coroutines, which do all their waiting through a function
+`wait`. On the event loop `wait` awaits. In a thread it blocks, so that the coroutine runs to completion in
+that thread (`run_here`).
 """
 
 from __future__ import annotations
@@ -38,24 +39,24 @@ Handler = Callable[[Any, Changes], object]
 Wait = Callable[[Callable[[], Coroutine[Any, Any, Any]]], Awaitable[Any]]
 
 RECORDS_TOGETHER: Final = 100
-"""Records or messages in one transaction, unless the program says otherwise."""
+"""The default number of records or messages in one transaction."""
 RUN_AGAIN_SECONDS: Final = 30.0
 """How long a transaction waits for a handler that runs again. After that the job goes into a later one."""
 FAILURES_MAX: Final = 10
-"""Transactions of a group that the cluster may abort in a row before the error is raised."""
+"""How many of a group's transactions the cluster may abort in a row before the error is raised."""
 AGAIN_SECONDS: Final = 0.5
-"""Until what the cluster has aborted is tried again."""
+"""The delay before work that the cluster aborted is retried."""
 
 _log: Final = logging.getLogger("millpond")
 
 
 async def on_loop(work: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
-    """The `wait` of a task."""
+    """Await the work. This is the `wait` function for a task."""
     return await work()
 
 
 def blocking(run: Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any]) -> Wait:
-    """The `wait` of a thread, in which `run` returns what a coroutine has returned on the event loop."""
+    """Return the `wait` function for a thread. `run` runs a coroutine on the event loop for its result."""
 
     async def wait(work: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
         return run(work)
@@ -78,7 +79,7 @@ async def _handle(handler: Handler, what: Record[Any, Any], changes: Changes, wa
 
 
 def _may_pass(error: BaseException | None) -> bool:
-    """Whether a transaction has failed for a reason of the cluster, and not for what it contains."""
+    """Whether a transaction failed for a transient reason in the cluster, not because of its contents."""
     if isinstance(error, TransactionAborted):
         cause = error.__cause__
         return cause is None or isinstance(cause, ProducerFenced) or _may_pass(cause)
@@ -87,7 +88,7 @@ def _may_pass(error: BaseException | None) -> bool:
 
 
 async def _catch_up(transaction: Transaction) -> None:
-    """Tables need what was written by whoever did this work before."""
+    """Wait until the tables have everything that the previous owner of this work wrote."""
     for table in transaction._tables():  # noqa: SLF001 - its other half
         await table.catch_up()
 
@@ -127,7 +128,7 @@ async def process_records(
             is_handling = False
             await wait(transaction.commit)
             failures = 0
-        except BaseException as error:  # re-raised, unless another attempt can help
+        except BaseException as error:  # re-raised, unless a retry can help
             if not transaction._is_decided:  # noqa: SLF001 - as above
                 await wait(transaction._abort)  # noqa: SLF001 - as above
             failures += 1
@@ -167,18 +168,18 @@ async def process_messages(producer: Producer[Any, Any], worker: Worker[Any, Any
 
 
 class _Job:
-    """A message between the runs of its handler and its commit."""
+    """The state of one message, from the first run of its handler until its commit."""
 
     def __init__(self, message: Message[Any, Any]) -> None:
         self.message = message
         self.changes: Changes | None = None
-        """Of the latest run. None: the handler has to run."""
+        """The changes of the handler's latest run. None: the handler has to run."""
         self.is_alone = False
-        """It gets a transaction for itself, since one that it shared was refused."""
+        """Whether the job gets its own transaction, because one that it shared was refused."""
         self.answer: asyncio.Future[Transaction | None] | None = None
-        """What it waits for: its end, or the open transaction in which it has to run again."""
+        """Resolves to None when the job is over, or to the open transaction in which it has to run again."""
         self.has_run: asyncio.Future[None] | None = None
-        """What that transaction waits for."""
+        """Resolves when the handler has run again; the open transaction waits for this."""
 
     @property
     def waits(self) -> bool:
@@ -193,7 +194,7 @@ class _Job:
             self.answer.set_result(what)
 
     def leave_turn(self) -> bool:
-        """Let a transaction go on that waits for the handler. Return whether one did."""
+        """Wake the transaction that waits for the handler, and return whether there was one."""
         has_run, self.has_run = self.has_run, None
         if has_run is None or has_run.done():
             return False
@@ -202,14 +203,15 @@ class _Job:
 
 
 class _Jobs:
-    """Handlers run side by side, and one task commits: each transaction has the jobs that were ready when it
-    began, in that order. A job that has read a value of a table that has changed since runs again, while the
-    transaction waits for it.
+    """Runs handlers concurrently, and commits their changes in one task.
+
+    Each transaction contains the jobs that were ready when it began, in that order. A job that has read a
+    table value that has changed since runs again, while the transaction waits for it.
     """
 
     def __init__(self, producer: Producer[Any, Any], worker: Worker[Any, Any], handler: Handler) -> None:
         self.failure: MillpondError | None = None
-        """Why the producer can commit nothing any more."""
+        """The error after which the producer can no longer commit."""
         self._producer = producer
         self._worker = worker
         self._handler = handler
@@ -222,7 +224,7 @@ class _Jobs:
         self._tasks.start(self._commit_all(), "commits")
 
     async def close(self) -> None:
-        """Commit no more. Threads that outlast the worker find their messages given back."""
+        """Stop committing. The messages of threads that outlast the worker are released."""
         self._is_closed = True
         await self._tasks.stop()
         while self._ready:
@@ -275,9 +277,9 @@ class _Jobs:
                 jobs.append(self._ready.popleft())
             try:
                 await self._commit(jobs)
-            except Exception as error:  # also what a serializer raises: it is the failure of a job
+            except Exception as error:  # includes errors of serializers, which count as a job's failure
                 self._failed(jobs, error)
-            except BaseException:  # cancelled: the transaction may have acknowledged them, or not
+            except BaseException:  # cancelled: the transaction may or may not have acknowledged the messages
                 for job in jobs:
                     self._give_back(job)
                 raise
@@ -286,7 +288,7 @@ class _Jobs:
                     job.tell(None)
 
     async def _commit(self, jobs: list[_Job]) -> None:
-        """Jobs that are not part of the transaction are taken out of the list."""
+        """Commit the jobs in one transaction. Jobs that do not become part of it are removed from `jobs`."""
         transaction = self._producer.transaction()
         transaction._has_consumers = False  # noqa: SLF001 - its other half
         async with transaction:
@@ -301,13 +303,13 @@ class _Jobs:
                     )
 
     async def _add(self, job: _Job, transaction: Transaction) -> bool:
-        """Add a job's changes. False: it has none that count, or it will offer them again."""
+        """Add a job's changes. Returns False if it has none to commit, or will offer them again later."""
         for is_last in (False, True):
-            if not job.waits:  # it was cancelled, has failed, or is still at work
+            if not job.waits:  # the job was cancelled, has failed, or is still running
                 if job.answer is not None and job.answer.cancelled():
                     job.message.release()
                 return False
-            if not _is_done(job.message):  # its time is over
+            if not _is_done(job.message):  # the handler exceeded its time limit
                 job.tell(None)
                 return False
             if job.changes is not None and transaction._absorb(job.changes):  # noqa: SLF001 - its other half
@@ -324,7 +326,7 @@ class _Jobs:
         return False
 
     def _failed(self, jobs: list[_Job], error: Exception) -> None:
-        """Give back messages that are not to blame. Otherwise the error counts as the job's failure."""
+        """Handle a failed commit: release the messages, unless a job is to blame, which then fails."""
         is_over = isinstance(error, ProducerFenced) or self._producer._pipeline.closed  # noqa: SLF001 - its other half
         if isinstance(error, MillpondError) and is_over:
             self.failure = error

@@ -57,7 +57,7 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 TRANSACTIONAL_ID_MAX: Final = 200
-"""Characters."""
+"""The longest transactional id, in characters."""
 TRANSACTION_SECONDS_MAX: Final = 900
 """A transaction may block the readers of its partitions for this long."""
 
@@ -182,7 +182,7 @@ class Producer(Delivering, Generic[K, V]):
         self._requests = Requests(connection)
         self._schedules = Schedules(connection, self, self._transactional)
         self._closing: asyncio.Event | None = None
-        """Set when `close` has finished; None until it is called."""
+        """Set when `close` has finished; None until `close` is called."""
 
     # --- opening and closing ---------------------------------------------------------------------------
 
@@ -256,8 +256,9 @@ class Producer(Delivering, Generic[K, V]):
     # --- sending ----------------------------------------------------------------------------------------
 
     def topic(self, name: str, *, priority: Priority | None = None) -> BoundTopic[K, V]:
-        """Return this producer bound to one topic: the same methods, and the fastest way to send. What is
-        sent with it has this `priority`; see `send`.
+        """Return this producer bound to one topic: the same methods, and the fastest way to send.
+
+        Records sent through it have this `priority`; see `send`.
         """
         if priority is not None:
             return self._companion(name, priority)
@@ -269,14 +270,14 @@ class Producer(Delivering, Generic[K, V]):
         return bound
 
     def _bound(self, name: str, like: Producer[Any, Any]) -> BoundTopic[K, V]:
-        """This producer for one topic, with the serializers of any."""
+        """Return this producer bound to one topic, with the serializers of the producer `like`."""
         serializers = like._key_encode, like._value_encode
         if (tracer := self._connection.telemetry.tracer) is None or name in (TRACES, REPLIES):
             return BoundTopic(self._pipeline, name, *serializers)
         return TracedTopic(self._pipeline, name, *serializers, tracer)
 
     def _companion(self, name: str, priority: Priority) -> BoundTopic[K, V]:
-        """The topic for the messages of this priority."""
+        """Return the bound topic that holds the messages of this priority."""
         bound = self.topic(companion(name, priority))
         if bound.name != name:
             bound.belong_to(name)
@@ -297,10 +298,10 @@ class Producer(Delivering, Generic[K, V]):
     ) -> Ack:
         """Send one record and wait until it is acknowledged; see `BoundTopic.send` for the other arguments.
 
-        priority: critical, high, normal, low or background. Workers take urgent messages first, and some of
-            each priority always. Messages of another priority than normal are in a topic of their own, such
-            as `emails.low`, which is created for the first one, and deleted with its topic.
-        ttl: seconds until the message expires. Workers do not handle it after that; consumers see it.
+        priority: critical, high, normal, low or background. Workers take urgent messages first, but starve no
+            priority. Each priority other than normal has its own topic, such as `emails.low`, which is
+            created with its first message and deleted with the main topic.
+        ttl: seconds until the message expires. Workers do not handle it after that; consumers still see it.
         """
         if ttl is not None:
             headers = expiring(headers, ttl)
@@ -328,7 +329,7 @@ class Producer(Delivering, Generic[K, V]):
         if bound is None:
             bound = self.topic(topic, priority=priority)
         elif key is None and headers is None and partition is None and timestamp is None:
-            self._connection.check_open()  # all else that ends sending leaves no hot batch
+            self._connection.check_open()  # every other reason to stop sending also removes the hot batch
             if (delivery := bound.put_plain(value)) is not None:
                 if self._pipeline.is_yield_due():
                     await asyncio.sleep(0)
@@ -398,11 +399,11 @@ class Producer(Delivering, Generic[K, V]):
         headers: HeadersLike | None = None,
         timeout: Duration | None = None,
     ) -> bytes | None:
-        """Send a message that a worker answers, and return what its handler returned.
+        """Send a request to a worker, and return the result of the worker's handler.
 
         Raises RequestFailed if the handler raised an exception, and OperationTimeout if there is no reply
-        within `timeout` seconds, by default the client's own timeout. The request may be handled all the same
-        then, and, if a worker dies, more than once.
+        within `timeout` seconds, by default the client's own timeout. The request may still be handled after
+        a timeout, and more than once if a worker dies.
         """
         request = await self._begin_request(topic, headers, timeout)
         with request.timed():
@@ -433,22 +434,23 @@ class Producer(Delivering, Generic[K, V]):
         priority: Priority | None = None,
         timeout: Duration | None = None,
     ) -> Scheduled:
-        """Let a message enter its topic later, exactly once. Returns when it is durable.
+        """Schedule a message to enter its topic later, exactly once. Returns when the schedule is durable.
 
         delay: seconds from now.
-        at: a time, as an aware datetime or in ms since 1970; one that has passed is now.
-        cron: a cron expression of five fields, or a name such as "@daily"; it needs an `id`, and goes on
-            until it is cancelled. Runs that were missed are made up for once.
-        every: as `cron`, at each multiple of this many seconds since 1970; at least one. Give one of `delay`,
-            `at`, `cron` and `every`.
-        timezone: of `cron`, as a name or a ZoneInfo.
+        at: a time, as an aware datetime or in ms since 1970; a time in the past means now.
+        cron: a cron expression of five fields, or a name such as "@daily"; it needs an `id`, and repeats
+            until it is cancelled. Missed runs are made up for by a single run.
+        every: like `cron`, but at each multiple of this many seconds (at least 1) since 1970. Give one of
+            `delay`, `at`, `cron` and `every`.
+        timezone: the time zone of `cron`, as a name or a ZoneInfo.
         ttl: seconds from when the message, or a run, is due until workers no longer handle it.
-        id: a name for the message, by which it is replaced and cancelled. Without it, the broker makes one.
+        id: a name for the message, by which it is replaced and cancelled. Without it, the broker generates
+        one.
 
-        Inside a transaction, the message counts only if that commits, and replaces another one only then.
+        Inside a transaction, the message is scheduled, and replaces another one, only at the commit.
 
-        Raises ValueError and InvalidRequest for times that make no sense, and otherwise the errors of `send`,
-        with OperationTimeout in place of DeliveryTimeout.
+        Raises ValueError and InvalidRequest for invalid times, and otherwise the errors of `send`, with
+        OperationTimeout in place of DeliveryTimeout.
         """
         return await self._schedules.schedule(
             topic,
@@ -467,19 +469,22 @@ class Producer(Delivering, Generic[K, V]):
         )
 
     async def cancel(self, topic: str, id: str, *, timeout: Duration | None = None) -> bool:  # noqa: A002 - as above
-        """Take back a scheduled message. Returns False if there is none with this id, or it has been sent.
+        """Cancel a scheduled message. Returns False if there is none with this id, or it has been sent.
 
-        Inside a transaction this happens at the commit. A message that is due before is sent all the same.
+        Inside a transaction this happens at the commit. A message that falls due before the commit is still
+        sent.
         """
         return await self._schedules.cancel(topic, id, timeout)
 
     def transaction(self, *, timeout: Duration | None = None) -> Transaction:
-        """Return a transaction, for a producer with a `transactional_id`. What the producer sends in its
-        `async with` block counts together, or not at all.
+        """Return a transaction, for a producer with a `transactional_id`.
 
-        It commits at the end of the block, and aborts on an exception. Tasks take turns: one that begins a
-        transaction waits for those before it. `timeout`: seconds that beginning and committing may take, by
-        default the client's own timeout, and `transaction_timeout` for each transaction that is waited for.
+        Everything that the producer sends in the transaction's `async with` block is committed atomically.
+
+        The transaction commits at the end of the block, and aborts on an exception. Tasks take turns: one
+        that begins a transaction waits for those before it. `timeout`: seconds that beginning and committing
+        may take, by default the client's own timeout, and `transaction_timeout` for each earlier transaction
+        that it waits for.
         """
         return Transaction(self, timeout)
 
@@ -497,15 +502,19 @@ class Producer(Delivering, Generic[K, V]):
         *,
         max_records: int | None = None,
     ) -> None:
-        """Call `handler(record, transaction)` with all that a consumer of a group or a worker gets, until
-        that has finished or is closed. What the handler gives to `transaction` (see `Changes`) counts exactly
-        once. The handler itself may be called again. It can be `async`, or a plain function.
+        """Call `handler(record, transaction)` for each record of a group consumer or message of a worker.
 
-        With a consumer, up to `max_records` (100) share a transaction. An exception of the handler aborts
-        that, and is raised. With a worker, `concurrency` handlers run at a time, and those that are ready
-        share a transaction. An exception is a failure of that message alone, as in `Worker.run`.
+        Runs until the source has finished or is closed. What the handler writes through `transaction` (see
+        `Changes`) takes effect exactly once, although the handler itself may be called again. The handler can
+        be `async`, or a plain function.
 
-        What the cluster aborts is handled again. Raises ProducerFenced if another producer takes the id.
+        With a consumer, up to `max_records` (by default 100) records share a transaction. An exception of the
+        handler aborts the transaction, and is raised. With a worker, `concurrency` handlers run at a time,
+        and those that are ready share a transaction. An exception is a failure of that message alone, as in
+        `Worker.run`.
+
+        The records of a transaction that the cluster aborts are handled again. Raises ProducerFenced if
+        another producer takes the transactional id.
         """
         if isinstance(source, Consumer):
             poll = partial(source.poll, RECORDS_TOGETHER if max_records is None else max_records)

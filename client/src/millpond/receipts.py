@@ -1,4 +1,4 @@
-"""`client.receipts`: messages of work queues for programs that keep no stream, such as gateways.
+"""`client.receipts`: access to work queues for programs that keep no stream open, such as gateways.
 
 Any client that has the receipt of a message can settle it, in any process and after any broker fail-over.
 Long-running programs use `client.worker(…)`, which is faster and renews its leases automatically.
@@ -26,29 +26,29 @@ from millpond.wire.names import check_group_name
 from millpond.wire.record import Record, TopicPartition, mark_steering
 
 MESSAGES_MAX: Final = 10_000
-"""In one call."""
+"""The most messages that one call may receive."""
 
 T = TypeVar("T")
 
 
 class Received(Record[bytes | None, bytes | None]):
-    """A message that is the caller's until its lease ends, unless it is settled before."""
+    """A message that is leased to the caller until it is settled or the lease expires."""
 
     receipt: str
-    """What `settle` and `extend` take: an opaque text."""
+    """The opaque string that `settle` and `extend` take."""
     attempt: int
-    """1 at first. Attempts count that failed."""
+    """The number of this attempt, starting at 1. Only failed attempts raise it."""
     is_last_attempt: bool
-    """Whether it does not come again if this attempt fails."""
+    """Whether the message will not be redelivered if this attempt fails."""
 
     @property
     def id(self) -> str:
-        """The same at every attempt."""
+        """The id of the message, which is the same at every attempt."""
         return f"{self.topic}-{self.partition}-{self.offset}"
 
 
 class Outcome(NamedTuple):
-    """What became of a message. `delay`, in seconds, is for `nack` and `release`: before it comes again."""
+    """How to settle a message. `delay`, for `nack` and `release`: seconds until it is redelivered."""
 
     receipt: str
     outcome: Literal["ack", "nack", "reject", "release"] = "ack"
@@ -57,7 +57,7 @@ class Outcome(NamedTuple):
 
 
 def is_receipt(text: str) -> bool:
-    """Whether a text can be a receipt. Those who take them from others can tell which are none."""
+    """Whether a string has the form of a receipt, for callers that accept receipts from others."""
     try:
         Receipt.parse(text)
     except InvalidRequest:
@@ -66,7 +66,7 @@ def is_receipt(text: str) -> bool:
 
 
 class Receipts:
-    """Takes and settles messages of work queues without a worker. All times are in seconds."""
+    """Receives and settles messages of work queues without a worker. All times are in seconds."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
@@ -81,10 +81,10 @@ class Receipts:
         *,
         timeout: Duration | None = None,
     ) -> list[Received]:
-        """Take up to this many messages. Wait for the first one for up to `wait`.
+        """Receive up to `max_messages` messages, waiting up to `wait` for the first one.
 
-        Each is the caller's for `lease`, by default as long as the queue says. If it is not settled by then,
-        it has failed, and comes again. Raises UnknownTopic.
+        Each message is leased to the caller for `lease`, by default the queue's setting. A message that is
+        not settled by then counts as failed, and is redelivered. Raises UnknownTopic.
         """
         wait = in_seconds(wait)
         lease = in_seconds(lease)
@@ -114,7 +114,7 @@ class Receipts:
         try:
             for place in places:
                 if self._connection.view.leader(*place.partition) is None:
-                    continue  # others may have messages
+                    continue  # other partitions may have messages
                 attempt = self._connection.deadline(min(ATTEMPT_SECONDS, self._connection.left_s(deadline)))
                 room = messages_max - len(found)
                 try:
@@ -127,7 +127,7 @@ class Receipts:
                     error = None
                 if len(found) >= messages_max:
                     break
-        except BaseException:  # the caller does not get them: others do at once
+        except BaseException:  # the caller will not get the messages, so release them for others at once
             if found:
                 back = [Outcome(str(each.receipt), "release") for each in found]
                 self._connection.start(self._give_back(back), "give back")
@@ -137,11 +137,11 @@ class Receipts:
         return found
 
     async def _give_back(self, outcomes: Sequence[Outcome]) -> None:
-        with suppress(MillpondError):  # their leases end
+        with suppress(MillpondError):  # if this fails, the leases expire
             await self.settle(outcomes)
 
     def _places(self, topic: str, group: str) -> list[Place]:
-        """All partitions, those of urgent messages mostly first, and dead letters that were opened again."""
+        """Return the partitions to ask, urgent priorities usually first, with redriven dead letters."""
         topics = self._connection.view.topics
         if topic not in topics:
             raise UnknownTopic(topic=topic)
@@ -152,7 +152,8 @@ class Receipts:
 
         places = []
         for name in sorted(lanes(topic, topics), key=drawn, reverse=True):
-            for letters in dead_letters_of([name], topics):  # they are older, and a backlog would hide them
+            # First: they are older, and a backlog would hide them.
+            for letters in dead_letters_of([name], topics):
                 places += _places_of(letters, topics[letters], group, redriven_only=True)
             places += _places_of(name, topics[name], group, redriven_only=False)
         return places
@@ -160,9 +161,10 @@ class Receipts:
     async def settle(
         self, outcomes: Iterable[Outcome], *, timeout: Duration | None = None
     ) -> list[MillpondError | None]:
-        """Settle messages, regardless of which client received them. Returns, for each, None if its outcome
-        is durable, or else the error: LeaseLost if the message was no longer the caller's. Raises
-        InvalidRequest for a value that is not a receipt.
+        """Settle messages, regardless of which client received them.
+
+        Returns, for each, None if its outcome is durable, or else the error: LeaseLost if the message was no
+        longer leased to the caller. Raises InvalidRequest for a value that is not a receipt.
         """
         parsed = []
         for each in outcomes:
@@ -193,7 +195,7 @@ class Receipts:
     async def extend(
         self, receipts: Iterable[str], lease: Duration, *, timeout: Duration | None = None
     ) -> list[MillpondError | None]:
-        """Keep messages for `lease` from now on. Returns as `settle` does."""
+        """Extend the leases of messages to `lease` seconds from now. The result is as for `settle`."""
         lease = in_seconds(lease)
         if lease <= 0:
             raise InvalidRequest(reason=f"lease must be greater than 0, not {lease}")
@@ -231,7 +233,7 @@ def _received(each: Taken) -> Received:
 
 
 def _by_queue(receipts: Sequence[Receipt]) -> list[list[int]]:
-    """Indexes of receipts that go to the broker together."""
+    """Group the indexes of the receipts that can go to a broker in one request."""
     found: dict[object, list[int]] = {}
     for number, receipt in enumerate(receipts):
         found.setdefault(receipt[:3], []).append(number)

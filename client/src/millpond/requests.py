@@ -1,8 +1,8 @@
-"""Requests: messages that are answered. `Producer.request` sends them.
+"""Request and reply: messages that a worker answers. `Producer.request` sends them.
 
-Replies come through one topic for the whole cluster, REPLIES, which the first request creates. Each producer
-that asks reads one of its partitions, from the end, before it sends its first request. Nobody has to clean up
-after a program that died: its requests expire, and replies are kept for some minutes only.
+Replies come through one topic for the whole cluster, REPLIES, which the first request creates. Each
+requesting producer reads one of its partitions, from the end, before it sends its first request. Nobody has
+to clean up after a program that died: its requests expire, and replies are kept for some minutes only.
 """
 
 from __future__ import annotations
@@ -40,16 +40,16 @@ from millpond.wire.errors import (
 from millpond.wire.record import Headers, Record
 
 PARTITIONS: Final = 8
-"""Its partitions. Each asker reads all replies of one; a cluster with many askers can add some."""
+"""Partitions of the reply topic. A requester reads all replies in one; with many requesters, add more."""
 REPLICAS: Final = 2
-"""Enough to go on when a broker fails. A third one would make each request slower on busy brokers."""
+"""Enough replicas to survive a broker failure. A third would make each request slower on busy brokers."""
 SETTINGS: Final = {
     "retention_ms": str(10 * 60_000),
     "segment_ms": str(10 * 60_000),
     "segment_bytes": str(16 << 20),
     "flush": "interval",
 }
-"""A reply is read at once or never, so it is not worth a sync."""
+"""Settings of the reply topic. A reply is read at once or never, so it is not worth an fsync."""
 EXPIRY_MARGIN_SECONDS: Final = 1.0
 """A request expires this long after its time-out, because the requester's and worker's clocks may differ."""
 
@@ -57,7 +57,7 @@ Reply = Record[bytes | None, bytes | None]
 
 
 class Request:
-    """A request, from before it is sent until its reply is here."""
+    """One request, from before it is sent until its reply arrives."""
 
     def __init__(self, topic: str, headers: Headers, deadline: Deadline) -> None:
         self.topic: Final = topic
@@ -67,7 +67,7 @@ class Request:
 
     @contextmanager
     def timed(self) -> Iterator[None]:
-        """Raise OperationTimeout for what does not end in time."""
+        """Convert a TimeoutError in the block into this request's OperationTimeout."""
         with _timed(self.topic, self.deadline):
             yield
 
@@ -89,17 +89,17 @@ class Requests:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._waiting: WeakValueDictionary[bytes, Request] = WeakValueDictionary()
-        """By id. A caller that gives up drops the request, which removes its entry."""
+        """Pending requests by id. A caller that gives up drops the request, which removes its entry."""
         self._tasks = Tasks("producer")
         self._opening = asyncio.Lock()
         self._replies: Consumer[bytes | None, bytes | None] | None = None
         self._address = b""
-        """Where replies go to: the topic and the partition that this producer reads."""
+        """The reply address: the topic and the partition that this producer reads."""
         self._asker = secrets.token_hex(8)
         self._numbers = count()
 
     async def begin(self, topic: str, headers: object, timeout: Duration | None) -> Request:
-        """Return a request with the headers to send it with. Its reply will not be missed."""
+        """Return a new request with its headers, after making sure that replies are being read."""
         deadline = self._connection.deadline(timeout)
         with _timed(topic, deadline):
             async with asyncio.timeout_at(deadline.at), self._opening:
@@ -158,11 +158,11 @@ class Requests:
                 min_insync=1,
                 config=SETTINGS,
             )
-        except TopicExists:  # another asker was faster
+        except TopicExists:  # another requester created it first
             return await self._connection.topic(REPLIES, deadline)
 
     async def _read(self, replies: Consumer[bytes | None, bytes | None]) -> None:
-        """Hand out replies until the producer is closed or the topic is deleted."""
+        """Pass replies to their requests until the producer is closed or the topic is deleted."""
         try:
             async for record in replies:
                 request = self._waiting.get(record.headers.get(REQUEST_ID, b""))
@@ -174,7 +174,7 @@ class Requests:
             await replies.close()
 
     def _fail(self, error: MillpondError) -> None:
-        """End all requests that wait. Their handlers may have run all the same."""
+        """Fail all pending requests. Their handlers may still have run."""
         for request in list(self._waiting.values()):
             if not request.reply.done():
                 failure = copy(error)

@@ -27,16 +27,17 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 @dataclass(frozen=True, kw_only=True)
 class Scheduled:
-    """A message that a broker keeps until it is due. `producer.cancel(topic, id)` takes it back."""
+    """A message that a broker keeps until it is due. `producer.cancel(topic, id)` cancels it."""
 
     topic: str
     id: str
-    """The one that was chosen, or one that the broker has made."""
+    """The id that the caller chose, or one that the broker generated."""
     at: datetime
-    """When it is due, in UTC."""
+    """When the message is due, in UTC."""
     replaced: bool = False
-    """Whether another message with this id was still waiting, and will not be sent now. False also if the
-    first answer was lost, so that this is not known.
+    """Whether another message with this id was still waiting, and will not be sent now.
+
+    False also if the first response was lost, so that this is not known.
     """
 
     def as_dict(self) -> dict[str, Any]:
@@ -56,12 +57,12 @@ class ScheduledMessage:
     at: datetime
     key: bytes | None
     size_bytes: int
-    """Of key, value and headers."""
+    """The size of key, value and headers together."""
     priority: str
     cron: str
     timezone: str
     reason: str
-    """Why it has not been sent although it is due; empty if nothing is wrong."""
+    """Why the message has not been sent although it is due; empty if nothing is wrong."""
 
     def as_dict(self) -> dict[str, Any]:
         """Return the object that the command line prints as JSON. The key is still bytes."""
@@ -69,15 +70,16 @@ class ScheduledMessage:
 
 
 class ScheduleAdmin:
-    """Shows scheduled messages."""
+    """The admin calls for scheduled messages."""
 
     _connection: Connection
 
     async def list_scheduled(
         self, topic: str, *, limit: int = 100, timeout: Duration | None = None
     ) -> list[ScheduledMessage]:
-        """List the messages that wait for a topic, in all priorities, those that are due first. There are up
-        to `limit`, which may be 10,000. Messages that are being sent are not among them.
+        """List the scheduled messages of a topic, of all priorities, the earliest due first.
+
+        Returns up to `limit`, which is at most 10,000. Messages that are being sent are not listed.
         """
         deadline = self._connection.deadline(timeout)
         view = await self._connection.topic(topic, deadline)
@@ -103,7 +105,7 @@ def _time(due_ms: int) -> datetime:
 
 
 class Schedules:
-    """What one producer schedules and cancels."""
+    """Schedules and cancels messages for one producer."""
 
     def __init__(
         self, connection: Connection, producer: Producer[Any, Any], transactional: Transactional | None
@@ -114,7 +116,7 @@ class Schedules:
         self._transactional = transactional
 
     def _staging(self) -> Staging | None:
-        """That of the transaction which the caller is in, if any."""
+        """Return the staging area of the caller's transaction, or None outside a transaction."""
         return None if self._transactional is None else self._transactional.staging()
 
     async def schedule(
@@ -134,7 +136,7 @@ class Schedules:
         priority: Priority | None = None,
         timeout: Duration | None = None,
     ) -> Scheduled:
-        """See `Producer.schedule`."""
+        """Schedule a message, as `Producer.schedule` describes."""
         when = when_of(delay=delay, at=at, cron=cron, every=every, timezone=timezone, ttl=ttl)
         if id is not None and (not isinstance(id, str) or not id):
             raise ValueError(f"id must be a str that is not empty, not {id!r}")
@@ -161,7 +163,7 @@ class Schedules:
         return Scheduled(topic=topic, id=found.id, at=_time(found.due_ms), replaced=found.replaced)
 
     async def cancel(self, topic: str, message_id: str, timeout: Duration | None = None) -> bool:
-        """See `Producer.cancel`."""
+        """Cancel a scheduled message, as `Producer.cancel` describes."""
         if not isinstance(message_id, str):
             raise TypeError(f"id must be a str, such as that of a Scheduled, not {type(message_id).__name__}")
         deadline: Deadline = self._connection.deadline(timeout)

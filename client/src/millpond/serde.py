@@ -1,8 +1,8 @@
 """Serializers with schemas: `JsonSchema`, `Avro` and `Protobuf`, for producers and consumers alike.
 
-Messages have the form that Confluent's serializers give them, so that both read each other. A schema belongs
-to a subject, which by default is the name of the topic with `-value` or `-key`. Its id is asked for once,
-while the caller waits, or beforehand by `prepare`. Needs the extra `schemas`.
+Messages use the wire format of Confluent's serializers, so each can read what the other writes. A schema
+belongs to a subject, which by default is the name of the topic with `-value` or `-key`. The schema's id is
+fetched once, blocking the caller, or beforehand by `prepare`. Needs the extra `schemas`.
 """
 
 from __future__ import annotations
@@ -30,14 +30,15 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 POLL_SECONDS: Final = 5.0
-"""How long a caller waits for the registry. An event loop stands still meanwhile."""
+"""How long a caller waits for the registry. An event loop is blocked meanwhile."""
 BUILT_IN: Final = "google/protobuf/"
-"""Where the files are that every compiler has."""
+"""The path prefix of the files that come with every Protobuf compiler."""
 
 
 class _AtOnce(SchemaAdmin):
-    """Asks the registry while the caller, which may be an event loop, stands still. So its coroutines never
-    wait for anything.
+    """Calls the registry synchronously, blocking the caller even if that is an event loop.
+
+    Its coroutines therefore never suspend.
     """
 
     def __init__(self, connection: Connection) -> None:
@@ -55,7 +56,7 @@ class _AtOnce(SchemaAdmin):
 
 
 def _result(work: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine that does not wait."""
+    """Run a coroutine that never suspends, and return its result."""
     try:
         work.send(None)
     except StopIteration as done:
@@ -65,7 +66,7 @@ def _result(work: Coroutine[Any, Any, T]) -> T:
 
 
 class _WithSchema(Generic[T]):
-    """What the serializers have in common."""
+    """The base class of the serializers: finds and caches the schema version to write with."""
 
     def __init__(
         self,
@@ -86,7 +87,7 @@ class _WithSchema(Generic[T]):
         """The versions with which values are written, by subject."""
 
     async def prepare(self, topic: str, field: Literal["key", "value"] = "value") -> None:
-        """Ask for the schema with which values of a topic are written, so that no call has to wait for it."""
+        """Fetch the schema with which a topic is written, so that no later call blocks on the registry."""
         subject = self._subject_of(SerdeContext(topic, field))
         await self._learn(subject, self._admin)
 
@@ -100,14 +101,14 @@ class _WithSchema(Generic[T]):
         return self._subject or f"{self._owner_of(ctx.topic)}-{ctx.field}"
 
     def _owner_of(self, topic: str) -> str:
-        """Priorities, such as `orders.high`, have the subject of their topic."""
+        """Return the topic whose subject applies: a priority topic such as `orders.high` uses `orders`."""
         name, _, ending = topic.rpartition(".")
         if ending == "normal" or ending not in PRIORITIES:
             return topic
         topics = self._connection.view.topics
         own, owner = topics.get(topic), topics.get(name)
         if owner is None or (own is not None and companion_id(own.topic_id, owner.topic_id) != own.topic_id):
-            return topic  # it only has such a name
+            return topic  # an ordinary topic that is only named like a priority topic
         return name
 
     def _written_with(self, ctx: SerdeContext) -> SchemaVersion:
@@ -122,15 +123,15 @@ class _WithSchema(Generic[T]):
         return await admin.find_schema(subject, self._own)
 
     async def _load(self, version: SchemaVersion, admin: SchemaAdmin) -> None:
-        """Make what is needed to write with a version."""
+        """Prepare what is needed to write with a schema version."""
 
 
 class JsonSchema(_WithSchema[Any]):
-    """Values as JSON that a schema allows.
+    """Serializes values as JSON, validated against a JSON Schema.
 
-    Without a `schema`, they are written with the latest version of their subject. `register` adds the schema
-    to the subject if it is not there. Values that the schema does not allow raise InvalidRecord, which names
-    the field.
+    Without a `schema`, values are written with the latest version of their subject. `register` adds the
+    schema to the subject if it is not there. Values that the schema does not allow raise InvalidRecord, which
+    names the field.
     """
 
     def __init__(
@@ -177,9 +178,9 @@ class JsonSchema(_WithSchema[Any]):
 
 
 class Avro(_WithSchema[Any]):
-    """Values as Avro. Arguments are those of `JsonSchema`.
+    """Serializes values as Avro. The arguments are those of `JsonSchema`.
 
-    With a `schema`, values that were written with another version are read as that one describes them.
+    With a `schema`, values that were written with another version are converted to that schema when read.
     """
 
     def __init__(
@@ -208,7 +209,7 @@ class Avro(_WithSchema[Any]):
             self._library.schemaless_writer(output, schema, value)
         except self._library.validation.ValidationError as error:
             raise InvalidRecord(reason=f"{version.subject}: {error.errors[0]}") from None
-        except Exception as error:  # whatever the library makes of a value that does not fit
+        except Exception as error:  # whatever the library raises for a value that does not fit
             raise InvalidRecord(reason=f"{version.subject}: {error!r}") from None
         return framed(version.id, output.getvalue())
 
@@ -238,7 +239,7 @@ class Avro(_WithSchema[Any]):
 
 
 class ProtobufMessage(Protocol):
-    """A generated class of messages."""
+    """A generated Protobuf message class."""
 
     DESCRIPTOR: Any
 
@@ -254,8 +255,10 @@ M = TypeVar("M", bound=ProtobufMessage)
 
 
 class Protobuf(_WithSchema[M]):
-    """Messages of a generated class. The schema is that of its file; `register` adds it to the subject if it
-    is not there, and the files that it imports to subjects of their names.
+    """Serializes messages of a generated Protobuf class.
+
+    The schema is the class's .proto file. `register` adds it to the subject if it is not there, and adds each
+    imported file to a subject named after that file.
     """
 
     def __init__(
@@ -312,7 +315,7 @@ def _head(data: bytes) -> Framed:
 
 
 def _position(descriptor: Any) -> tuple[int, ...]:
-    """Where a message is in its file: its number, within the number of the message around it."""
+    """Return the index path of a message type in its file, outermost message first."""
     around = descriptor.containing_type
     siblings = descriptor.file.message_types_by_name.values() if around is None else around.nested_types
     number = [each.full_name for each in siblings].index(descriptor.full_name)
@@ -320,7 +323,7 @@ def _position(descriptor: Any) -> tuple[int, ...]:
 
 
 async def _used(schema: Schema, admin: SchemaAdmin) -> list[tuple[str, Schema]]:
-    """The schemas that one uses, each after those that it uses itself."""
+    """Return the schemas that `schema` references, each after its own references."""
     found: dict[str, Schema] = {}
     for reference in schema.references:
         if reference.name not in found:
@@ -332,7 +335,7 @@ async def _used(schema: Schema, admin: SchemaAdmin) -> list[tuple[str, Schema]]:
 
 
 def _uri(name: str, own_id: object) -> str:
-    """Where a JSON Schema with this `$id` finds another one that it names, as brokers have it."""
+    """Resolve a reference of a JSON Schema whose `$id` is `own_id`, in the same way as brokers do."""
     if "://" in name or name.startswith("urn:"):
         return name
     if isinstance(own_id, str) and "://" in own_id:

@@ -1,7 +1,7 @@
 """A dictionary that follows a compacted topic: `client.table(…)`.
 
 Every key of the topic is a key of the dictionary, and its latest record has the value. A table is read whole
-when it is opened; then one task applies what is written, by whomever.
+when it is opened; then one task applies later writes from any client.
 """
 
 from __future__ import annotations
@@ -52,15 +52,15 @@ RETRY_SECONDS: Final = 1.0
 
 _log: Final = logging.getLogger("millpond")
 _within: Final = ContextVar[object]("millpond_on_change", default=None)
-"""The call of `on_change` that a task is in, or was started by."""
+"""The call of `on_change` that the current task is in, or was started by."""
 
 
 class _Lost(Exception):
-    """Records that the table has read are gone."""
+    """Records that the table has read are no longer in the topic."""
 
 
 class _Keys:
-    """A deserializer of keys that also fails for those that no dictionary takes, such as lists."""
+    """A key deserializer that also fails for unhashable keys, such as lists."""
 
     def __init__(self, deserializer: Deserializer[Any]) -> None:
         self._decode = decode_with(deserializer, "key_deserializer")
@@ -72,19 +72,23 @@ class _Keys:
 
 
 class _Follower(Consumer[K, V]):
-    """Raises _Lost where another consumer would go on: after lost records, and in a new topic of its name."""
+    """A table's consumer.
+
+    Raises _Lost where another consumer would continue: after records were lost, and when the topic was
+    deleted and created again.
+    """
 
     _first_view: ClusterView
     _is_replaced = False
     on_idle: Callable[[], None]
-    """Called before it waits: its positions may have passed markers, of which no batch tells."""
+    """Called before the consumer waits: its positions may have passed transaction markers without a batch."""
 
     @property
     def topic_id(self) -> bytes:
         return self._first_view.topics[self._subscription.topics[0]].topic_id
 
     def compacted_to(self, key: TopicPartition) -> int:
-        """Before it has read up to here, it may lack keys whose records compaction has removed."""
+        """Return the offset to read up to, before which the table may lack keys because of compaction."""
         cursor = self._fetcher.cursors.get(key)
         return 0 if cursor is None else cursor.compacted_to
 
@@ -125,10 +129,10 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         they were written. The value is None if the key was deleted. A coroutine function is awaited before
         the next change is applied. What it raises is logged.
 
-    Looking up never waits. Iterating shows the table as it was when that began. A key whose latest value
-    cannot be deserialized is missing, which is logged. So is a key that is not hashable.
+    Lookups never wait. Iteration shows the table as it was when the iteration began. A key that is not
+    hashable, or whose latest value cannot be deserialized, is logged and left out.
 
-    A table has what a transaction of its client has written as soon as that is committed. Inside a
+    A table shows the writes of its own client's transactions as soon as they are committed. Inside a
     transaction it also shows the changes of `transaction.set` and `delete`, and its values are copies.
     """
 
@@ -160,14 +164,14 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         )
         self._values = TableValues(is_read=False)
         self._own_meanwhile: dict[PendingBatch, Batch] | None = None
-        """What this program commits while the topic is read again."""
+        """The batches that this program commits while the topic is being read again."""
         self._doubts = self._doubts_settled = 0
         self._tasks = Tasks("table")
         self._has_read = asyncio.Event()
-        """Set when more was applied, and replaced then."""
+        """Set, and then replaced, whenever more records were applied."""
         self._error: Exception | None = None
         self._call: object = None
-        """Stands for the call of `on_change` that the table waits for, if there is one."""
+        """A token for the call of `on_change` that the table is waiting for, or None."""
 
     async def _open(self) -> None:
         self._connection.adopt(self)
@@ -226,33 +230,36 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         return f"<Table {self.topic}: {size}>"
 
     def copy(self) -> dict[K, V]:
-        """Return the present values as a dictionary of your own."""
+        """Return a copy of the current contents as a dictionary."""
         if current_draft() is None:
             return self._values.latest.copy()
         return {key: value for key in self if (value := self.get(key)) is not None}
 
     def items(self) -> Any:
-        """The present keys and values."""
+        """Return the current keys and values."""
         return self.copy().items()
 
     def values(self) -> Any:
-        """The present values."""
+        """Return the current values."""
         return self.copy().values()
 
     # --- writing ----------------------------------------------------------------------------------------
 
     async def set(self, key: K, value: V, *, timeout: Duration | None = None) -> None:
-        """Store a value. When this returns, it is durable, and this table has it, unless another change came
-        later. Only `on_change` does not wait for the table, nor do its tasks while it runs.
+        """Store a value.
 
-        Raises the errors of `Producer.send`, and what has ended the table, if anything has.
+        When this returns, the value is durable, and this table shows it unless a later change replaced it. A
+        call from `on_change`, or from one of its tasks while it runs, does not wait for the table to show the
+        value.
+
+        Raises the errors of `Producer.send`, and the error that stopped the table, if any.
         """
         if value is None:
             raise TypeError("a table cannot store None; use delete()")
         await self._write(key, value, timeout)
 
     async def delete(self, key: K, *, timeout: Duration | None = None) -> None:
-        """Remove a key, whether the table has it or not; otherwise as `set`."""
+        """Remove a key, whether or not the table has it. Waits and raises as `set` does."""
         await self._write(key, None, timeout)
 
     async def _write(self, key: K, value: V | None, timeout: Duration | None) -> None:
@@ -269,7 +276,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         except MillpondError as ended:
             if ended.outcome is Outcome.UNKNOWN:
                 raise
-            error = copy(ended)  # others get what has ended the table, too, and have written nothing
+            error = copy(ended)  # the error is shared with callers that have written nothing
             error.outcome = Outcome.UNKNOWN
             raise error from ended
 
@@ -277,7 +284,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         """Wait until the table has everything that anybody had written to its topic before this call. Open
         transactions are waited for, as by a consumer with `stop="end"`.
 
-        Raises OperationTimeout, what has ended the table, and InvalidRequest in `on_change`.
+        Raises OperationTimeout, the error that stopped the table, and InvalidRequest in `on_change`.
         """
         if self._error is not None:
             raise self._error
@@ -302,7 +309,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         return self._consumer.position(self.topic, partition) if is_read else 0
 
     async def _until(self, partition: int, next_offset: int, deadline: Deadline) -> None:
-        """Wait until the table has what is below this offset."""
+        """Wait until the table has applied all records below this offset."""
         while self._position(partition) < next_offset:
             if self._error is not None:
                 raise self._error
@@ -321,11 +328,11 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
 
     @property
     def _is_in_doubt(self) -> bool:
-        """Whether it may lack a commit of its own program, whose outcome was unknown."""
+        """Whether the table may lack a commit of this program whose outcome was unknown."""
         return self._doubts > self._doubts_settled
 
     def _take_own(self, batches: Mapping[PendingBatch, Batch]) -> None:
-        """This program has committed these batches."""
+        """Apply batches that this program has just committed."""
         if self._own_meanwhile is not None:
             self._own_meanwhile.update(batches)
         for pending, batch in batches.items():
@@ -343,7 +350,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         return consumer
 
     async def _read_all(self) -> tuple[_Follower[K, V], TableValues]:
-        """Read the topic up to its present end. Return the consumer, which goes on from there."""
+        """Read the topic up to its current end. Return the values, and the consumer to continue with."""
         while True:
             has_grown = (await self._compacted_topic()).config.get("has_grown") == "true"
             consumer, values = self._new_consumer(), TableValues(has_grown=has_grown)
@@ -360,7 +367,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
                 return consumer, values
 
     async def _read(self, consumer: _Follower[K, V], values: TableValues, on_change: OnChange | None) -> None:
-        """Apply what the consumer reads, until it has no more."""
+        """Apply the consumer's records until it has no more."""
         while True:
             try:
                 async for read in consumer.batches():
@@ -383,7 +390,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
                 return
 
     def _key_of(self, record: Any) -> Any:
-        """The key of a record that could not be deserialized, or None."""
+        """Return the key of a record that could not be deserialized, or None."""
         deserializer, key = self._deserializers["key_deserializer"], getattr(record, "key", None)
         if key is None or deserializer is None:
             return key
@@ -399,14 +406,14 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
                     await self._read(self._consumer, self._values, self._on_change)
                 except _Lost:
                     await self._begin_anew()
-            except Exception as error:  # of any kind: those who write are told
+            except Exception as error:  # any error stops the table, and is raised to later writers
                 if self._error is None:
                     _log.error("table %s is no longer updated: %r", self.topic, error)
                     self._error = error
                     self._advanced()
 
     async def _begin_anew(self) -> None:
-        """Read the topic again, since some of what the table has is not there any more."""
+        """Read the topic again, because records that the table applied are no longer in it."""
         found, self._own_meanwhile = None, {}
         while found is None:
             try:
@@ -436,10 +443,11 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
                 told = on_change(key, value)
                 if told is not None and inspect.isawaitable(told):
                     await told
-            except (Exception, asyncio.CancelledError) as error:  # the program's own: the table goes on
+            # The program's error must not stop the table.
+            except (Exception, asyncio.CancelledError) as error:
                 task = asyncio.current_task()
                 if isinstance(error, asyncio.CancelledError) and (task is None or task.cancelling()):
-                    raise  # this task is meant, and not just something that `on_change` has awaited
+                    raise  # this task itself was cancelled, not just something that `on_change` awaited
                 _log.exception("on_change of table %s failed for key %r", self.topic, key)
             finally:
                 self._call = None

@@ -1,7 +1,7 @@
 """Tracing of messages: `millpond.connect(tracing=…)`.
 
 The trace of a message begins with the send, and travels in the header `traceparent`, as the W3C defines it.
-The clients that get the message go on with it, whatever their own settings for new traces are. Clients
+Clients that receive the message continue the trace, whatever their own settings for new traces are. Clients
 record the spans; a client without `tracing=` records none, and sends no context.
 """
 
@@ -39,13 +39,13 @@ VARIABLE: Final = "MILLPOND_TRACING"
 FLUSH_SECONDS: Final = 1.0
 """How often spans are exported."""
 BROKERS_SECONDS: Final = 2.0
-"""What brokers may take to say what they did with records."""
+"""The timeout for asking brokers when they appended and acknowledged records."""
 WRITTEN_MAX: Final = 20
-"""Records of a partition that they are asked for at once."""
+"""The most records per partition that brokers are asked about in one request."""
 CLOSE_SECONDS: Final = 5.0
-"""What the last export may take."""
+"""The timeout for the last export."""
 SPANS_MAX: Final = 20_000
-"""Spans that wait for their export. More of them are dropped, and counted in a warning."""
+"""The most spans that may wait for export. Further spans are dropped, and counted in a warning."""
 PARTITIONS: Final = 4
 REPLICAS: Final = 2
 SETTINGS: Final = {
@@ -54,7 +54,7 @@ SETTINGS: Final = {
     "segment_bytes": str(16 << 20),
     "flush": "interval",
 }
-"""Of the topic for traces. One that is lost is not worth a sync."""
+"""Settings of the topic for traces. A trace is not worth an fsync."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -63,17 +63,17 @@ _log: Final = logging.getLogger("millpond")
 class Tracing:
     """Which messages a client traces, and where the spans go.
 
-    sample: the share of messages for which a new trace is recorded, from 0 to 1. A trace that has begun, in a
-        handler or in a span of OpenTelemetry, goes on as it began.
+    sample: the share of messages for which a new trace is recorded, from 0 to 1. A trace that has already
+        begun, in a handler or in an OpenTelemetry span, keeps its sampling decision.
     stored: keep the spans in the cluster for three days, in the topic `millpond.traces`, where
         `client.admin.list_traces` and `millpond traces` find them.
-    file: write them to this file, too, as JSON, one in each line. At `file_bytes` a new one begins, and
-        `files` are kept.
-    otlp: send them to the collector of OpenTelemetry at this address, such as
+    file: also write the spans to this file, as JSON, one per line. The file is rotated at `file_bytes`, and
+        `files` files are kept.
+    otlp: send the spans to the OpenTelemetry collector at this address, such as
         http://localhost:4318/v1/traces, or localhost:4318 for the same. An address that ends in a slash gets
-        v1/traces added. True: to the one that OTEL_EXPORTER_OTLP_ENDPOINT names. This needs the extra
+        v1/traces added. True means the address in OTEL_EXPORTER_OTLP_ENDPOINT. This needs the extra
         `tracing`.
-    on_spans: called with those that have ended, about once a second.
+    on_spans: called with the finished spans, about once a second.
     """
 
     sample: float = 1.0
@@ -94,8 +94,10 @@ class Tracing:
 
     @classmethod
     def of(cls, given: Tracing | bool | None, environment: Mapping[str, str]) -> Tracing | None:
-        """What a client was told, or otherwise the variable MILLPOND_TRACING: a share of the messages, such
-        as 0.1, or settings, such as sample=0.1,file=/var/log/traces.jsonl,stored=0. Raises InvalidConfig.
+        """Return the settings for a client's `tracing` argument, or if that is None for MILLPOND_TRACING.
+
+        The variable holds a share of the messages, such as 0.1, or settings, such as
+        sample=0.1,file=/var/log/traces.jsonl,stored=0. Raises InvalidConfig.
         """
         if isinstance(given, Tracing):
             return given
@@ -132,8 +134,9 @@ _READERS: Final[Mapping[str, Callable[[str], Any]]] = {
 
 @contextmanager
 def continuing(traceparent: str | bytes | None, tracestate: str | bytes | None = None) -> Iterator[None]:
-    """Let what is sent in this block belong to the trace of an HTTP request, or of a record, that had these
-    headers. None, and what is no `traceparent`, change nothing.
+    """Add the messages sent in this block to the trace of the HTTP request or record with these headers.
+
+    None or an invalid `traceparent` has no effect.
     """
     context = None if traceparent is None else parse(_encoded(traceparent), _encoded(tracestate))
     with nullcontext() if context is None else within(context):
@@ -155,7 +158,7 @@ class Exporter:
         self._tasks = Tasks("client")
         self._flushing = asyncio.Lock()
         self._failed: set[str] = set()
-        """What has failed since it last worked, so that each failure is logged once."""
+        """The exports that are currently failing, so that each failure is logged once."""
         self._producer: Producer[bytes, bytes] | None = None
         self._file = None
         if tracing.file is not None:
@@ -166,7 +169,7 @@ class Exporter:
             self._otlp = Collector(endpoint, partial(self._tell, "otlp"))
 
     def start(self) -> None:
-        """Trace what producers, consumers and workers do that are made from now on."""
+        """Trace the producers, consumers and workers that are created from now on."""
         connection = self._connection
         around = Surroundings(self._record)
         connection.telemetry.tracer = Tracer(self._tracing.sample, connection.client_id, around)
@@ -187,7 +190,7 @@ class Exporter:
             await self.flush()
 
     async def flush(self) -> None:
-        """Export what there is."""
+        """Export the collected spans."""
         async with self._flushing:
             if self._dropped:
                 dropped, self._dropped = self._dropped, 0
@@ -195,12 +198,12 @@ class Exporter:
             spans = [self._spans.popleft() for _ in range(len(self._spans))]
             if not spans:
                 return
-            with suppress(MillpondError):  # they are about the broker, which may be away
+            with suppress(MillpondError):  # the broker may be unreachable; only its spans are lost
                 spans += await self._of_brokers(spans)
             if self._tracing.on_spans is not None:
                 try:
                     self._tracing.on_spans(spans)
-                except Exception as error:  # of the program's own function: it must not end the export
+                except Exception as error:  # an error in the program's callback must not end the export
                     self._tell("on_spans", error)
                 else:
                     self._tell("on_spans", None)
@@ -212,7 +215,7 @@ class Exporter:
                 self._tell("topic", await _failure(self._store(spans)))
 
     async def _of_brokers(self, spans: Sequence[Span]) -> list[Span]:
-        """What brokers did with the records of these spans. Leaders remember that for a while."""
+        """Return the brokers' spans for the records of these spans. Leaders keep the times for a while."""
         view, sent = self._connection.view, dict[TopicPartition, dict[int, Span]]()
         for span in spans:
             about = span.attributes
@@ -274,7 +277,7 @@ class Exporter:
                 await self._connection.topic(TRACES, deadline)
 
     async def close(self, timeout: float | None = None) -> None:
-        """Export the last spans, and end. The client closes this after its producers and workers."""
+        """Export the last spans, and stop. The client closes the exporter after its producers and workers."""
         self._connection.release(self)
         now = asyncio.get_running_loop().time
         end = now() + (CLOSE_SECONDS if timeout is None else min(CLOSE_SECONDS, timeout))
@@ -292,7 +295,7 @@ class Exporter:
 
 
 async def _failure(work: Any) -> Exception | None:
-    """Wait for it, and return why it has failed. Traces must not harm the program."""
+    """Await the work, and return its error or None. Tracing must not harm the program."""
     try:
         await work
     except (MillpondError, OSError, ValueError) as error:

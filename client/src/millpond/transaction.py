@@ -1,4 +1,4 @@
-"""Transactions: what a program reads and writes counts together, or not at all.
+"""Transactions: what a program reads and writes is committed together, or not at all.
 
 Made by `producer.transaction()`, for a producer with a `transactional_id`.
 """
@@ -36,14 +36,17 @@ _CANCELLED: Final = OperationTimeout(what="a commit that was cancelled", timeout
 
 
 class Transaction(Changes):
-    """Commits at the end of its `async with` block, and aborts if the block raises an exception. A block that
-    ends without an exception is committed, unless the program has called `commit` or `abort` itself.
+    """A transaction, which commits at the end of its `async with` block.
+
+    It aborts if the block raises an exception. A block that ends without an exception is committed, unless
+    the program has called `commit` or `abort` itself.
 
     The task that enters the block is inside the transaction, and so are the tasks that it starts there. The
-    producer refuses what others send.
+    producer refuses sends from other tasks.
 
-    Readers see nothing of it before it is committed, unless they ask for uncommitted records, and all of it
-    after that. A transaction that is open for longer than the producer's `transaction_timeout` is aborted.
+    Readers see nothing of the transaction before it is committed, unless they ask for uncommitted records,
+    and all of it after that. A transaction that is open for longer than the producer's `transaction_timeout`
+    is aborted.
     """
 
     def __init__(self, producer: Producer[Any, Any], timeout: Duration | None) -> None:
@@ -52,9 +55,9 @@ class Transaction(Changes):
         self._writes: TransactionWrites | None = None
         self._is_used = False
         self._is_decided = False
-        """The program has called `commit` or `abort`."""
+        """Whether the program has called `commit` or `abort`."""
         self._has_consumers = True
-        """Whether it is about what the caller's consumers have handed out."""
+        """Whether the transaction covers the records that the caller's consumers have returned."""
         self._messages: list[Message[Any, Any]] = []
 
     async def __aenter__(self) -> Self:
@@ -77,7 +80,7 @@ class Transaction(Changes):
             raise self._transactional.why_aborted(writes, error, deadline) from error
 
     def _enter(self) -> None:
-        """The caller is inside from now on, before the transaction has begun."""
+        """Mark the caller as inside the transaction, before the transaction has begun."""
         if self._is_used:
             raise InvalidRequest(
                 reason="a transaction can be used only once; ask the producer for another one"
@@ -95,15 +98,16 @@ class Transaction(Changes):
                 self._writes.followed.add(table.topic)
                 if table._is_in_doubt:  # noqa: SLF001 - its other half
                     await table.catch_up(timeout=self._timeout)
-        except BaseException:  # re-raised: records that were read for it come again
+        except BaseException:  # re-raised; the abort redelivers the records that were read for it
             await self._abort()
             raise
 
     async def commit_offsets(self, consumer: Consumer[Any, Any]) -> None:
-        """Make it part of the transaction how far a consumer of a group has got: behind everything that it
-        has handed out. A consumer with `producer=` does not need this.
+        """Add a group consumer's offsets to the transaction, past all records that it has returned.
 
-        From then on the consumer commits nothing by itself, and after an abort it hands out these records
+        A consumer with `producer=` does not need this.
+
+        From then on the consumer commits nothing by itself, and after an abort it returns these records
         again. Raises CommitFenced if the group has given a partition to another member. After any error, or
         if this call is cancelled, the transaction cannot be committed.
         """
@@ -116,18 +120,17 @@ class Transaction(Changes):
         writes = self._begun()
         try:
             await binding.stage(self._transactional, writes, deadline)
-        except BaseException as error:  # also if it is cancelled: records must not count without offsets
+        except BaseException as error:  # also on cancellation: records must not be committed without offsets
             if not writes.is_ending:
                 cancelled = InvalidRequest(reason="commit_offsets was cancelled")
                 writes.failed(error if isinstance(error, MillpondError) else cancelled)
             raise
 
     def ack(self, message: Message[Any, Any] | Received) -> None:
-        """Make it part of the transaction that a message of a work queue is done: one of a worker, or of
-        `client.receipts`.
+        """Acknowledge a message of a worker or of `client.receipts` as part of the transaction.
 
-        If the transaction is aborted, the message is as unsettled as before: it can fail, or be acknowledged
-        in the next one. Raises InvalidRequest if it is settled already.
+        If the transaction is aborted, the message is unsettled again: it can fail, or be acknowledged in the
+        next transaction. Raises InvalidRequest if it is settled already.
         """
         writes = self._check_open()
         if isinstance(message, Received):
@@ -144,9 +147,10 @@ class Transaction(Changes):
 
         Raises TransactionAborted if a record was not written or the transaction took too long, ProducerFenced
         if another producer has taken the transactional id, and OperationTimeout if the cluster does not
-        answer in time. Its `outcome` is then `unknown` if the transaction may have been committed after all;
-        consumers that are part of it raise the error, too, and have to be opened again. The same is true if
-        this call is cancelled, for instance by `asyncio.timeout`: the transaction may have been committed.
+        answer in time. The error's `outcome` is then `unknown` if the transaction may have been committed
+        after all; consumers that are part of it raise the error, too, and have to be opened again. The same
+        is true if this call is cancelled, for instance by `asyncio.timeout`: the transaction may have been
+        committed.
         """
         writes = self._check_open()
         self._is_decided, self._takes_changes = True, False
@@ -166,11 +170,11 @@ class Transaction(Changes):
         for binding in self._bindings():
             binding.has_committed(writes)
         for message in self._messages:
-            message.committed()  # brokers know: the worker has it no more
+            message.committed()  # the commit settled it on the broker, so the worker forgets it
         self._messages.clear()
 
     async def _complete(self, writes: TransactionWrites, deadline: Deadline) -> None:
-        """Add what was noted, and the offsets of bound consumers. A refusal is left to the commit."""
+        """Write the buffered changes and the offsets of bound consumers. The commit raises any refusal."""
         self._draft.enter()
         writes.followed.update(table.topic for table in self._tables())
         try:
@@ -192,7 +196,7 @@ class Transaction(Changes):
             table._doubts += any(batch.queue.topic == table.topic for batch in writes.kept)  # noqa: SLF001 - its other half
 
     async def abort(self) -> None:
-        """Abort now: nothing of the transaction will ever count. Once it has ended, this does nothing."""
+        """Abort now, discarding everything in the transaction. Does nothing if the transaction has ended."""
         writes = self._begun()
         if not self._is_decided or (self._transactional.has_open(writes) and not writes.is_in_doubt):
             await self._abort()
@@ -215,16 +219,16 @@ class Transaction(Changes):
             forget_stranded(self._transactional)
 
     def _bindings(self) -> list[Binding]:
-        """Those of all consumers that it may concern."""
+        """Return the bindings of all consumers that the transaction may concern."""
         children = self._producer._connection.children.values()  # noqa: SLF001 - its other half
         beside = (child._binding for child in children if isinstance(child, GroupConsumer))  # noqa: SLF001 - as above
         return [*(self._transactional.consumers | dict.fromkeys(beside))]
 
     def _tables(self) -> list[Table[Any, Any]]:
-        """The open tables of the producer's client, and those that the transaction has used."""
+        """Return the open tables of the producer's client, and those that the transaction has used."""
         children = self._producer._connection.children.values()  # noqa: SLF001 - its other half
         following = (each for each in children if getattr(each, "_is_following", False))
-        # Also if it was closed since: jobs that have read from it have to notice the change.
+        # Include tables that were closed since: jobs that read from them have to notice the change.
         changed = (draft.table for draft in self._draft.tables.values() if draft.changed)
         used = (each for each in changed if each._values.is_read)  # noqa: SLF001 - as above
         found: dict[int, Any] = {id(each): each for each in (*following, *used)}

@@ -1,7 +1,7 @@
-"""`client.worker(…)`: takes messages of a work queue, and settles each by itself.
+"""`client.worker(…)`: takes messages of a work queue, and settles each one individually.
 
 Any number of workers with the same `group` share the messages of their topics, however many partitions there
-are. A message that a worker does not settle, because it failed or died, comes again.
+are. A message that a worker does not settle, because it failed or died, is redelivered.
 """
 
 from __future__ import annotations
@@ -39,34 +39,40 @@ V = TypeVar("V")
 
 CONCURRENCY_MAX: Final = 10_000
 YIELD_MESSAGES: Final = 500
-"""After this many messages, a loop lets the event loop do something else."""
+"""After this many messages, iteration lets other tasks run."""
 
 Handler = Callable[[Message[K, V]], Awaitable[object] | object]
 
 
 class Worker(Openable, Generic[K, V]):
-    """Takes messages. Made by `client.worker(…)`; await it or enter it with `async with` to open it.
+    """Takes messages from a queue.
+
+    Made by `client.worker(…)`; await it or enter it with `async with` to open it.
 
     group: the name of the queue on these topics. Each group gets every message once.
-    concurrency: how many messages are worked on at the same time.
+    concurrency: how many messages are handled at the same time.
     order: "key" handles messages with the same key one after the other, in the order in which they were sent;
         those without a key count as one key. "strict" does so with all messages of a partition. A message
         that fails holds up those behind it. All workers of a group need the same order, unless it
         is a setting of the queue.
-    keyless_order: False with order="key" handles messages without a key in any order, as if each had its own.
+    keyless_order: False with order="key" handles messages without a key in any order, as if each had its own
+    key.
     dead_letters: take the dead letters of the topics instead, those of all groups. `group` has to be a new
-        name, and not one that works on the topics. What it settles remains a dead letter for the others.
+        name, not that of a group that works on the topics. A message that it settles remains a dead letter
+        for the other groups.
     retries: seconds before each further attempt of a message that failed; after the last it goes to the dead
         letters, `<topic>.dlq`. By default 5 s, 15 s, 1 min, 5 min, 15 min, then hourly, half a day in all.
         A number, such as 3, takes that many of these. With 0 or [], the first failure is the last.
     time_limit: seconds that a handler may take for one message; more is a failure. An asynchronous handler is
-        cancelled. The thread of a plain function goes on without its message, and another takes its place.
-    rate: messages a second that all workers of the group get together.
-    start: where a group begins that has never been on the topics: at the "beginning", or at the "end", with
-        what is sent from now on.
+        cancelled. The thread of a plain function keeps running but loses its message, and another thread
+        takes its place.
+    rate: the most messages per second that all workers of the group receive together.
+    start: where a group starts that is new to the topics: at the "beginning", or at the "end", with the
+        messages sent from now on.
     stop: "end" stops the worker when everything that was there at the start is settled or waits for a retry.
-    priorities: how many messages to take from each priority in proportion, by name, while all have some; by
-        default 50 critical, 25 high, 15 normal, 7 low, 3 background. One name, or several, take only those.
+    priorities: the weight of each priority, by name, which sets its share while all priorities have messages;
+        by default 50 critical, 25 high, 15 normal, 7 low, 3 background. With one name, or several, the worker
+        takes only those priorities.
     """
 
     def __init__(
@@ -136,7 +142,7 @@ class Worker(Openable, Generic[K, V]):
         self._unyielded = 0
         self._is_closed = False
         self._is_left_to_run = False
-        """A handler has closed the worker: `run` does the rest."""
+        """Whether a handler has called `close`, which `run` then completes."""
         self._has_ended = asyncio.Event()
 
     async def _open(self) -> None:
@@ -150,23 +156,24 @@ class Worker(Openable, Generic[K, V]):
         await self._taking.open(begins_at_end=tells_end, stops_at_end=self._stops_at_end)
 
     async def close(self, timeout: Duration | None = None) -> None:
-        """Take no more messages, give back what has not begun, and wait for handlers that are at work, for as
-        long as `run` was told, and until all outcomes are durable. Nothing takes longer than `timeout`
-        seconds.
+        """Stop taking messages, release those that have not started, and wait for running handlers.
 
-        What is not settled by then goes back to the queue, without a failure. If a handler calls this, it
-        does not wait: the worker is closed when `run` ends.
+        Handlers get the `grace` that was passed to `run`. The call then waits until all outcomes are durable.
+        It takes at most `timeout` seconds in all.
+
+        Messages that are not settled by then return to the queue, and do not count as failed. A call from a
+        handler does not wait: the worker is closed when `run` ends.
         """
         timeout = in_seconds(timeout)
         await self._close(timeout)
 
     async def _close(self, timeout: float | None, thread: int | None = None) -> None:
-        """`thread`: that of the caller, if it is not the loop's."""
+        """Close the worker. `thread`: the caller's thread, if that is not the event loop's."""
         if self._taking.is_from_handler(thread):
             self._is_left_to_run = True
             self._taking.end()
             return
-        if self._is_closed:  # by another task, which may need some time
+        if self._is_closed:  # another task is closing the worker, and may need some time
             with suppress(TimeoutError):
                 async with asyncio.timeout(timeout):
                     await self._has_ended.wait()
@@ -182,15 +189,14 @@ class Worker(Openable, Generic[K, V]):
 
     @property
     def finished(self) -> bool:
-        """Whether no more messages come: the worker is closed, or has reached its end with stop="end"."""
+        """Whether no more messages will arrive: the worker is closed, or reached its end with stop="end"."""
         return self._taking.is_over
 
     def troubles(self) -> list[str]:
-        """What keeps the worker from getting on; empty while it gets messages, or is connected and there are
-        none.
+        """Return the problems that block the worker; none while it gets messages or is connected and idle.
 
-        For health checks: it may be called in any thread, also while the event loop is blocked. A handler is
-        one that has exceeded its time limit and goes on.
+        For health checks: this may be called in any thread, even while the event loop is blocked. A handler
+        that is still running after its time limit is one such problem.
         """
         return self._taking.troubles()
 
@@ -201,33 +207,35 @@ class Worker(Openable, Generic[K, V]):
     ) -> None:
         """Call `handler` with each message until the worker is closed or this call is cancelled.
 
-        A message is acknowledged when the handler has run to its end, and has failed whatever it raises,
+        A message is acknowledged when the handler returns, and fails if the handler raises anything,
         SystemExit included, unless the handler settled it itself. A handler that is a plain function runs in
-        a thread. Each call begins with a copy of the context variables of this one.
+        a thread. Each handler call starts with a copy of the caller's context variables.
 
-        run_in: "process" runs the handler in a pool of processes, while this one keeps the leases. A time
-            limit then kills, and a crash costs only that message an attempt. The handler and the hooks have
-            to be functions of a module, and values have to be picklable.
-        processes: how many there are; by default one for each of `concurrency`, which they share.
-        max_jobs, max_memory: a process is replaced after so many messages, or after one with which it has
-            grown beyond so many bytes.
+        run_in: "process" runs the handler in a pool of processes, while this process keeps the leases. A time
+            limit then kills the process, and a crash costs only that message an attempt. The handler and the
+            hooks have to be module-level functions, and values have to be picklable.
+        processes: the size of the pool; by default `concurrency`. The processes share `concurrency` among
+        them.
+        max_jobs, max_memory: a process is replaced after `max_jobs` messages, or after a message that leaves
+            it larger than `max_memory` bytes.
         on_start: called once in each process that runs the handler, before its first message.
-        around: called with each message, and returns a context manager in which the handler runs. That may be
-            an asynchronous one if the handler is `async`. It sees exceptions, and cannot suppress them.
+        around: called with each message, and returns a context manager in which the handler runs. The context
+            manager may be asynchronous if the handler is `async`. It sees exceptions, and cannot suppress
+            them.
         log_jobs: log a line for each message, at level INFO of the logger `millpond.jobs`.
 
-        SIGTERM, Ctrl-C, `close` and cancelling this call do the same: nothing new begins, what has not begun
-        goes back to the queue, and handlers that are at work have `grace` seconds to finish. After that their
-        messages are given back, without a failure. After SIGTERM this call returns, and the program has ten
-        seconds to end by itself.
+        SIGTERM, Ctrl-C, `close` and cancelling this call do the same: no new handler starts, messages that
+        have not started return to the queue, and running handlers have `grace` seconds to finish. After that
+        their messages are released, and do not count as failed. After SIGTERM this call returns, and the
+        program has ten seconds to end by itself.
         """
         arounds = () if self._connection.telemetry.tracer is None else (in_trace,)
         work = work_of(handler, self._concurrency, self._time_limit, self._replies.send, arounds, **options)
         grace = seconds(grace, "grace")
         if self._taking.is_over:
-            await asyncio.sleep(0)  # a program that calls this again and again must let the loop end
+            await asyncio.sleep(0)  # a program that calls this in a loop must not block the event loop
             return
-        await self  # opens it, if nobody has
+        await self  # opens the worker, if it is not open yet
         with on_sigterm(self._taking.end, self._connection.loop):
             await self._taking.run(work, grace)
         if self._is_left_to_run:
@@ -250,7 +258,7 @@ class Worker(Openable, Generic[K, V]):
         return message
 
     async def poll(self, max_messages: int = 100, timeout: Duration = 1.0) -> list[Message[K, V]]:
-        """Up to this many messages, at least one unless `timeout` seconds pass without any."""
+        """Return up to `max_messages` messages, waiting up to `timeout` seconds for the first one."""
         timeout = in_seconds(timeout)
         if self._is_closed:
             raise ClientClosed(what="worker")
