@@ -1,1 +1,1 @@
-"""Who calls, what the caller may do, and how much. `core/access/` has the decisions."""
+"""Authentication, authorization and quotas. `core/access/` has the decisions."""

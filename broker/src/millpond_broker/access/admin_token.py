@@ -1,4 +1,4 @@
-"""The way in for the first administrator: a token in the broker's data directory.
+"""The first administrator's credential: a token in the broker's data directory.
 
 Anyone who can read that directory can read all data anyway. Every broker of the cluster accepts the token. If
 it is missing or was revoked, the next start replaces it.
@@ -26,11 +26,11 @@ _log: Final = logging.getLogger(__name__)
 FILE: Final = "admin-token"
 AGAIN_SECONDS: Final = 1.0
 READY_SECONDS_MAX: Final = 10.0
-"""How long a broker waits for its token before it says that it is ready all the same."""
+"""How long a broker waits for its token before it reports itself ready anyway."""
 
 
 class AdminToken:
-    """The token of one start of a broker, which is not ready while it waits for it."""
+    """Provides the administrator's token at startup. The broker is not ready while it waits for the token."""
 
     def __init__(self, broker_id: int, data_dir: Path, administrators: Sequence[str], clock: Clock) -> None:
         """`administrators` is empty if security is not required."""
@@ -43,8 +43,9 @@ class AdminToken:
     async def provide(
         self, tasks: asyncio.TaskGroup, metadata: Metadata, stopping: asyncio.Event
     ) -> list[asyncio.Task[None]]:
-        """If security is required, see to it that the file has a valid token for the first administrator who
-        can have one; certificates may have names that tokens cannot. Returns the task, which may still run.
+        """If security is required, ensure that the file has a valid token for the first administrator whose
+        name a token can carry (certificates allow more names than tokens). Return the task that writes the
+        file, which may still be running.
 
         Call this once the broker has joined: older metadata may not show that the token was revoked.
         """

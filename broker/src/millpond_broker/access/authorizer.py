@@ -1,7 +1,7 @@
-"""What callers may do: the rights in the metadata, applied to the calls of one broker.
+"""Authorization: applies the rights in the metadata to the calls of one broker.
 
-It is asked only if `security.required` is set. Answers are kept for each principal until the rights change,
-so that a batch costs one look into a set.
+This module is used only if `security.required` is set. Decisions are cached for each principal until the
+rights change, so that a batch costs one set lookup.
 """
 
 from __future__ import annotations
@@ -41,25 +41,27 @@ from millpond_broker.system import Clock
 _log: Final = logging.getLogger(__name__)
 
 Encoded = tuple[MetadataImage, bytes] | None
-"""An image, and the first update with it: hundreds of clients may come at once, after a fail-over say."""
+"""An image and its encoded first update, cached because hundreds of clients may connect at once, for example
+after a fail-over.
+"""
 
 CALLERS_MAX: Final = 10_000
-"""Principals whose rights are prepared. The one that was asked for first is prepared again."""
+"""How many principals have their rights cached. The oldest entry is evicted first."""
 DECISIONS_MAX: Final = 20_000
-"""Answers that are kept for each of them."""
+"""How many decisions are cached for each principal."""
 REFUSALS_MAX: Final = 10
-"""Refusals of one principal that are logged in REFUSAL_SECONDS, each once. Others are counted: their names
-are up to the caller, and so without end.
+"""How many distinct refusals of one principal are logged in REFUSAL_SECONDS. Further ones are only counted:
+the caller chooses the resource names, so there is no limit to them.
 """
 REFUSAL_SECONDS: Final = 60.0
 NAME_CHARACTERS_MAX: Final = names.NAME_CHARACTERS_MAX + PARTY_CHARACTERS_MAX
-"""With the name of a tenant in front."""
+"""The longest name, including a tenant's prefix."""
 OWNERS_MAX: Final = 2
-"""`x.low.dlq` belongs to `x.low`, and that to `x`."""
+"""The longest chain of owners: `x.low.dlq` belongs to `x.low`, which belongs to `x`."""
 
 
 class _Refused:
-    """What was refused to one principal of late."""
+    """The recent refusals of one principal."""
 
     def __init__(self, since: float) -> None:
         self.since = since
@@ -76,7 +78,7 @@ class Refusals:
         self.total = 0
 
     def add(self, name: str, method: str, operation: Operation, resource: Resource, reason: str) -> None:
-        """One more refusal of this principal."""
+        """Count a refusal of this principal, and log it unless that was done recently or too often."""
         self.total += 1
         now, key, left_out = self._clock.monotonic(), (operation, str(resource)), 0
         its = self._known.get(name)
@@ -115,42 +117,43 @@ class Caller:
         self.roles: Final = permissions.roles
         self.tenant: Final = "" if is_administrator else permissions.tenant
         self.prefix: Final = prefix_of(self.tenant)
-        """What the names of topics and groups begin with that it calls without it."""
+        """The tenant's prefix for names of topics and groups. The principal uses the names without it."""
         self._permissions = None if is_administrator else permissions
         self._refusals = refusals
         self._decisions: dict[tuple[Operation, Resource], Decision] = {}
         self._topics: dict[Operation, set[bytes]] = {operation: set() for operation in Operation}
-        """The topics for which an operation is allowed: all that is asked for each batch."""
+        """The ids of the topics for which each operation is allowed. This is the only check for each batch.
+        """
         self.meter: Meter | None = None
-        """None: it has no quota."""
+        """None if the principal has no quota."""
         self.encoded: Encoded = None
-        """Of its view."""
+        """The cached encoding of the principal's view of the metadata."""
         self._view = EMPTY, EMPTY
-        """The latest image that it was shown, and what it saw of it."""
+        """The latest image passed to `view`, and the filtered result."""
         self._seen: dict[bytes, bool] = {}
 
     def has_all_of(self, before: Caller) -> bool:
-        """Whether it may still do everything that it could do before."""
+        """Whether the principal still has every right that it had `before`."""
         if self._permissions is None or before._permissions is None:
             return self._permissions is before._permissions
         return self.tenant == before.tenant and self._permissions.rules >= before._permissions.rules
 
     def decide(self, operation: Operation, resource: Resource) -> Decision:
-        """Whether it may do that."""
+        """Decide whether the principal may perform the operation on the resource."""
         if self._permissions is None:
             return Decision(allowed=True, reason="security.administrators names it")
         key = operation, resource
         if (known := self._decisions.get(key)) is not None:
             return known
         found = self._permissions.decide(operation, resource)
-        if found.allowed:  # others are about names that the caller makes up
+        if found.allowed:  # refusals are not cached: the caller can invent any number of names
             if len(self._decisions) >= DECISIONS_MAX:
                 self._decisions.clear()
             self._decisions[key] = found
         return found
 
     def check(self, operation: Operation, resource: Resource, method: str = "") -> None:
-        """Raise Forbidden unless it may do that."""
+        """Raise Forbidden unless the principal may perform the operation on the resource."""
         decision = self.decide(operation, resource)
         if not decision.allowed:
             self._refusals.add(self.name, method, operation, resource, decision.reason)
@@ -159,7 +162,7 @@ class Caller:
     def check_topic(
         self, operation: Operation, topic_id: bytes, image: Callable[[], MetadataImage], method: str = ""
     ) -> None:
-        """The same for a topic by its id. Raises UnknownTopic as well."""
+        """Like `check`, for a topic given by its id. Also raises UnknownTopic."""
         allowed = self._topics[operation]
         if topic_id in allowed:
             return
@@ -173,7 +176,9 @@ class Caller:
         allowed.add(topic_id)
 
     def view(self, image: MetadataImage) -> MetadataImage:
-        """The metadata without the topics that it may not see. All clients of a principal share one."""
+        """Return the metadata without the topics that the principal may not see. All clients of a principal
+        share one view.
+        """
         if self._permissions is None:
             return image
         known, view = self._view
@@ -187,7 +192,9 @@ class Caller:
         return view
 
     def _sees(self, image: MetadataImage, topic: TopicImage) -> bool:
-        """Whether it may see a topic. That stays while the topic exists: its name and its owner do."""
+        """Whether the principal may see a topic. The result is cached: a topic's name and owner never
+        change.
+        """
         if (known := self._seen.get(topic.topic_id)) is None:
             if len(self._seen) >= 2 * len(image.topics) + DECISIONS_MAX:
                 self._seen.clear()
@@ -203,11 +210,11 @@ class Stream(Protocol):
     """A stream of a caller."""
 
     def fail(self, error: MillpondError) -> None:
-        """End it with this error, after everything that is in progress was answered."""
+        """End the stream with this error, after answering the requests in progress."""
 
 
 class AccessControl:
-    """The callers of one broker, with their open streams. `follow` has to get each new image."""
+    """The callers of one broker, with their open streams. Call `follow` with each new image."""
 
     def __init__(
         self, clock: Clock, quotas: Quotas, *, is_required: bool, administrators: Iterable[str] = ()
@@ -219,11 +226,11 @@ class AccessControl:
         self._refusals = Refusals(clock)
         self._rights = NO_RIGHTS
         self._callers: OrderedDict[tuple[str, bool], Caller] = OrderedDict()
-        """By name, and whether the caller has shown that it is its own."""
+        """By name, and by whether the caller has authenticated under that name."""
         self._streams: dict[Stream, Caller] = {}
 
     def caller(self, principal: Principal, rights: Rights) -> Caller:
-        """What this principal may do by these rights."""
+        """Return what this principal may do under these rights."""
         if rights is not self._rights:
             self._rights = rights
             self._callers.clear()
@@ -239,7 +246,7 @@ class AccessControl:
 
     @contextmanager
     def open(self, stream: Stream, caller: Caller) -> Iterator[None]:
-        """Keep an eye on a stream until the block ends."""
+        """Track a stream until the block ends, so that `follow` can end it."""
         self._streams[stream] = caller
         try:
             yield
@@ -247,8 +254,8 @@ class AccessControl:
             del self._streams[stream]
 
     def follow(self, image: MetadataImage) -> None:
-        """End the streams of those who have lost rights. Their clients open new ones, and are told then what
-        is refused.
+        """End the streams of principals that have lost rights. Their clients open new streams, and then learn
+        what is refused.
         """
         rights = image.access.rights
         for stream, before in list(self._streams.items()):
@@ -258,20 +265,20 @@ class AccessControl:
                     stream.fail(BrokerNotReady(reason="the rights of this client have changed"))
 
     def gauges(self) -> Iterable[Gauge]:
-        """Metrics that are computed when they are scraped."""
+        """Yield the metrics that are computed at each scrape."""
         if self.is_required:
             yield "access_refused_total", {}, self._refusals.total
 
 
 def check_length(name: str) -> None:
-    """Raise InvalidRequest for what is too long to be a name, before anything is done with it."""
+    """Raise InvalidRequest if a name is too long. Call this before using the name."""
     if len(name) > NAME_CHARACTERS_MAX:
         raise InvalidRequest(reason=f"names may have up to {names.NAME_CHARACTERS_MAX} characters")
 
 
 def asked_of(image: MetadataImage, operation: Operation, topic: TopicImage) -> tuple[Operation, Resource]:
-    """What has to be allowed for an operation on a topic. What brokers keep for themselves has data of
-    everybody, and is for administrators.
+    """Return the permission that an operation on a topic requires. Internal topics hold everybody's data, so
+    only administrators may do more than describe them.
     """
     if is_internal(topic.topic_id):
         return (operation if operation is Operation.DESCRIBE else Operation.ADMINISTER), CLUSTER
@@ -279,8 +286,8 @@ def asked_of(image: MetadataImage, operation: Operation, topic: TopicImage) -> t
 
 
 def asked_by_name(image: MetadataImage, operation: Operation, name: str) -> tuple[Operation, Resource]:
-    """The same for a topic by its name, which may not exist yet. Raises InvalidRequest if none can have
-    it.
+    """Like `asked_of`, for a topic given by its name, which may not exist yet. Raises InvalidRequest if the
+    name is too long.
     """
     check_length(name)
     topic_id = topic_id_of(image, name)
@@ -295,7 +302,7 @@ def asked_by_name(image: MetadataImage, operation: Operation, name: str) -> tupl
 
 
 def owners_of(image: MetadataImage, topic: TopicImage) -> tuple[str, ...]:
-    """The topic that a companion belongs to, and the one that this belongs to."""
+    """Return the names of a companion topic's owner, and of that topic's owner in turn."""
     for ending in ENDINGS:
         if topic.name.endswith(ending):
             owner_id = image.topic_ids.get(topic.name.removesuffix(ending))

@@ -1,7 +1,7 @@
-"""The certificate of a port, its key, and the authority of those who connect to it.
+"""The certificate of a port, its key, and the certificate authority of its clients.
 
 The files are read again when they change. A new certificate replaces the one in use only after a trial
-handshake. What cannot be used is reported, and the broker goes on with what it has.
+handshake. If the new files are unusable, the broker reports that and keeps the current certificate.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _log: Final = logging.getLogger(__name__)
 POLL_SECONDS: Final = 2.0
 """How soon a changed file is noticed."""
 WARN_SECONDS: Final = 14 * 86_400.0
-"""How long before its end a certificate is reported."""
+"""How long before it expires a certificate is reported."""
 FILE_BYTES_MAX: Final = 4 << 20
 """Larger files are refused: they are not certificates."""
 
@@ -41,15 +41,17 @@ class TlsFiles:
     certificate: Path
     key: Path
     authority: Path | None
-    """Whose certificates those who connect must have. None if they need none."""
+    """The authority that must have signed the clients' certificates. None if clients need no certificate."""
     authority_key: str
     """The name of the setting for `authority`, for errors."""
     is_own_authority: bool = False
-    """Whether the port's own certificate has to come from there, too: brokers also connect to each other."""
+    """Whether `authority` must also have signed the port's own certificate: brokers connect to each other."""
 
 
 class Validity(NamedTuple):
-    """From when until when one certificate is valid, as times of time.time(). `what` names it in reports."""
+    """The validity period of one certificate, in times of time.time(). `what` names the certificate in
+    reports.
+    """
 
     what: str
     valid_from: float
@@ -63,23 +65,24 @@ class Certificate(NamedTuple):
     key: bytes
     authority: bytes | None
     host: str
-    """One of the names that it is valid for."""
+    """One of the host names that the certificate is valid for."""
     path: tuple[Validity, ...]
-    """The certificate itself, and each authority above it that the files have."""
+    """The validity of the certificate, and of each authority above it that is in the files."""
     of_callers: tuple[Validity, ...]
     """The authorities of clients, if they need certificates."""
     is_signed: bool
-    """Whether it comes from the authority that it has to come from."""
+    """Whether the required authority has signed the certificate. True if none is required."""
 
     @property
     def expires_at(self) -> float:
-        """When the first certificate of its path expires."""
+        """When the first certificate in `path` expires."""
         return min(each.expires_at for each in self.path)
 
 
 Handshake = Callable[[Certificate, bool], str | None]
-"""Tries a certificate on a server, and returns why that fails, or None. With True, the client shows it, too.
-It blocks, and raises TimeoutError."""
+"""Tries a certificate on a server, and returns why the handshake fails, or None. With True, the client
+presents the certificate too. The call blocks, and may raise TimeoutError.
+"""
 Signature = tuple[tuple[int, int, int], ...]
 
 
@@ -92,7 +95,7 @@ class CertificateFiles:
     def __init__(self, files: TlsFiles, handshake: Handshake) -> None:
         self._files = files
         self._handshake = lru_cache(maxsize=2)(handshake)
-        """Remembers its answers for the current certificate, and for one that waits to replace it."""
+        """Caches the results for the current certificate and for one candidate to replace it."""
         self._seen = self._signature()
         self.current = read(files)
         self._failure: str | None = None
@@ -109,17 +112,20 @@ class CertificateFiles:
         if failure is None or is_changed:
             self._failure, self._is_failure_told = failure, False
         elif not self._is_failure_told:
-            # Certificate and key are two files: what did not fit together may have been half of a change.
+            # The certificate and the key are two files, so the first failure may have been an unfinished
+            # update. Only the second one is reported.
             self._failure, self._is_failure_told = failure, True
             event(_log, logging.ERROR, "certificate_not_replaced", reason=failure)
 
     def _replace(self, now: float) -> str | None:
-        """Use what the files have now, or return why that cannot be or would be worse than before."""
+        """Switch to the certificate in the files, or return why it is unusable or worse than the current
+        one.
+        """
         try:
             new = read(self._files)
         except InvalidConfig as error:
             return str(error)
-        except Exception as error:  # whatever the files contain, the broker keeps what it has
+        except Exception as error:  # whatever the files contain, the broker keeps its certificate
             return f"{self._files.certificate} or {self._files.key}: {type(error).__name__}: {error}"
         try:
             if (flaw := self._flaw(new, now)) is not None and self._flaw(self.current, now) is None:
@@ -133,7 +139,7 @@ class CertificateFiles:
         return None
 
     def _flaw(self, certificate: Certificate, now: float) -> str | None:
-        """Why a certificate would not be accepted, or None. Raises TimeoutError."""
+        """Return why a certificate would not be accepted, or None. Raises TimeoutError."""
         for what, valid_from, expires_at in certificate.path:
             if now >= expires_at:
                 return f"{what} has expired on {_date(expires_at)}"
@@ -145,13 +151,13 @@ class CertificateFiles:
         return None if refusal is None else f"{self._files.certificate} {refusal}"
 
     def problem(self, now: float) -> str | None:
-        """What an administrator has to do something about, or None. This blocks."""
+        """Return a problem that needs an administrator's attention, or None. This blocks."""
         if self._is_failure_told:
             return f"a new one cannot be used: {self._failure}"
         with suppress(TimeoutError):  # a busy machine; the next call tries again
             if (flaw := self._flaw(self.current, now)) is not None:
                 return f"{flaw}; replace it"
-        # An authority of clients that has expired beside a valid one was left in the file after a change.
+        # An expired client authority beside a valid one is a leftover of a rotation, and is ignored.
         of_callers = [each for each in self.current.of_callers if now < each.expires_at]
         watched = (*self.current.path, *(of_callers or self.current.of_callers))
         what, _, expires_at = min(watched, key=lambda each: each.expires_at)
@@ -165,7 +171,7 @@ class CertificateFiles:
 
 
 async def watch_certificates(watched: Sequence[CertificateFiles], tell: Callable[[str | None], None]) -> None:
-    """Keep the certificates of all ports fresh until cancelled. `tell` gets what is wrong, or None."""
+    """Reload the certificates of all ports until cancelled. `tell` receives the current problem, or None."""
 
     def first_problem() -> str | None:
         for files in watched:

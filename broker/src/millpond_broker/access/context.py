@@ -1,8 +1,8 @@
-"""What is known of the caller while one of its calls is served.
+"""The context of the call that is being served: who the caller is.
 
-`rpc.entrance` makes the context where the bytes of a call arrive. Everything that the call does can ask for
-it with `current()`, also in tasks that it starts, which inherit it. Work that is handed to a task of the
-broker's own takes it along as a value, because such a task belongs to nobody's call.
+`rpc.entrance` creates the context when a call arrives. All code that serves the call can get it with
+`current()`, including tasks that the call starts, which inherit it. The broker's own tasks belong to no call,
+so work that is passed to them carries the context as a value.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from millpond_broker.core.access.principal import ANONYMOUS, Principal
 
 @dataclass(frozen=True, slots=True)
 class RequestContext:
-    """Texts are empty if the caller did not tell."""
+    """Facts about one call. A string is empty if the caller did not send it."""
 
     principal: Principal = ANONYMOUS
     client_id: str = ""
-    """What the client calls itself. It proves nothing."""
+    """The name that the client gives itself. It is not verified."""
     address: str = ""
-    """Where it connects from."""
+    """The address that the client connects from."""
     tenant: str = ""
     trace_parent: str = ""
     """The W3C trace context of the caller."""
@@ -37,7 +37,7 @@ _current: Final[ContextVar[RequestContext]] = ContextVar("millpond_request_conte
 
 
 def current() -> RequestContext:
-    """The context of the call that is being served; that of nobody in the broker's own tasks."""
+    """Return the context of the call that is being served, or an anonymous one in the broker's own tasks."""
     return _current.get()
 
 

@@ -1,7 +1,7 @@
 """Administrative requests about who may use the cluster: tokens, and users with passwords.
 
-Clients make tokens, and verifiers of passwords, themselves. So no secret comes here, and a request that is
-repeated has the same effect.
+Clients create tokens and password verifiers themselves. So no secret reaches this module, and a repeated
+request has the same effect as the first.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ LIFETIME_MS_MAX: Final = 100 * 366 * 24 * 3_600_000
 
 
 class Credentials:
-    """See the module. Each change returns the version of the metadata that has it, and raises InvalidRequest
-    for values that are not valid.
+    """Creates and removes tokens and users. Each change returns the metadata version that includes it, and
+    raises InvalidRequest for invalid values.
     """
 
     def __init__(self, metadata: Proposing, clock: Clock) -> None:

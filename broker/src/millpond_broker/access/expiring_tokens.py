@@ -1,5 +1,5 @@
-"""Says in the log which tokens expire soon: a program that has one ends with it, and nobody else would notice
-before.
+"""Logs the tokens that expire soon. A program stops working when its token expires, and nothing else would
+warn of that.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ POLL_SECONDS: Final = 600.0
 
 
 async def tell_of_expiring_tokens(metadata: Metadata, clock: Clock, controller: Controller) -> None:
-    """Log each of them once a day, on the controller, until cancelled."""
+    """Log each expiring token once a day, on the controller, until cancelled."""
     told: dict[str, float] = {}
     while True:
         await asyncio.sleep(POLL_SECONDS)
@@ -45,7 +45,7 @@ async def tell_of_expiring_tokens(metadata: Metadata, clock: Clock, controller: 
 
 
 def expiring(image: MetadataImage, now_ms: int) -> Iterator[tuple[str, Token]]:
-    """Yield the tokens that end within SOON_MS, by id."""
+    """Yield the id and the token of each token that expires within SOON_MS."""
     for token_id, token in image.access.tokens.items():
         if token.expires_ms is not None and now_ms < token.expires_ms <= now_ms + SOON_MS:
             yield token_id, token

@@ -44,33 +44,34 @@ from millpond_broker.system import Clock
 _log: Final = logging.getLogger(__name__)
 
 POLL_SECONDS: Final = 0.5
-"""How often it is checked whether the callers of open calls are still welcome."""
+"""How often the credentials of open calls are checked again."""
 GRACE_SECONDS: Final = 1.0
-"""How long a stream may take to answer what is in progress, once its caller is not."""
+"""How long a stream may take to answer the requests in progress once its credential is invalid."""
 BEHIND_SECONDS: Final = 1.0
-"""How long an unknown token waits, because it may be so new that this broker has not heard of it."""
+"""How long a call with an unknown token waits: the token may be newer than this broker's metadata."""
 BEHIND_POLL_SECONDS: Final = 0.1
 WAITING_MAX: Final = 64
 """How many calls may wait for such a token."""
 CHECKS_OF_USER_MAX: Final = 8
-"""How many calls of one user from one place may wait for their password to be checked."""
+"""How many calls of one user from one address (see `place_of`) may wait for their password to be checked."""
 CHECKS_OF_PLACE_MAX: Final = 64
-"""The same for all users there. Who guesses keeps nobody out elsewhere."""
+"""The same limit for all users at one address. A caller that guesses locks out no other address."""
 CHECKS_MAX: Final = 1000
-"""The same for all addresses."""
+"""The same limit for all addresses together."""
 WRONG_SECONDS: Final = 0.5
 """The pause after a wrong password. With it, guessing from one address takes less than a tenth of a
 processor."""
 REASONS_MAX: Final = 256
-"""How many kinds of refusals are remembered, of which each is logged once in LOG_SECONDS."""
+"""How many kinds of refusals are remembered. Each kind is logged once in LOG_SECONDS."""
 PASSWORDS_MAX: Final = 1000
-"""How many passwords are known to be right, so that they are not checked again."""
+"""How many verified passwords are cached, so that they are not checked again."""
 LOG_SECONDS: Final = 60.0
 """Refusals for the same reason are logged once in this time, with how many there were."""
 
 _NOBODY: Final = User(Verifier(bytes(SALT_BYTES), ITERATIONS, b"", b""))
-"""No password is right for it. It is checked for unknown names, so that the time does not tell which there
-are."""
+"""A user for whom no password is right. Unknown names are checked against it, so that timing does not reveal
+which names exist.
+"""
 
 
 Read = Callable[[], Awaitable[str]]
@@ -78,32 +79,36 @@ Answer = Callable[[str, bytes], Awaitable[None]]
 
 
 class Shown(NamedTuple):
-    """What a caller shows of itself."""
+    """The credentials that a caller presents, and its address."""
 
     authorization: str = ""
     """As in HTTP: `Bearer` and a token, or `Basic` and a name with a password; `Scram` and a name with the
     key that `sign_in` has given for a password."""
     common_name: str = ""
-    """Of the subject of its certificate, which has been verified."""
+    """The common name in the subject of the caller's verified certificate."""
     address: str = ""
 
 
 class Credential(NamedTuple):
-    """What the metadata have of it. The caller is welcome as long as that stays."""
+    """The caller's token or user in the metadata. The caller is accepted as long as that entry is
+    unchanged.
+    """
 
     key: str
     value: Token | User
 
 
 class Caller(NamedTuple):
-    """Who calls. Without a credential nothing can be taken away."""
+    """An identified caller. Without a `credential`, there is nothing that could be revoked."""
 
     principal: Principal
     credential: Credential | None = None
 
 
 class Stay:
-    """An open call. `fail` ends a stream with answers to what is in progress; `end` ends any call at once."""
+    """An open call. `fail` ends a stream after answering the requests in progress; `end` ends any call at
+    once.
+    """
 
     def __init__(self, credential: Credential, end: Callable[[], None]) -> None:
         self.credential: Final = credential
@@ -113,14 +118,14 @@ class Stay:
 
 
 open_call: Final[ContextVar[Stay | None]] = ContextVar("millpond_open_call", default=None)
-"""The call that is being served, if its caller has a credential that may end."""
+"""The call that is being served, if its caller has a credential that may expire or be revoked."""
 
 
 class HasMetadata(Protocol):
     """A broker."""
 
     def metadata(self) -> MetadataImage:
-        """The current metadata. Raises BrokerNotReady."""
+        """Return the current metadata. Raises BrokerNotReady."""
 
 
 class Identity:
@@ -133,7 +138,7 @@ class Identity:
         self._unknown = 0
         """How many calls wait for their token to become known."""
         self._unchecked: Counter[tuple[str, str]] = Counter()
-        """How many wait for their password to be checked: by place and name, by place, and all."""
+        """How many calls wait for a password check: by address and name, by address, and in total."""
         self._checking = asyncio.Lock()
         self._right: OrderedDict[bytes, User] = OrderedDict()
         self._key = secrets.token_bytes(32)
@@ -143,7 +148,7 @@ class Identity:
         self.refused = 0
         """How many calls were refused."""
         self._told: dict[tuple[str, str], tuple[float, int]] = {}
-        """By reason and token: when it was last logged, and how often it has occurred since."""
+        """By reason and token id: when the refusal was last logged, and how often it has occurred since."""
 
     async def caller(self, shown: Shown) -> Caller:
         """Identify the caller. Raises Unauthenticated, and BrokerNotReady if that is not possible yet.
@@ -171,7 +176,7 @@ class Identity:
         return self._refuse(foreign if shown.authorization else missing, shown.address)
 
     def _check_level(self) -> None:
-        """Raise BrokerNotReady before there can be tokens. A new cluster has none for a moment."""
+        """Raise BrokerNotReady until the cluster supports tokens. In a new cluster that takes a moment."""
         if self._broker.metadata().feature_level < ACCESS_LEVEL:
             raise BrokerNotReady(reason="tokens are not available until all brokers have been upgraded")
 
@@ -209,9 +214,7 @@ class Identity:
         return Caller(Principal(token.name, "token"), Credential(token_id, token))
 
     async def _when_known(self, token_id: str) -> Mapping[str, Token]:
-        """Wait a moment for a token that this broker may not have heard of yet, and return those that it
-        knows.
-        """
+        """Wait briefly for a token that may not have reached this broker yet, and return the known tokens."""
         if self._unknown >= WAITING_MAX:
             raise BrokerNotReady(reason="too many unknown tokens are being looked up")
         self._unknown += 1
@@ -247,7 +250,7 @@ class Identity:
         return Caller(Principal(name, "password"), Credential(name, user))
 
     def _of_key(self, text: str, address: str) -> Caller:
-        """Return the user whose password has led to this key."""
+        """Return the user whose password this key was derived from."""
         try:
             name, _, key = base64.b64decode(text, validate=True).decode().rpartition(":")
             client_key = bytes.fromhex(key)
@@ -283,7 +286,9 @@ class Identity:
         await answer(proven.message, proven.client_key)
 
     async def _is_right(self, user: User, credentials: tuple[str, str], proof: bytes, address: str) -> bool:
-        """Check a password, one after another. Raises BrokerNotReady if too many wait for that."""
+        """Whether a password is right. Checks run one at a time. Raises BrokerNotReady if too many are
+        waiting.
+        """
         if self._right.get(proof) is user:
             return True
         name, password = credentials
@@ -308,13 +313,13 @@ class Identity:
             return False
         finally:
             self._unchecked.subtract(key for key, _ in its)
-            self._unchecked = +self._unchecked  # without those that are 0
+            self._unchecked = +self._unchecked  # drops the counts that are 0
 
     # --- open calls -----------------------------------------------------------------------------------
 
     @contextmanager
     def staying(self, credential: Credential, end: Callable[[], None]) -> Iterator[None]:
-        """Keep an eye on a call until the block ends: `end` is called soon after its credential has ended."""
+        """Watch a call until the block ends: `end` is called soon after the credential becomes invalid."""
         stay = Stay(credential, end)
         self._stays[stay] = None
         if self._timer is None:
@@ -327,14 +332,14 @@ class Identity:
             del self._stays[stay]
 
     def _look(self) -> None:
-        if not self._stays:  # not stopped earlier, because most calls are short
+        if not self._stays:  # the timer is not stopped earlier, because most calls are short
             self._timer = None
             return
         self._timer = asyncio.get_running_loop().call_later(POLL_SECONDS, self._look)
         now = self._clock.monotonic()
         try:
             access = self._broker.metadata().access
-        except MillpondError:  # it is stopping, and ends all calls
+        except MillpondError:  # the broker is stopping, and ends all calls
             return
         for stay in list(self._stays):
             key, value = stay.credential
@@ -359,14 +364,16 @@ class Identity:
 
 
 def ended(credential: Credential) -> Unauthenticated:
-    """The error of a call whose caller is not welcome any more."""
+    """Return the error for a call whose credential has become invalid."""
     if isinstance(credential.value, Token):
         return Unauthenticated(reason="the token was revoked or has expired")
     return Unauthenticated(reason="the password was changed, or the user deleted")
 
 
 def place_of(peer: str) -> str:
-    """Return where a caller is, from its address. Of IPv6 one machine may have a whole network."""
+    """Return the key under which an address is limited: the host, or for IPv6 its /64 network, all of which
+    may belong to one machine.
+    """
     host = unquote(peer).removeprefix("ipv6:").rpartition(":")[0].strip("[]").partition("%")[0]
     try:
         return IPv6Address(host).packed[:8].hex()

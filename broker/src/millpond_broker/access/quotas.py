@@ -27,17 +27,17 @@ from millpond_broker.system import Clock
 _log: Final = logging.getLogger(__name__)
 
 STORED_SECONDS: Final = 2.0
-"""How old the size of what a tenant has stored may be: it takes a look at every partition."""
+"""How long a tenant's stored size is cached. Computing it visits every partition."""
 WARNING_SECONDS: Final = 3600.0
-"""Between two warnings about the same limit."""
+"""The time between two warnings about the same limit."""
 
 
 class Hold:
-    """Makes a stream wait before it sends more, and wakes it when that is over."""
+    """Throttles a stream: pauses its sending, and wakes it when the pause is over."""
 
     def __init__(self, wake: asyncio.Event) -> None:
         self.wait_seconds: Callable[[], float] | None = None
-        """How long to wait now, because the caller has read too fast. None: it reads as fast as it likes."""
+        """Returns how long to pause because the caller has read too fast. None if it has no read quota."""
         self._wake = wake
         self._timer: asyncio.TimerHandle | None = None
 
@@ -45,7 +45,7 @@ class Hold:
         """Whether the stream has to wait."""
         if self.wait_seconds is None or not (seconds := self.wait_seconds()):
             return False
-        if self._timer is None:  # one is enough, however often a stream asks
+        if self._timer is None:  # one timer is enough, however often the stream asks
             self._timer = asyncio.get_running_loop().call_later(seconds, self._over)
         return True
 
@@ -55,11 +55,11 @@ class Hold:
 
 
 class Held(NamedTuple):
-    """What this broker has of everybody."""
+    """Lists this broker's partitions and groups, of all tenants."""
 
     partitions: Callable[[], Iterable[Partition]]
     groups: Callable[[], Iterable[str]]
-    """The names of the consumer groups that it coordinates."""
+    """The names of the consumer groups that this broker coordinates."""
 
 
 class Used(NamedTuple):
@@ -70,35 +70,35 @@ class Used(NamedTuple):
     used: int
     maximum: int
     throttled_ms: int = 0
-    """For how long answers were held back."""
+    """How long responses have been delayed in total."""
 
 
 class Account:
-    """The use of one principal or tenant, whose quota this is."""
+    """The quota of one principal or tenant, and its usage."""
 
     def __init__(self, subject: str, clock: Clock) -> None:
         self.subject: Final = subject
         self.limits: Mapping[str, int] = {}
         self.connections = 0
         self.paces: dict[str, Pace] = {}
-        """By the name of the limit."""
+        """The rate limiters, by the name of the limit."""
         self.stored_bytes = 0
         self.stored_at = -STORED_SECONDS
         self.warned_at: dict[str, float] = {}
-        """By limit, and whether it was reached."""
+        """When the last warning was logged, by limit and by whether the limit was reached."""
         self._clock = clock
 
     @property
     def prefix(self) -> str:
-        """Of the names of a tenant."""
+        """The prefix of the tenant's names."""
         return prefix_of(self.subject.removeprefix(TENANT))
 
     def disconnected(self) -> None:
-        """One of its clients has gone."""
+        """Count one client fewer."""
         self.connections -= 1
 
     def set(self, limits: Mapping[str, int]) -> None:
-        """Follow a quota."""
+        """Apply new limits."""
         self.limits, now = limits, self._clock.monotonic()
         for limit in ("write_rate", "read_rate"):
             if limit not in limits:
@@ -123,20 +123,20 @@ class Meter:
         self._quotas = quotas
 
     def take(self, rate: str, size_bytes: int) -> None:
-        """So much was written or read."""
+        """Charge bytes that were written or read."""
         now = self._quotas.clock.monotonic()
         for account in self._accounts:
             if (pace := account.paces.get(rate)) is not None:
                 pace.take(size_bytes, now)
 
     def wait_seconds(self, rate: str) -> float:
-        """How long to wait before more is written or read; mostly 0."""
+        """Return how long to wait before more is written or read; usually 0."""
         now = self._quotas.clock.monotonic()
         waits = [account.paces[rate].wait_seconds(now) for account in self._accounts if rate in account.paces]
         return max(waits, default=0.0)
 
     def why_held_back(self, rate: str) -> str:
-        """For errors of those who have to wait."""
+        """Return the reason that a throttled caller gets in errors."""
         subjects = [account.subject for account in self._accounts if rate in account.paces]
         return f"held back by the quota {rate} of {' and '.join(map(repr, subjects))}"
 
@@ -151,7 +151,7 @@ class Meter:
             yield
 
     def check_topics(self, image: MetadataImage, topics: int, partitions: int) -> None:
-        """Raise QuotaExceeded if there is no room for this many more."""
+        """Raise QuotaExceeded if there is no room for this many more topics and partitions."""
         for account in self._accounts:
             if account.subject.startswith(TENANT):
                 its = self._quotas.topics(account, image)
@@ -159,7 +159,7 @@ class Meter:
                 account.check("partitions", its[1], partitions)
 
     def check_group(self, group: str) -> None:
-        """Raise QuotaExceeded if there is no room for a group that is not there yet."""
+        """Raise QuotaExceeded if there is no room for a new group."""
         for account in self._accounts:
             if "groups" in account.limits:
                 names = self._quotas.groups(account)
@@ -167,8 +167,8 @@ class Meter:
                     account.check("groups", len(names))
 
     def check_stored(self, image: MetadataImage, others: Callable[[str], int] = lambda _prefix: 0) -> None:
-        """Raise QuotaExceeded if nothing more may be stored. `others`: the bytes of what is stored beside
-        records, under names with this prefix.
+        """Raise QuotaExceeded if nothing more may be stored. `others` returns the bytes stored besides
+        records, under names with a given prefix.
         """
         for account in self._accounts:
             if "stored_bytes" in account.limits:
@@ -177,24 +177,24 @@ class Meter:
 
 
 class Quotas:
-    """See the module. Used only on the event loop's thread."""
+    """The accounts of all principals and tenants that have a quota. Used only on the event loop's thread."""
 
     def __init__(self, clock: Clock, held: Held) -> None:
         self.clock: Final = clock
         self._held = held
         self._accounts: dict[str, Account] = {}
-        """Those with a quota."""
+        """By subject, for the principals and tenants that have a quota."""
         self._quotas: Mapping[str, Mapping[str, int]] = {}
 
     def meter(self, rights: Rights, name: str, tenant: str) -> Meter | None:
-        """The accounts of a principal; None if it has no quota."""
+        """Return the meter of a principal, or None if neither it nor its tenant has a quota."""
         self.follow(rights)
         subjects = (name, TENANT + tenant)
         accounts = tuple(self._accounts[subject] for subject in subjects if subject in self._accounts)
         return Meter(accounts, self) if accounts else None
 
     def follow(self, rights: Rights) -> None:
-        """Take over changed quotas."""
+        """Apply changed quotas."""
         if rights.quotas is self._quotas:
             return
         self._quotas = rights.quotas
@@ -204,19 +204,19 @@ class Quotas:
             account = self._accounts.setdefault(subject, Account(subject, self.clock))
             account.set(limits)
 
-    # --- what there is ----------------------------------------------------------------------------------
+    # --- usage ----------------------------------------------------------------------------------------
 
     def topics(self, account: Account, image: MetadataImage) -> tuple[int, int]:
-        """The topics and partitions of a tenant."""
+        """Return how many topics and partitions a tenant has."""
         its = [topic for topic in image.topics.values() if topic.name.startswith(account.prefix)]
         return len(its), sum(len(topic.partitions) for topic in its)
 
     def groups(self, account: Account) -> set[str]:
-        """The groups of a tenant that this broker coordinates."""
+        """Return the groups of a tenant that this broker coordinates."""
         return {group for group in self._held.groups() if group.startswith(account.prefix)}
 
     def stored(self, account: Account, image: MetadataImage) -> int:
-        """The bytes that a tenant has stored, without replicas."""
+        """Return the bytes that a tenant has stored, not counting replicas."""
         now = self.clock.monotonic()
         if now - account.stored_at >= STORED_SECONDS:
             sizes = [
@@ -255,7 +255,7 @@ class Quotas:
     # --- for administrators -----------------------------------------------------------------------------
 
     def look(self, image: MetadataImage) -> None:
-        """Warn about limits that are nearly reached. To be called now and then."""
+        """Warn about limits that are nearly reached. Call this periodically."""
         if not image.access.rights.quotas:
             return
         now = self.clock.monotonic()
