@@ -1,6 +1,6 @@
 """The coordinator of consumer groups: streams and sessions around the replicated machine (rules G1 to G4).
 
-`core/groups` decides; what is here knows the time, the streams, and the topics of this broker's metadata.
+`core/groups` decides; this module supplies the time, the streams, and the topics of this broker's metadata.
 """
 
 from __future__ import annotations
@@ -58,23 +58,26 @@ from millpond_broker.system import Clock, chore
 _log: Final = logging.getLogger(__name__)
 
 TICK_SECONDS: Final = 0.2
-"""How often sessions and topics are looked at."""
+"""How often sessions and topics are checked."""
 DRAIN_TURNS: Final = 3
-"""Of the event loop, for heartbeats that have arrived, before a session is ended."""
+"""Event loop iterations in which heartbeats that have arrived are read before a session expires."""
 REBALANCE_SECONDS: Final = 0.05
-"""After a change of members: those that start together are assigned together."""
+"""The delay of a rebalance after members change, so that members that start together are assigned together.
+"""
 COMMIT_SECONDS: Final = 0.01
 """The time for which commits are gathered, to be replicated as one batch."""
 COMMIT_TICK_SECONDS: Final = 0.1
-"""Between two instants at which all coordinators of a broker store the commits that may wait. What they
-append together also travels and is synced together.
+"""The interval at which all coordinators of a broker store the commits that may wait. What they append at the
+same time is also replicated and synced together.
 """
 EXPIRE_SECONDS_MAX: Final = 600.0
-"""Between two looks for groups that have been empty for too long. A tenth of that time is soon enough."""
+"""The longest time between two checks for groups that have been empty for too long. A tenth of the retention
+time is often enough.
+"""
 
 
 class KnownTopics:
-    """The topics of the newest metadata, made once for all groups."""
+    """The topics of the newest metadata, computed once for all groups."""
 
     def __init__(self, metadata: Proposing) -> None:
         self._metadata = metadata
@@ -82,7 +85,7 @@ class KnownTopics:
         self._topics = Topics(EMPTY.version, {})
 
     def __call__(self) -> Topics:
-        """`by_name` stays the same object while no topic comes, goes or grows."""
+        """Return the topics. `by_name` stays the same object until a topic is created, deleted or grown."""
         image, before = self._metadata.image, self._image
         if image is not before:
             by_name = self._topics.by_name
@@ -112,7 +115,7 @@ class GroupCoordinator:
         metrics: BrokerMetrics,
         ask_about: Ask,
     ) -> None:
-        """`ask_about`: what has become of transactions."""
+        """`ask_about` asks for the outcome of transactions."""
         self._machine = GroupMachine()
         self.groups: Final[Mapping[str, Group]] = self._machine.state.groups
         self.reassignments: Final = Reassignments(self.groups, clock, metrics.reassignment_seconds)
@@ -133,9 +136,9 @@ class GroupCoordinator:
         self._known_topics: object = None
         self._counts_partitions = False
         self._sessions: Sessions | None = None
-        # The latest of each member. Bounded by the streams that a broker takes.
+        # The latest stream of each member. Bounded by the number of streams that a broker accepts.
         self._streams: dict[tuple[str, str], MemberStream] = {}
-        # Bounded by what streams may have unanswered.
+        # Bounded by the number of unanswered requests that a stream may have.
         self._commits: list[Call] = []
         self._has_commits = asyncio.Event()
         self._is_awaited = asyncio.Event()
@@ -145,7 +148,7 @@ class GroupCoordinator:
     # --- requests -------------------------------------------------------------------------------------
 
     def serve(self, caller: Caller | None, request: object, *, may_wait: bool = False) -> None:
-        """Carry out a request; the caller is answered later. Raises why nothing was done.
+        """Carry out a request; the caller is answered later. If this raises, nothing was done.
 
         `may_wait`: a commit may be stored at the next tick.
         """
@@ -160,17 +163,19 @@ class GroupCoordinator:
         self.host.serve([Call(caller, request)])
         self.reassignments.look(getattr(request, "group", ""))
         if isinstance(request, ResetPositions):
-            self._due.add(request.group)  # it may not have read these topics before
+            self._due.add(request.group)  # the group may not have read these topics before
         self._is_due.set()
 
     async def ask(self, request: object) -> Any:
-        """The reply, raised if it is an error. The caller has the deadline."""
+        """Serve a request and return the reply, or raise it if it is an error. The caller sets the
+        deadline.
+        """
         reply = Reply()
         self.serve(reply, request)
         return await reply.wait()
 
     def _store_commits(self) -> None:
-        """Commits change nothing that another commit reads, so that one batch can have many."""
+        """Store the gathered commits. No commit reads what another changes, so many can share a batch."""
         calls, self._commits = self._commits, []
         if not calls:
             return
@@ -192,12 +197,14 @@ class GroupCoordinator:
     # --- members --------------------------------------------------------------------------------------
 
     def renew(self, group: str, member: str) -> bool:
-        """Whether to answer a heartbeat. Raises UnknownMember, and as `MachineHost.check_serving`."""
+        """Renew a member's session, and return whether to answer its heartbeat. Raises UnknownMember, and as
+        `MachineHost.check_serving`.
+        """
         self.host.check_serving()
         return self._live_sessions().renew(group, member, self._now_ms())
 
     def heard_at_ms(self, group: str, member: str) -> int:
-        """When the member's latest heartbeat was answered, by the monotonic clock; 0 if none was."""
+        """Return when the member's latest heartbeat was answered, by the monotonic clock; 0 if none was."""
         return self._live_sessions().renewed_at_ms(group, member)
 
     def _live_sessions(self) -> Sessions:
@@ -209,14 +216,14 @@ class GroupCoordinator:
         return int(self._clock.monotonic() * 1000)
 
     def attach(self, stream: MemberStream) -> None:
-        """The member has its assignment on this stream, and hears of changes there from now on."""
+        """Register the stream on which a member has received its assignment, and gets changes from now on."""
         older = self._streams.get(stream.name)
         if older is not None and older is not stream:
             older.fail(InvalidRequest(reason="a newer stream of this member has replaced this one"))
         self._streams[stream.name] = stream
 
     def detach(self, stream: MemberStream) -> None:
-        """The stream is gone."""
+        """Forget a closed stream."""
         if self._streams.get(stream.name) is stream:
             del self._streams[stream.name]
 
@@ -225,13 +232,13 @@ class GroupCoordinator:
         for effect in effects:
             by_member.setdefault((effect.group, effect.member), []).append(effect)
         for name, events in by_member.items():
-            if name in self._streams:  # others hear of it when they return
+            if name in self._streams:  # members without a stream get their assignment when they reconnect
                 self._streams[name].changed(events)
 
     # --- life -----------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Until the leadership ends."""
+        """Serve until the leadership ends."""
         try:
             await self.host.run(self._serve)
         finally:
@@ -270,7 +277,7 @@ class GroupCoordinator:
         for _ in range(DRAIN_TURNS):
             await asyncio.sleep(0)
         for group, members in self._live_sessions().tick(self._now_ms()).items():
-            with suppress(MillpondError):  # they are named again at the next tick
+            with suppress(MillpondError):  # the next tick reports these members again
                 self.serve(None, Leave(group, members))
                 self._staged.lost(group, members)
                 event(_log, logging.INFO, "members_expired", group=group, members=len(members))
@@ -289,7 +296,7 @@ class GroupCoordinator:
             await asyncio.sleep(REBALANCE_SECONDS)
             self._is_due.clear()
             due = self._due.union(self._machine.unbalanced())
-            self._due.clear()  # the same set, to which answers may add a group later
+            self._due.clear()  # cleared in place: replies may add a group to this set later
             for group in sorted(due):
                 request = Rebalance(group, self._topics(), self._feature_level() >= GROUP_BEGINNINGS_LEVEL)
                 try:
@@ -302,12 +309,12 @@ class GroupCoordinator:
     async def _expire(self) -> None:
         while True:
             await asyncio.sleep(min(EXPIRE_SECONDS_MAX, self._retention_ms / 10_000))
-            with suppress(MillpondError):  # the next look finds them again
+            with suppress(MillpondError):  # the next check finds the groups again
                 self.serve(None, ExpireGroups(self._retention_ms))
 
 
 class _Rebalanced:
-    """A `Caller`: a group whose metadata were newer than this broker's is due again."""
+    """A `Caller` that makes a group due for another rebalance if it had newer metadata than this broker."""
 
     def __init__(self, due: set[str], group: str) -> None:
         self._due = due
@@ -339,7 +346,7 @@ class Groups:
         """`retention_ms`: how long a group without members is kept (rule G9)."""
         self.topics: Final = KnownTopics(metadata)
         self.ask_about: Ask = _without_answer
-        """Asks what has become of transactions. Set before `run`."""
+        """Asks for the outcome of transactions. Set this before `run`."""
 
         def ask_about(inquiries: Sequence[Inquiry]) -> Awaitable[Any]:
             return self.ask_about(inquiries)
@@ -374,28 +381,30 @@ class Groups:
             tasks.create_task(self.lag.run(), name="lag")
 
     def stream(self) -> MemberStream:
-        """A new stream of a member."""
+        """Return a new stream for a member."""
         return MemberStream(self._coordinators.of)
 
     async def ask(self, group: str, request: object) -> Any:
-        """The reply of the group's coordinator. Raises UnknownGroup, NotLeader, CoordinatorLoading, and what
-        the machine refuses. The caller has the deadline.
+        """Return the reply of the group's coordinator. Raises UnknownGroup, NotLeader, CoordinatorLoading,
+        and the state machine's errors. The caller sets the deadline.
         """
         if not self._coordinators.exists:
             raise UnknownGroup(group=group)
         return await self._coordinators.of(group).ask(request)
 
     async def name(self, request: ClaimName | ReleaseName) -> None:
-        """Take or give up the name of a queue group (rule G2), as `ask`. The topic is made if need be."""
+        """Claim or release the name of a queue group (rule G2). Like `ask`, but creates the internal topic if
+        it is missing.
+        """
         await self._coordinators.of(request.group).ask(request)
 
     def names(self) -> Iterator[str]:
-        """The groups that this broker coordinates now."""
+        """Yield the names of the groups that this broker coordinates now."""
         for coordinator in self._coordinators.serving():
             yield from coordinator.groups
 
     async def list(self) -> list[GroupSummary]:
-        """The groups that this broker coordinates. Raises CoordinatorLoading."""
+        """Return the groups that this broker coordinates. Raises CoordinatorLoading."""
         return [
             group
             for coordinator in self._coordinators.here()

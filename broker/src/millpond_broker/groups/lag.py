@@ -1,7 +1,7 @@
 """Measures how far the groups that this broker coordinates are behind, and finds stuck members (rule G8).
 
-Each look copies the groups' positions, asks the leaders of these partitions, and keeps the answers for
-metrics and for `describe`.
+Each measurement copies the groups' positions, queries the leaders of these partitions, and keeps the results
+for metrics and for `describe`.
 """
 
 from __future__ import annotations
@@ -34,21 +34,24 @@ if TYPE_CHECKING:
 _log: Final = logging.getLogger(__name__)
 
 POLL_SECONDS_MIN: Final = 5.0
-"""Between two looks."""
+"""The shortest time between two measurements."""
 POSITIONS_PER_SECOND_MAX: Final = 500
-"""With many groups the looks are rarer. Where a group is behind, a leader reads a batch to learn its time."""
+"""With many groups, measurements are rarer: wherever a group is behind, a leader reads a batch to get its
+timestamp.
+"""
 POSITIONS_MAX: Final = 10_000
-"""Measured and exported by one broker, since each is two series of metrics. Groups with members come first,
-then small ones."""
+"""How many positions one broker measures and exports, since each is two metric series. Groups with members
+come first, then small ones.
+"""
 QUERY_POSITIONS_MAX: Final = 1000
-"""In one request."""
+"""The most positions in one request."""
 ASK_SECONDS_MAX: Final = 3.0
 SILENCE_SECONDS: Final = 30.0
-"""In which a broker is not asked again after it did not answer."""
+"""How long a broker that did not respond is not asked again."""
 
 
 class _Measured(NamedTuple):
-    """One group at the latest look."""
+    """One group at the latest measurement."""
 
     coordinator: GroupCoordinator
     name: str
@@ -56,7 +59,7 @@ class _Measured(NamedTuple):
     positions: Mapping[Partition, int]
     """See `_positions`."""
     lags: dict[Partition, Lag]
-    """Of the partitions whose leaders have answered."""
+    """The lag of each partition whose leader has responded."""
 
     def is_current(self) -> bool:
         """Whether the group still exists, and is coordinated here."""
@@ -68,7 +71,7 @@ _Question = tuple[_Measured, Partition]
 
 
 class LagMonitor:
-    """See the module. `run` is its task."""
+    """Periodically measures the lag of this broker's groups, and finds stuck members. `run` is its task."""
 
     def __init__(
         self,
@@ -81,7 +84,7 @@ class LagMonitor:
         clock: Clock,
         streams: PeerStreams | None,
     ) -> None:
-        """`coordinators`: those on this broker that serve."""
+        """`coordinators` returns the coordinators that are serving on this broker."""
         self._coordinators = coordinators
         self._topics = topics
         self._reader = LagReader(partitions)
@@ -96,7 +99,7 @@ class LagMonitor:
         self._stuck = StuckMembers()
 
     async def run(self) -> None:
-        """Look until cancelled."""
+        """Measure until cancelled."""
         try:
             while True:
                 try:
@@ -128,7 +131,7 @@ class LagMonitor:
         self._find_stuck()
 
     async def _choose(self) -> list[_Measured]:
-        """The groups to measure, with their positions as they are now."""
+        """Return the groups to measure, with their current positions."""
         found = [
             (not group.members, sum(map(len, group.positions.values())), name, coordinator)
             for coordinator in self._coordinators()
@@ -140,7 +143,7 @@ class LagMonitor:
         left = POSITIONS_MAX
         for *_, name, coordinator in found:
             group = coordinator.groups.get(name)
-            if group is not None:  # it may have been deleted meanwhile
+            if group is not None:  # the group may have been deleted meanwhile
                 positions = _positions(group, self._topics())
                 left -= max(1, len(positions))
                 if left < 0:
@@ -222,7 +225,7 @@ class LagMonitor:
             )
 
     def stuck(self, group: str) -> frozenset[str]:
-        """The ids of the group's members that are stuck."""
+        """Return the ids of the group's members that are stuck."""
         return self._stuck.of(group)
 
     # --- metrics --------------------------------------------------------------------------------------
@@ -247,9 +250,9 @@ class LagMonitor:
 
 
 def _positions(group: Group, topics: Topics) -> dict[Partition, int]:
-    """The next offset in each partition of the topics that the group reads. Where it has committed nothing,
-    all records are ahead of it. Without members it reads what it read before; with members that have moved on
-    to other topics, it is behind in none that it has left.
+    """Return the next offset in each partition of the topics that the group reads; 0 where it has committed
+    nothing. A group without members counts as reading what it read before. Topics that its members have left
+    are omitted.
     """
     found: dict[Partition, int] = {}
     held = {topic_id for topic_id, _ in group.held}

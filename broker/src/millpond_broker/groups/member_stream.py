@@ -17,9 +17,9 @@ if TYPE_CHECKING:
     from millpond_broker.groups.coordinator import GroupCoordinator
 
 UNANSWERED_MAX: Final = 100
-"""Requests of one stream that wait for their answers. With more it is not read on."""
+"""The most unanswered requests on one stream. At this limit, reading pauses."""
 UNREAD_MAX: Final = 1_000
-"""Responses that the client has not read. With more the stream ends."""
+"""The most responses that the client may leave unread. Beyond that the stream ends."""
 
 
 class Change(NamedTuple):
@@ -43,14 +43,16 @@ class Committed(NamedTuple):
 
     fenced: tuple[Partition, ...]
     is_renewed: bool
-    """Whether it also keeps the session open."""
+    """Whether the commit has also renewed the session."""
 
 
 class MemberStream:
-    """See the module. A session as `rpc.calls` has them."""
+    """Passes a member's requests to its coordinator, and queues the responses. A session in the sense of
+    `rpc.calls`.
+    """
 
     def __init__(self, find: Callable[[str], GroupCoordinator]) -> None:
-        """`find`: the coordinator of a group, which serves; raises why there is none."""
+        """`find` returns a group's serving coordinator, or raises an error that says why there is none."""
         self._find = find
         self._coordinator: GroupCoordinator | None = None
         self._group = self._member = ""
@@ -73,7 +75,7 @@ class MemberStream:
     # --- requests -------------------------------------------------------------------------------------
 
     def join(self, request_id: int, request: Join) -> None:
-        """Join, return, or subscribe to something else. Raises why the group is not coordinated here."""
+        """Join, rejoin, or change the subscription. Raises if the group is not coordinated here."""
         if self._coordinator is None:
             self._coordinator = self._find(request.group)
             self._group, self._member = request.group, request.member
@@ -82,7 +84,7 @@ class MemberStream:
         self.ask(request_id, request)
 
     def heartbeat(self, request_id: int) -> None:
-        """Renew the session. Without an answer it is not."""
+        """Renew the session. No response is sent if the session was not renewed."""
         group, member = self.name
         assert self._coordinator is not None, "it has a name"
         try:
@@ -102,10 +104,10 @@ class MemberStream:
     def ask(
         self, request_id: int, request: object, *, may_wait: bool = False, is_renewed: bool = False
     ) -> None:
-        """Any other request of this member; `take` has the answer later."""
+        """Pass any other request of this member to the coordinator; `take` returns the response later."""
         assert self._coordinator is not None, "it has a name"
         if self._error is not None:
-            return  # the end of the stream says that it was not carried out
+            return  # the stream's error tells the client that the request was not carried out
         self._unanswered += 1
         caller = _Caller(self, request_id, request, is_renewed=is_renewed)
         try:
@@ -114,19 +116,20 @@ class MemberStream:
             caller.answer(error)
 
     def answered(self, request_id: int, request: object, reply: object, *, is_renewed: bool) -> None:
-        """The outcome of a request is known."""
+        """Queue the response to a request whose outcome is now known."""
         self._unanswered -= 1
         self._has_room.set()
         if not request_id and not (isinstance(reply, MillpondError) and reply.refresh_metadata):
             if self._input_ended or self._error is not None:
-                self._has_news.set()  # the stream ends with this
+                self._has_news.set()  # this may let the stream end
             return  # no answer is wanted
         if isinstance(reply, MillpondError):
             self._refused(request_id, reply)
             return
         if isinstance(reply, Assignment) and not self._is_closed:
             assert self._coordinator is not None, "it has joined"
-            self._coordinator.attach(self)  # changes follow the assignment, none comes before it
+            # Attached only now, so that no change is sent before the assignment.
+            self._coordinator.attach(self)
             self._epoch = reply.epoch
         if isinstance(request, Commit):
             assert isinstance(reply, tuple), "these partitions are refused"
@@ -140,10 +143,10 @@ class MemberStream:
         else:
             self._respond(Response(request_id, error))
 
-    # --- what the member is told ----------------------------------------------------------------------
+    # --- responses ------------------------------------------------------------------------------------
 
     def changed(self, events: Iterable[Event]) -> None:
-        """Its assignment has changed."""
+        """Send the member a change of its assignment."""
         partitions: dict[type[Event], list[Partition]] = {Assigned: [], Revoked: [], Released: []}
         for event in events:
             assert isinstance(event, Assigned | Revoked | Released), "nothing else is told"
@@ -162,7 +165,9 @@ class MemberStream:
         self._has_news.set()
 
     async def take(self) -> list[Response]:
-        """Responses since the last call; none at the end. Raises what the stream failed with."""
+        """Wait for responses and return them; an empty list at the end. Raises the error that ended the
+        stream.
+        """
         while not self._responses:
             if self._error is not None and not self._unanswered:
                 raise self._error
@@ -183,20 +188,20 @@ class MemberStream:
             await self._has_room.wait()
 
     def end_of_input(self) -> None:
-        """The client has half-closed: the stream ends once every request is answered."""
+        """Note that the client has half-closed: the stream ends once every request is answered."""
         self._input_ended = True
         self._has_news.set()
 
     def fail(self, error: MillpondError) -> None:
-        """The stream cannot go on. It ends once what was asked before is answered; an outcome that is unknown
-        counts more than any other reason.
+        """End the stream with an error, once earlier requests are answered. An error with an unknown outcome
+        takes precedence over any other.
         """
         if self._error is None or error.outcome is Outcome.UNKNOWN:
             self._error = error
         self._has_news.set()
 
     def close(self) -> None:
-        """The stream is gone. The member's session goes on without it."""
+        """Release the closed stream. The member's session continues without it."""
         self._is_closed = True
         self._responses.clear()
         if self._coordinator is not None:
@@ -204,7 +209,7 @@ class MemberStream:
 
 
 class _Caller:
-    """A request on a stream: a `Caller`."""
+    """The `Caller` for one request on a stream."""
 
     __slots__ = ("_is_renewed", "_request", "_request_id", "_stream")
 

@@ -11,21 +11,21 @@ from millpond_broker.system import Clock
 
 
 class Reassignments:
-    """Those of one coordinator. One begins when members change or a partition has to move, and ends when
-    every partition is with its new reader.
+    """Counts and times the reassignments of one coordinator. A reassignment begins when members change or a
+    partition has to move, and ends when every partition has reached its new reader.
     """
 
     def __init__(self, groups: Mapping[str, Group], clock: Clock, seconds: Histogram) -> None:
-        """`groups`: as they are now, at each call. `seconds` counts the reassignments of all coordinators."""
+        """`groups`: a live view of the groups. `seconds`: the histogram that all coordinators share."""
         self.counts: Final[dict[str, int]] = {}
-        """By group, since this coordinator took over."""
+        """Finished reassignments by group, since this coordinator took over."""
         self._groups = groups
         self._clock = clock
         self._seconds = seconds
         self._began: dict[str, float] = {}
 
     def look(self, name: str) -> None:
-        """Something may have changed in this group, or groups may have been deleted."""
+        """Check whether a reassignment of this group has begun or ended, and forget deleted groups."""
         group = self._groups.get(name)
         if group is None:
             for gone in (self.counts.keys() | self._began.keys()) - self._groups.keys():

@@ -1,7 +1,7 @@
-"""Looks after offsets that transactions commit (rule 23).
+"""Resolves offsets that transactions have staged (rule 23).
 
-The next member of a group waits until it is known whether they count. If a transaction stays open for long,
-or the member that has staged its offsets is lost, the group asks.
+The next member of a group waits until it is known whether staged offsets were committed. If a transaction
+stays open for long, or the member that staged its offsets is lost, the group asks for the outcome.
 """
 
 from __future__ import annotations
@@ -19,24 +19,24 @@ from millpond_broker.system import Clock
 
 
 class StagedOffsets:
-    """Those of the groups of one coordinator. `run` is its task."""
+    """Watches the staged offsets of one coordinator's groups. `run` is its task."""
 
     def __init__(
         self, groups: Mapping[str, Group], clock: Clock, ask: Ask, serve: Callable[[None, EndStaged], None]
     ) -> None:
-        """`groups`: as they are now, at each look. `serve`: carries out a request."""
+        """`groups`: a live view of the groups. `serve`: carries out a request."""
         self._groups = groups
         self._undecided = TransactionInquiry(clock, ask)
         self._serve = serve
         self._lost: dict[tuple[str, str], None] = {}
 
     def lost(self, group: str, members: Iterable[str]) -> None:
-        """The sessions of these members have ended: what they have staged holds up others for nothing."""
+        """Note that these members' sessions have ended: the offsets they staged block others needlessly."""
         if group in self._groups and self._groups[group].staged:
             self._lost |= {(group, member): None for member in members}
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Drop the offsets of aborted transactions, until cancelled."""
         while True:
             await asyncio.sleep(POLL_SECONDS)
             found = [
@@ -48,5 +48,5 @@ class StagedOffsets:
             if not found:
                 self._lost.clear()
             for aborted in await self._undecided.find_aborted(found):
-                with suppress(MillpondError):  # it is asked about again
+                with suppress(MillpondError):  # the next round asks about the transaction again
                     self._serve(None, EndStaged(aborted.group, aborted.transaction, is_committed=False))
