@@ -39,18 +39,22 @@ from millpond_broker.system import Clock, chore
 _log: Final = logging.getLogger(__name__)
 
 REQUEST_MESSAGES_MAX: Final = 200
-"""In one request, which becomes one batch of the log. A message is read back with the others of its batch."""
+"""The most messages in one request, which becomes one batch of the log. Reading a message back reads its
+whole batch.
+"""
 
 LIST_MAX: Final = 10_000
-"""Messages in one list."""
+"""The most messages in one listing."""
 
 CLOCKS_DIFFER_MS: Final = 3_600_000
-"""What clocks may differ by. A clock was wrong if it chose a later run than even such a one would have."""
+"""How much clocks may differ. A clock was wrong if it chose a later run than a clock that is this far ahead
+would have.
+"""
 CLOCK_POLL_SECONDS: Final = 1.0
 
 
 Guard = Callable[[Message], None] | None
-"""Raises Forbidden unless the caller may cancel or replace a message. None: it may do so with all."""
+"""Raises Forbidden unless the caller may cancel or replace a message. None allows all messages."""
 
 
 class ScheduledId(NamedTuple):
@@ -62,7 +66,7 @@ class ScheduledId(NamedTuple):
 
 
 class Listed(NamedTuple):
-    """A message that waits. `reason`: why it was not posted although it is due."""
+    """A waiting message. `reason`: why it has not been posted although it is due."""
 
     id: str
     message: Message
@@ -93,7 +97,7 @@ class ScheduleCoordinator:
         pace: Pace,
         posted: Counter[bytes] | None = None,
     ) -> None:
-        """`pace`: that of this broker. `posted`: counts messages that are posted, by topic id."""
+        """`pace`: shared by this broker's coordinators. `posted`: counts posted messages, by topic id."""
         self._machine = ScheduleMachine()
         self.host: Final = ScheduledLog(
             partition,
@@ -118,7 +122,7 @@ class ScheduleCoordinator:
         )
 
     async def run(self) -> None:
-        """Until the leadership ends."""
+        """Serve until the leadership ends."""
         await self.host.run(self._serve)
 
     async def _serve(self) -> None:
@@ -131,14 +135,14 @@ class ScheduleCoordinator:
         while True:
             try:
                 await self._release()
-            except MillpondError:  # such as too few replicas in sync; it stays staged
+            except MillpondError:  # such as too few in-sync replicas; the batch stays staged
                 await asyncio.sleep(RETRY_SECONDS)
             else:
                 await self.host.moved()
 
     async def _release(self) -> None:
-        """Let what committed transactions have staged have its effect (rule S4). Every request waits for
-        this, so that it sees the commits before it. Raises as `MachineHost.serve`.
+        """Apply what committed transactions have staged (rule S4). Every request waits for this, so that it
+        sees earlier commits. Raises as `MachineHost.serve`.
         """
         while self._machine.staged and (found := self.host.next_committed()) is not None:
             transaction, offset, records = found
@@ -150,7 +154,7 @@ class ScheduleCoordinator:
             await asyncio.sleep(0)
 
     def _wanted(self, offset: int, records: Sequence[bytes]) -> Schedule | Remove:
-        """What a staged batch asks for, as things are now."""
+        """Return the request that a staged batch amounts to in the current state."""
         if isinstance(first := CODEC.decode(records[0]), Cancelling):
             entry = self._find(bytes.fromhex(first.topic_id), first.id)
             if entry is None or self._message(entry).owner not in ("", first.owner):
@@ -161,14 +165,14 @@ class ScheduleCoordinator:
         return Schedule([self._declared(each, now_ms) if each.cron else each for each in messages])
 
     async def _watch_clock(self) -> None:
-        """A clock that is set back leaves cron schedules with next runs that are too late, by as much as it
-        was ahead. Maybe that was the clock of the leader before.
+        """Correct cron schedules after the clock is set back. A clock that was ahead, maybe the previous
+        leader's, has chosen next runs that are too late by as much.
         """
         latest_ms = math.inf
         while True:
             now_ms = self._clock.now_ms()
             if now_ms < latest_ms - CLOCKS_DIFFER_MS:
-                with suppress(MillpondError):  # it is tried again at the next look
+                with suppress(MillpondError):  # the next check tries again
                     for entry in self._machine.with_runs():
                         self._correct(entry, now_ms)
                         await asyncio.sleep(0)
@@ -178,8 +182,8 @@ class ScheduleCoordinator:
             await asyncio.sleep(CLOCK_POLL_SECONDS)
 
     def _correct(self, entry: Entry, now_ms: int) -> None:
-        """Schedule the next run again if it is too late. It never goes back behind the last one: maybe it is
-        this clock that is wrong.
+        """Reschedule the next run if it is too late. It never moves before the last run, because this
+        broker's clock may be the wrong one.
         """
         due_ms = due_ms_of(entry.when)
         if due_ms <= now_ms + CLOCKS_DIFFER_MS or self._machine.pending.find(*entry[:2]) is None:
@@ -189,7 +193,7 @@ class ScheduleCoordinator:
             last_ms = message.last_run_ms
             next_ms = next_run(message.cron, message.timezone, max(now_ms, last_ms))
             latest_ms = next_run(message.cron, message.timezone, max(now_ms + CLOCKS_DIFFER_MS, last_ms))
-        except InvalidRequest:  # this broker does not know its time zone
+        except InvalidRequest:  # this broker does not know the message's time zone
             return
         if due_ms > latest_ms:
             where = {"log": str(self.host.partition.name), "id": message.id}
@@ -200,8 +204,8 @@ class ScheduleCoordinator:
     async def schedule(
         self, producer: Producer, messages: Sequence[NewMessage], guard: Guard = None
     ) -> list[ScheduledId]:
-        """Returns once they are durable. A repeated request schedules nothing. Raises RefusedMessage, and as
-        `ScheduledLog.schedule`.
+        """Schedule messages, and return once they are durable. A repeated request schedules nothing. Raises
+        RefusedMessage, and as `ScheduledLog.schedule`.
         """
         await self._release()
         found = await self.host.repeated(producer, len(messages))
@@ -273,7 +277,7 @@ class ScheduleCoordinator:
             return message
         guard(message)
         before = self._checked_owner(self._machine.named(message.topic_id, message.id), guard)
-        # A staged message is going to replace whatever has its id at the commit, so the id is taken already.
+        # A staged message will replace whatever has its id at the commit, so the id is already taken.
         claimant = self.host.claimant(message.topic_id, message.id) if message.id else ""
         if claimant:
             guard(message._replace(owner=claimant))
@@ -292,8 +296,8 @@ class ScheduleCoordinator:
         return decode_message(self.host.records([entry.offset])[entry.offset])
 
     def _declared(self, message: Message, now_ms: int) -> Message:
-        """A schedule that is declared again keeps a run that is due and not posted yet. Programs declare
-        theirs when they start, and that may be right after an outage.
+        """Merge a cron schedule with its earlier declaration, keeping a run that is due and not yet posted.
+        Programs declare their schedules when they start, which may be right after an outage.
         """
         entry = self._machine.named(message.topic_id, message.id)
         if entry is None:
@@ -306,13 +310,13 @@ class ScheduleCoordinator:
         if before.due_ms <= now_ms:
             return message._replace(due_ms=before.due_ms)
         if message.number != NEW and message.due_ms <= before.last_run_ms:  # posted while this was staged
-            with suppress(InvalidRequest):  # this broker does not know its time zone
+            with suppress(InvalidRequest):  # this broker does not know the message's time zone
                 return message._replace(due_ms=next_run(message.cron, message.timezone, before.last_run_ms))
         return message
 
     async def cancel(self, topic_id: bytes, message_id: str, *, repeated: bool, guard: Guard = None) -> bool:
-        """Whether there was such a message, which will not be posted now. If the request is `repeated`, it
-        may have been cancelled before. Raises Forbidden, and as `MachineHost.ask`.
+        """Cancel a message, and return whether there was one. For a `repeated` request, an earlier
+        cancellation counts too. Raises Forbidden, and as `MachineHost.ask`.
         """
         await self._release()
         self.host.check_serving()
@@ -324,7 +328,7 @@ class ScheduleCoordinator:
         made = made_id(message_id)
         name = topic_id + message_id.encode() if made is None else (made.due_ms, made.number)
         if repeated and self._machine.was_removed(name):
-            await self.host.ask(Post())  # that may not be committed yet
+            await self.host.ask(Post())  # the earlier removal may not be committed yet
             return True
         return False
 
@@ -344,9 +348,7 @@ class ScheduleCoordinator:
         await self.host.committed(self._released_to)
 
     async def list(self, topic_id: bytes, limit: int) -> list[Listed]:
-        """The first messages for a topic, by the time they are due. Those that are being posted are not among
-        them.
-        """
+        """Return a topic's first messages in order of due time, except those that are being posted."""
         await self._release()
         self.host.check_serving()
         found = []
@@ -354,7 +356,7 @@ class ScheduleCoordinator:
         for entry in self._machine.pending.of_targets(targets, limit):
             offset = self._machine.pending.find(entry.when, entry.number)
             if offset is None or entry.number >= self.host.leader.high_watermark:
-                continue  # it was posted or cancelled meanwhile, or its first copy is not durable yet
+                continue  # posted or cancelled meanwhile, or its first copy is not durable yet
             message = decode_message(self.host.records([offset])[offset])
             made = MadeId(self._number, entry.number, message.due_ms)
             found.append(Listed(message.id or str(made), message, self._posting.reason(entry, message)))
@@ -362,7 +364,7 @@ class ScheduleCoordinator:
         return found
 
     def count(self, counts: dict[bytes, Counter[str]], now_ms: int) -> None:
-        """Add how many messages wait, by topic id, and for how long the first one has been due."""
+        """Add to `counts`, by topic id, how many messages wait and how long the first one has been due."""
         pending, targets = self._machine.pending, self._machine.targets
         for number, waiting in pending.counts.items():
             late = pending.late(number)
@@ -372,7 +374,7 @@ class ScheduleCoordinator:
             found["set_aside"] += late.aside
             if late.first_ms is not None:
                 found["late_ms"] = max(found["late_ms"], now_ms - late.first_ms)
-        for batch in self._posting.unsent():  # to a partition without a leader, say
+        for batch in self._posting.unsent():  # for example, to a partition without a leader
             found = counts.setdefault(bytes.fromhex(batch.opened.topic_id), Counter())
             found["late_ms"] = max(found["late_ms"], now_ms - min(batch.opened.due_ms, default=now_ms))
 
@@ -435,7 +437,7 @@ class Schedules:
         return await self._at(partition).cancel(topic_id, message_id, repeated=repeated, guard=guard)
 
     async def list(self, topic_id: bytes, limit: int) -> list[Listed]:
-        """The first messages for a topic that this broker coordinates."""
+        """Return a topic's first messages, of those that this broker coordinates."""
         topic_of(self._metadata, topic_id)
         if not 1 <= limit <= LIST_MAX:
             raise InvalidRequest(reason=f"the limit must be from 1 to {LIST_MAX}, not {limit}")
@@ -475,7 +477,7 @@ class Schedules:
 
 
 def check_can_stage(image: MetadataImage) -> None:
-    """Raise BrokerNotReady while there are brokers that know no transactions in `__scheduled`."""
+    """Raise BrokerNotReady while some brokers do not support transactions in `__scheduled`."""
     if image.feature_level < STAGED_SCHEDULES_LEVEL:
         raise BrokerNotReady(reason="transactions can schedule messages once all brokers have been upgraded")
 
@@ -487,7 +489,7 @@ def _check_count(messages: Sequence[NewMessage]) -> None:
 
 
 def topic_of(metadata: Proposing, topic_id: bytes) -> TopicImage:
-    """A topic that messages can be scheduled for. Raises UnknownTopic and InvalidRequest."""
+    """Return the topic, if messages can be scheduled for it. Raises UnknownTopic and InvalidRequest."""
     check_not_internal(topic_id)
     topic = metadata.image.topics.get(topic_id)
     if topic is None:

@@ -1,6 +1,6 @@
-"""Looks which scheduled messages are due, and starts the lanes that post them.
+"""Finds the scheduled messages that are due, and starts the writers that post them.
 
-Each target has a lane of its own, so that one which cannot take its messages holds up no other.
+Each target has its own `TargetWriter`, so that a target that cannot accept its messages blocks no other.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from millpond_broker.schedules.target_writer import TOGETHER_MESSAGES, TargetWri
 from millpond_broker.system import Clock
 
 TICK_MS: Final = 100
-"""Messages are posted at multiples of this, so that those of all coordinators travel together."""
+"""Messages are posted at multiples of this, so that all coordinators send theirs together."""
 POLL_SECONDS_MAX: Final = 1.0
-"""Between two looks at the clock, which may jump."""
+"""The longest time between two readings of the clock, which may jump."""
 RIPEN_MESSAGES: Final = 2000
-"""That become due in one go: some milliseconds' work."""
+"""How many messages are marked as due in one step: a few milliseconds' work."""
 
 
 class Dispatcher:
-    """The messages of one coordinator. `run` is its task, and begins when the state is loaded."""
+    """Dispatches the messages of one coordinator. `run` is its task, and starts when the state is loaded."""
 
     def __init__(
         self,
@@ -40,7 +40,7 @@ class Dispatcher:
         new_producer_id: Callable[[], Awaitable[int]],
         pace: Pace,
     ) -> None:
-        """`pace`: that of this broker."""
+        """`pace`: shared by this broker's coordinators."""
         self._log = log
         self._clock = clock
         self._image = image
@@ -53,18 +53,20 @@ class Dispatcher:
         self._is_sooner = asyncio.Event()
 
     def scheduled(self, due_ms: int) -> None:
-        """There is a new message."""
+        """Note a new message, and wake up if it is due before the next check."""
         if due_ms < self._next_look_ms:
             self._is_sooner.set()
 
     def reason(self, entry: Entry, message: Message) -> str:
-        """Why a message that is due has not been posted; empty: it is not late, or nothing is wrong."""
+        """Return why a due message has not been posted; empty if it is not due or nothing is wrong."""
         lane = self._lanes.get(target_of(entry.when))
         is_due = due_ms_of(entry.when) <= self._clock.now_ms()
         return "" if lane is None or not is_due else lane.reason(entry, message)
 
     def unsent(self) -> Iterator[Batch]:
-        """The open batches that are not known to be there. Their messages are not pending any more."""
+        """Yield the open batches that are not known to be in their topics. Their messages are no longer
+        pending.
+        """
         messages = self._log.messages
         for place, batch in messages.batches.items():
             lane = self._lanes.get(messages.target_number(place))
@@ -72,7 +74,7 @@ class Dispatcher:
                 yield batch
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Start a writer for each target with due messages, until cancelled."""
         messages, tidied_at = self._log.messages, float("-inf")
         async with asyncio.TaskGroup() as tasks:
             while True:
@@ -90,7 +92,7 @@ class Dispatcher:
                 await self._next_look()
 
     async def _ripen(self) -> None:
-        """Find all messages that are due. A few of them need no turn."""
+        """Find all messages that are due. For a few messages the lock `Pace.turn` is not needed."""
         pending, total = self._log.messages.pending, 0
         while found := pending.ripen(self._clock.now_ms(), TOGETHER_MESSAGES):
             total += found

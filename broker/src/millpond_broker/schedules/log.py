@@ -1,7 +1,7 @@
 """The log of a coordinator of scheduled messages. It holds the messages, and is the only copy of them.
 
-It is read once, when this broker takes over; after that, messages are read when they are posted. What is not
-needed any more is trimmed, once the rest of that part of the log has been written again (rules H7 and S2).
+The log is read once when this broker takes over; after that, a message is read when it is posted. To trim the
+start of the log, its live records are first appended again (rules H7 and S2).
 """
 
 from __future__ import annotations
@@ -31,21 +31,21 @@ from millpond_broker.system import Clock
 _log: Final = logging.getLogger(__name__)
 
 DEAD_SHARE: Final = 1 / 3
-"""Of the log: with more that is not needed, it is written again from its beginning."""
+"""If a larger share of the log is dead records, the log is trimmed from its start."""
 DEAD_BYTES: Final = 1 << 20
-"""That are always kept: a segment."""
+"""How many dead bytes are always tolerated: one segment."""
 TRIM_BYTES: Final = 1 << 20
-"""Gone through before the log is trimmed, which waits for the disk."""
+"""How much of the log is processed before each trim, because a trim waits for the disk."""
 RELEASE_BYTES: Final = 3072
-"""What a staged batch grows by when it is released. There has to be room for that once it is committed."""
+"""How much a staged batch may grow when it is released. A committed batch must have room for that."""
 BACKLOG_MESSAGES: Final = 1000
 PATIENCE_SECONDS: Final = 60.0
 """While more than BACKLOG_MESSAGES are due, trimming the log is put off for up to this long: most of the
 messages that it would rewrite are about to be posted.
 """
 SPREAD_SECONDS: Final = 0.5
-"""Between the logs of two partitions that are trimmed after such a backlog. All have a share of it, and are
-done with it at the same time. To remove some megabytes holds up every broker that has a copy.
+"""The delay between trims of two partitions after such a backlog. All partitions finish their share of it at
+the same time, and removing some megabytes stalls every broker that has a replica.
 """
 
 
@@ -58,7 +58,7 @@ class Stored(NamedTuple):
 
 
 class ScheduledLog(MachineHost):
-    """See the module."""
+    """Hosts a `ScheduleMachine`, and writes, reads and trims the messages in its log."""
 
     def __init__(
         self,
@@ -74,9 +74,9 @@ class ScheduledLog(MachineHost):
         self.posted: Counter[bytes] = Counter()
         """Messages that were posted, by topic id."""
         self._restored_to = 0
-        # Of records that were written or read, as they are and in their compressed batches.
+        # The size of the records written or read so far: uncompressed, and in their compressed batches.
         self._record_bytes = self._stored_bytes = 1
-        # Whose messages are appended in this step.
+        # The producer of the messages that are being appended right now.
         self._producer = ANONYMOUS
         # The owners of the messages with ids that transactions have staged, by topic id and id.
         self._claims: dict[Transaction, dict[tuple[bytes, str], str]] = {}
@@ -84,7 +84,7 @@ class ScheduledLog(MachineHost):
     # --- writing --------------------------------------------------------------------------------------
 
     async def schedule(self, producer: Producer, messages: Sequence[Message]) -> list[Stored]:
-        """Store messages, once they were not `repeated`. Raises as `ask`, and OutOfOrderSequence."""
+        """Store messages for which `repeated` returned None. Raises as `ask`, and OutOfOrderSequence."""
         reply = Reply()
         self._producer = producer
         try:
@@ -98,8 +98,8 @@ class ScheduledLog(MachineHost):
         return [Stored(number, message.due_ms, was_there) for number, (message, was_there) in rows]
 
     async def stage(self, producer: Producer, records: Sequence[bytes]) -> int:
-        """Store records as a batch of a transaction, without any effect, once they were not `repeated`.
-        Return the offset of the first. Raises as `schedule`, RecordTooLarge, and ProducerFenced if the
+        """Store records, for which `repeated` returned None, as a batch of a transaction that has no effect
+        yet. Return the offset of the first. Raises as `schedule`, RecordTooLarge, and ProducerFenced if the
         transaction has ended.
         """
         self.check_serving()
@@ -122,13 +122,13 @@ class ScheduledLog(MachineHost):
         self._claims[transaction] |= {(each.topic_id, each.id): each.owner for each in messages if each.id}
 
     def claimant(self, topic_id: bytes, message_id: str) -> str:
-        """The owner of a message with this id that a transaction has staged; empty: there is none."""
+        """Return the owner of a staged message with this id; empty if there is none."""
         owners = (self._claims[each].get((topic_id, message_id)) for each in self.messages.staged)
         return next(filter(None, owners), "")
 
     def next_committed(self) -> tuple[Transaction, int, Sequence[bytes]] | None:
-        """The next batch to be released, with its offset and records; None: there is none. What was aborted
-        is forgotten. Raises as `check_serving` and `Partition.read`.
+        """Return the transaction, offset and records of the next batch to release, or None. Aborted
+        transactions are dropped. Raises as `check_serving` and `Partition.read`.
         """
         self.check_serving()
         transactions, staged = self.partition.leading()[0].producers.transactions, self.messages.staged
@@ -140,8 +140,8 @@ class ScheduledLog(MachineHost):
         return None
 
     async def repeated(self, producer: Producer, count: int) -> list[Stored] | None:
-        """What an earlier attempt with the same producer id and sequence has stored, whose answer was lost;
-        None: there was none (rule S1). Raises as `ask`.
+        """Return what an earlier attempt with the same producer id and sequence has stored, or None if there
+        was no such attempt (rule S1). Its response may have been lost. Raises as `ask`.
         """
         self.check_serving()
         known = self.partition.leading()[0].producers.get(producer.producer_id)
@@ -153,7 +153,7 @@ class ScheduledLog(MachineHost):
         return None
 
     def _found(self, offsets: range) -> list[Stored]:
-        """What is known of messages that may have been posted since."""
+        """Return what is known of the messages at these offsets, which may have been posted since."""
         log_start = self.partition.bounds().log_start
         there = self.records(offset for offset in offsets if offset >= log_start)
         dues = {offset: decode_head(data).due_ms for offset, data in there.items() if data[0] == MESSAGE}
@@ -188,13 +188,13 @@ class ScheduledLog(MachineHost):
         await self._change()
 
     def records(self, offsets: Iterable[int]) -> dict[int, bytes]:
-        """The records at these offsets, which are not trimmed. They are committed, or copies of records that
-        are. Raises as `Partition.read`.
+        """Return the records at these offsets, which must not be trimmed. They are committed, or are copies
+        of committed records. Raises as `Partition.read`.
         """
         return dict(each for batch in self.batches_of(offsets) for each in batch)
 
     def batches_of(self, offsets: Iterable[int]) -> Iterator[list[tuple[int, bytes]]]:
-        """The same, with their offsets, one batch of the log at a time."""
+        """Like `records`, but yield (offset, record) pairs, one batch of the log at a time."""
         wanted, at = sorted(offsets), 0
         while at < len(wanted):
             batch = self._batch_at(wanted[at])
@@ -208,9 +208,9 @@ class ScheduledLog(MachineHost):
         return (self.partition.read(offset, 1) or log.read(offset, 1, log.log_end))[0].batch
 
     def waiting(self, offset: int | None) -> tuple[dict[int, Message], int | None]:
-        """Messages in a piece of the log that are not known to be posted, by number, and where the next
-        piece begins; None: this was the last one. A message that is written again meanwhile may come
-        twice. Raises as `Partition.read`.
+        """Return the unposted messages in one chunk of the log, by number, and the offset of the next chunk
+        (None after the last). A message that is rewritten meanwhile may appear twice. Raises as
+        `Partition.read`.
         """
         self.check_serving()
         log_start = self.partition.bounds().log_start
@@ -244,7 +244,7 @@ class ScheduledLog(MachineHost):
                     records = _values(found.batch)
                     machine.load(records)
                     self._count(records, found.batch)
-                elif header.record_count:  # else it is a marker
+                elif header.record_count:  # else the batch is a marker
                     self._note_staged(header, _values(found.batch))
                 offset = self._restored_to = header.next_offset
                 await turn.over()
@@ -284,15 +284,15 @@ class ScheduledLog(MachineHost):
 
     @property
     def _trim_end(self) -> int:
-        """What is staged stays where it is, until it is released or aborted (rule S4)."""
+        """The offset at which trimming stops: staged batches stay until released or aborted (rule S4)."""
         firsts = (offsets[0] for offsets in self.messages.staged.values())
         return min(firsts, default=self.partition.leading()[0].log_end)
 
     async def _trim(self) -> None:
-        """Write again what is needed of the first part of the log, and remove that part."""
+        """Append the live records of the log's first part again, and remove that part."""
         offset, end, done = self.partition.bounds().log_start, self._trim_end, 0
         if not self.messages.pending and not self.messages.batches:
-            offset = end  # without a look at what is there
+            offset = end  # nothing is live, so nothing has to be read
         while done < TRIM_BYTES and offset < min(end, self.leader.high_watermark):
             offset, size = self._rewrite(offset)
             done += size
@@ -301,13 +301,13 @@ class ScheduledLog(MachineHost):
         self.partition.trim(min(offset, end))
 
     def _rewrite(self, offset: int) -> tuple[int, int]:
-        """One piece of it. Return where the next one begins, and the size of what was read."""
+        """Append the live records of one chunk again. Return the next chunk's offset, and the bytes read."""
         size = 0
         for found in self.partition.read(offset, READ_BYTES):
             needed = self.messages.still_needed(offset, _values(found.batch), self.records)
             if needed.records:
                 self.serve([Call(None, needed._replace(batches={}))])
-            if needed.batches:  # by themselves, because each is as large as a batch may be
+            if needed.batches:  # separately, because each may be as large as a whole batch
                 self.serve([Call(None, needed._replace(records=()))])
             offset = found.batch.header.next_offset
             size += len(found.batch.data)

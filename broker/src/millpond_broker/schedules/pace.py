@@ -1,7 +1,7 @@
-"""How fast one broker posts scheduled messages of which many are due.
+"""Limits how fast one broker posts a backlog of scheduled messages.
 
-As fast as it can, a million of them would take the cores and disks of all brokers for ten seconds, and other
-queues would stand still. Over a longer time they leave these some room.
+At full speed, a million messages would occupy the cores and disks of all brokers for ten seconds, and other
+queues would stall. Spreading the backlog over a longer time leaves room for them.
 """
 
 from __future__ import annotations
@@ -13,26 +13,26 @@ from weakref import WeakSet
 from millpond_broker.core.schedules.agenda import Pending
 
 BACKLOG_SECONDS: Final = 12.0
-"""For however many messages are due."""
+"""The time over which a backlog of any size is spread."""
 RATE_MIN: Final = 25_000
-"""Messages a second at least, so that fewer of them take less time."""
+"""The lowest rate in messages per second, so that a small backlog takes less time."""
 
 
 class Pace:
-    """That of all coordinators on this broker. `turn` is held by the one that works on many messages."""
+    """The pace that all coordinators on this broker share. Whoever works on many messages holds `turn`."""
 
     def __init__(self) -> None:
         self.turn: Final = asyncio.Lock()
         self._pending: WeakSet[Pending] = WeakSet()
         self._most = 0
-        """Messages that were due, since there was none."""
+        """The largest backlog since the last time there was none."""
 
     def join(self, pending: Pending) -> None:
-        """Messages of one more coordinator."""
+        """Count the messages of one more coordinator toward the backlog."""
         self._pending.add(pending)
 
     def seconds(self, messages: int) -> float:
-        """How long it should take to post this many."""
+        """Return how long posting this many messages should take."""
         backlog = sum(pending.backlog for pending in self._pending)
         self._most = max(self._most, backlog) if backlog else 0
         return messages / max(RATE_MIN, self._most / BACKLOG_SECONDS)

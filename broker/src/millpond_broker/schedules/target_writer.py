@@ -1,8 +1,8 @@
 """Posts the scheduled messages for one target, each exactly once (rule S1).
 
-A lane commits which messages form the next batches, then sends these, and commits that they are there
-together with the choice of the next ones. After a fail-over the next leader finds the batches that are open,
-and sends them again as they were.
+A writer commits which messages form the next batches, sends the batches, and then commits their arrival
+together with the choice of the next ones. After a fail-over the new leader finds the open batches, and sends
+them again unchanged.
 """
 
 from __future__ import annotations
@@ -41,22 +41,22 @@ from millpond_broker.system import Clock
 _log: Final = logging.getLogger(__name__)
 
 MESSAGES_MAX: Final = 1000
-"""In the batches that are chosen together: some milliseconds' work."""
+"""The most messages in the batches that are chosen together: a few milliseconds' work."""
 BYTES_MAX: Final = 1 << 20
-"""In them, unless a single message has more."""
+"""The most bytes in those batches, unless a single message is larger."""
 TOGETHER_MESSAGES: Final = 50
-"""A millisecond's work, after which other tasks get their turns."""
+"""This many messages are a millisecond's work. After more, the writer yields to other tasks."""
 AHEAD_MESSAGES: Final = 5000
 """The records of this many messages are read together, if that many are due."""
 AHEAD_BATCHES: Final = 32
-"""Of the log, which are read in one go: a few milliseconds' work."""
+"""How many batches of the log are read without yielding: a few milliseconds' work."""
 REST: Final = 3.0
-"""Times what such work took, other tasks have the event loop for themselves, but no longer than the next."""
+"""After work on many messages, a writer pauses for this many times as long, up to REST_SECONDS_MAX."""
 REST_SECONDS_MAX: Final = 0.01
 SPREAD_MS: Final = 1000
 """The time for which messages without a key go to the same partition, unless there are many of them."""
 PAUSE_SECONDS: Final = (0.05, 0.1, 0.2, 0.5, 1.0)
-"""After a failure; the last one after all further ones."""
+"""The pauses after successive failures. The last one repeats."""
 
 
 class Due(NamedTuple):
@@ -68,7 +68,7 @@ class Due(NamedTuple):
 
 
 class TargetWriter:
-    """See the module. `run` ends when nothing is due, and can be called again."""
+    """Posts the due messages of one target. `run` ends when nothing is due, and can be called again."""
 
     def __init__(
         self,
@@ -82,7 +82,7 @@ class TargetWriter:
         new_producer_id: Callable[[], Awaitable[int]],
         pace: Pace,
     ) -> None:
-        """`number`: the target's, in the coordinator's memory. `pace`: that of this broker."""
+        """`number`: the target's number in the coordinator's memory. `pace`: shared within this broker."""
         self.is_running = False
         self._reason = ""
         self._log = log
@@ -93,11 +93,11 @@ class TargetWriter:
         self._outbox = outbox
         self._new_producer_id = new_producer_id
         self._pace = pace
-        # None: the next batches need a new one.
+        # None if the next batches need a new producer id.
         self._producer_id: int | None = None
         self._sequences: dict[tuple[bytes, int], int] = {}
         self._rounds = 0
-        # Where open batches are known to be. This is committed with the choice of the next ones.
+        # The partitions whose open batches have arrived. This is committed with the choice of the next ones.
         self._sent: dict[Place, None] = {}
         # The messages of the batches that were chosen last, by partition, so that they are read once.
         self._chosen: dict[int, list[Message]] = {}
@@ -108,17 +108,17 @@ class TargetWriter:
         self._has_set_aside = False
 
     def reason(self, entry: Entry, message: Message) -> str:
-        """Why a message has not been posted although it is due; empty: nothing is wrong."""
+        """Return why a due message has not been posted; empty if nothing is wrong."""
         if self._log.messages.pending.is_aside(entry):
             return self._obstacle(message)
         return self._reason
 
     def has_sent(self, place: Place) -> bool:
-        """Whether the open batch for this partition is known to be there."""
+        """Whether the open batch for this partition is known to have arrived."""
         return place in self._sent
 
     def _obstacle(self, message: Message) -> str:
-        """Why a message cannot be posted as it is; empty: it can be."""
+        """Return why a message cannot be posted as it is; empty if it can."""
         if message.size_bytes > self._record_bytes_max:
             return f"it is larger than the {self._record_bytes_max} bytes that its topic allows"
         if self._needs_keys and message.key is None:
@@ -131,8 +131,8 @@ class TargetWriter:
         return ""
 
     async def run(self, *, is_idle: bool) -> None:
-        """Post all messages that are due. `is_idle`: also commit that the last ones are there, which
-        otherwise waits for the next ones.
+        """Post all due messages. With `is_idle`, also commit that the last batches have arrived, which
+        otherwise waits for the next batches.
         """
         failures = 0
         try:
@@ -142,7 +142,7 @@ class TargetWriter:
                         return
                     failures = 0
                 except (MillpondError, TimeoutError) as error:
-                    # What was to be committed may be, or not: the machine knows.
+                    # The change may or may not have been committed: the state machine knows.
                     self._producer_id = None
                     await self._pause(error, failures)
                     failures += 1
@@ -156,7 +156,7 @@ class TargetWriter:
         await asyncio.sleep(PAUSE_SECONDS[min(failures, len(PAUSE_SECONDS) - 1)])
 
     async def _step(self, *, is_idle: bool) -> bool:
-        """Send the open batches, and choose the next ones. Whether there was anything to do."""
+        """Send the open batches, and choose the next ones. Return whether there was anything to do."""
         messages = self._log.messages
         if self._producer_id is None:
             self._producer_id = await self._new_producer_id()
@@ -182,9 +182,11 @@ class TargetWriter:
 
     @asynccontextmanager
     async def _working(self, messages: int) -> AsyncIterator[None]:
-        """Around work with this many messages. If they are many, lanes take turns, and others run before the
-        next one: a million that are due at once must not hold up everybody else. Lanes that have little to do
-        wait for no turn. They work together, so that what they append also travels and is synced together.
+        """Pace a block that works on this many messages.
+
+        With many messages, writers run one at a time and pause afterwards: a million messages that are due at
+        once must not block everything else. Writers with few messages take no lock. They run at the same
+        time, so that what they append is replicated and synced together.
         """
         if messages <= TOGETHER_MESSAGES:
             yield
@@ -197,8 +199,8 @@ class TargetWriter:
             await asyncio.sleep(rest)
 
     async def _read_ahead(self) -> None:
-        """Read the records of many messages, if many are due. They may be anywhere in the log, and a batch
-        there has messages for many times: otherwise it would be read for each of them.
+        """Prefetch the records if many messages are due. They may be anywhere in the log, and one batch there
+        holds messages with many due times, so it would otherwise be read once for each.
         """
         pending, end = self._log.messages.pending, self._log.leader.high_watermark
         count = min(AHEAD_MESSAGES // len(pending.targets()), BYTES_MAX // self._average_bytes)
@@ -207,7 +209,7 @@ class TargetWriter:
         if len(entries) <= MESSAGES_MAX:
             return
         parts = self._log.batches_of(entry.offset for entry in entries if entry.offset < end)
-        with suppress(OffsetOutOfRange):  # the log was trimmed meanwhile, and has them elsewhere
+        with suppress(OffsetOutOfRange):  # the log was trimmed meanwhile, and the records have moved
             for number, part in enumerate(parts, 1):
                 self._read.update(part)
                 if number % AHEAD_BATCHES == 0:
@@ -221,8 +223,8 @@ class TargetWriter:
     # --- choosing batches -----------------------------------------------------------------------------
 
     def _choose(self, *, is_idle: bool) -> Reply | None:
-        """Append that the last batches are there, and which ones follow, in one step, so that no message is
-        cancelled in between. None: there is nothing to say.
+        """Append that the last batches have arrived, and which ones follow, in one step, so that no message
+        is cancelled in between. Return None if there is nothing to append.
         """
         topic = self._topic()
         due = self._due(topic)
@@ -242,7 +244,7 @@ class TargetWriter:
         return reply
 
     def _due(self, topic: TopicImage | None) -> list[Due]:
-        """The next messages to be posted. Those that the topic does not take are set aside."""
+        """Return the next messages to post. Messages that the topic does not accept are set aside."""
         pending, limit, needs_keys = self._log.messages.pending, 0, False
         if topic is not None:
             limit, needs_keys = topic.config.record_bytes_max, topic.config.cleanup_policy != "delete"
@@ -278,7 +280,9 @@ class TargetWriter:
         return found
 
     def _topic(self) -> TopicImage | None:
-        """Where the messages go: the companion for their priority, if it exists. None: the topic is gone."""
+        """Return the destination: the companion topic for the target's priority if there is one, else the
+        named topic. None if the topic was deleted.
+        """
         image = self._image()
         named = image.topics.get(self._target.topic_id)
         if named is None:
@@ -287,7 +291,7 @@ class TargetWriter:
         return image.topics[found] if found and companion_id(found, named.topic_id) == found else named
 
     def _again(self, due: Sequence[Due]) -> list[Message]:
-        """The next runs of these messages (rule S3). Those that were missed are not made up for."""
+        """Return the next runs of these messages (rule S3). Missed runs are skipped."""
         return [
             message.after(message.due_ms)._replace(due_ms=self._next_run(message), number=NEW)
             for _, message, _ in due
@@ -295,13 +299,13 @@ class TargetWriter:
         ]
 
     def _next_run(self, message: Message) -> int:
-        """Raises InvalidRequest."""
+        """Return the time of a cron message's next run. Raises InvalidRequest."""
         return next_run(message.cron, message.timezone, max(self._clock.now_ms(), message.due_ms))
 
     def _opened(self, topic: TopicImage, due: Sequence[Due]) -> list[Opened]:
-        """A batch for each partition that gets some of them."""
+        """Return a batch for each partition that gets some of the due messages."""
         assert self._producer_id is not None, "it was taken before"
-        # Lanes that have little to do agree on a partition, without a word.
+        # The clock picks the partition, so writers with few messages agree on one without communicating.
         self._rounds += len(due) > TOGETHER_MESSAGES
         count, spread = len(topic.partitions), self._rounds + self._clock.now_ms() // SPREAD_MS
         by_partition: dict[int, list[Due]] = {}
@@ -331,10 +335,10 @@ class TargetWriter:
             )
         return opened
 
-    # --- sending them ---------------------------------------------------------------------------------
+    # --- sending batches ------------------------------------------------------------------------------
 
     async def _send(self, batch: Batch) -> None:
-        """Returns once it is there, or its topic was deleted."""
+        """Send a batch, retrying until it has arrived or its topic was deleted."""
         topic_id, partition = bytes.fromhex(batch.opened.posted_to), batch.opened.partition
         failures, is_known, latest_ms, is_refused = 0, True, batch.opened.posted_ms, False
         while True:
@@ -351,14 +355,14 @@ class TargetWriter:
                     encoded = self._encoded(batch)
                 await self._outbox.post(topic_id, partition, encoded)
             except OutOfOrderSequence:
-                # The topic has lost what came before, or forgotten this producer: it does not have the batch.
+                # The topic has lost earlier batches, or forgotten this producer: it does not have this batch.
                 is_known = False
             except (MillpondError, TimeoutError) as error:
                 if topic_id not in self._image().topics:
                     return
                 if isinstance(error, InvalidRecord) and error.timestamp_max is not None:
-                    # The clock was ahead when the batch was made. An attempt without an answer may have
-                    # written it all the same: the sequence stays, by which it is recognised.
+                    # The clock was ahead when the batch was made. An unanswered attempt may have written the
+                    # batch anyway, so it keeps its sequence, by which a duplicate is recognised.
                     latest_ms = error.timestamp_max
                 is_refused = isinstance(error, InvalidRecord) and error.keyless_in is not None
                 await self._pause(error, failures)
@@ -369,8 +373,8 @@ class TargetWriter:
                 return
 
     async def _give_back(self, batch: Batch) -> None:
-        """The topic needs keys by now, and has not written the batch. Its messages wait as before, and those
-        without a key are set aside.
+        """Make the messages of a batch pending again, because the topic now requires keys and has refused it.
+        The messages without a key are then set aside.
         """
         records = self._log.records(batch.offsets.values())
         messages = [decode_message(records[batch.offsets[number]]) for number in batch.opened.numbers]
@@ -378,17 +382,17 @@ class TargetWriter:
         await self._log.ask(Post([batch.place], again=plain))
 
     async def _renamed(self, batch: Batch) -> Batch:
-        """The same messages under a new producer id."""
+        """Reopen the batch under a new producer id."""
         producer_id = await self._new_producer_id()
         return await self._reopened(batch.opened._replace(producer_id=producer_id, sequence=0))
 
     async def _reopened(self, opened: Opened) -> Batch:
-        """The same messages in a batch that differs in something. That is committed before it is sent."""
+        """Commit a changed version of an open batch, which must happen before it is sent, and return it."""
         await self._log.ask(Post(opened=[opened]))
         return self._log.messages.batches[Place(opened.topic_id, opened.priority, opened.partition)]
 
     def _encoded(self, batch: Batch) -> bytes:
-        """The same records whenever it is called."""
+        """Encode a batch. Every call gives the same records."""
         opened = batch.opened
         messages = self._chosen.pop(opened.partition, None)
         if messages is None:
