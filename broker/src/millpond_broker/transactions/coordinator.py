@@ -39,19 +39,23 @@ from millpond_broker.transactions.markers import EndMessages, Marker, Markers, d
 from millpond_broker.transactions.open_transactions import OpenTransactions
 
 TELL_SECONDS_MAX: Final = 3.0
-"""How long a commit waits for all partitions to know of it, after it was decided. One without a leader does
-not hold it up for longer: it hears of it later.
+"""How long a commit waits, after the decision, for all partitions to get their markers. A partition without a
+leader delays it no longer than this, and gets its marker later.
 """
 POLL_SECONDS_MAX: Final = 1.0
-"""How long a producer that takes an id waits until nothing of the one before holds up consumers."""
+"""How long a producer that takes over an id waits until the previous holder's transaction no longer blocks
+consumers.
+"""
 RETRY_SECONDS: Final = (0.02, 0.05, 0.1, 0.2, 0.5, 1.0)
-"""Before partitions are told again; the last one after all further attempts."""
+"""The pauses before markers are sent again. The last one repeats."""
 STORE_SECONDS: Final = 1.0
-"""The time after which it is stored who was told, if no other transaction ends meanwhile."""
+"""The time after which it is stored that all participants know an outcome, if no other transaction ends
+before.
+"""
 TOLD_MAX: Final = 500
-"""Transactions in one such event."""
+"""The most transactions in one `Told` event."""
 FORGET_SECONDS: Final = 600.0
-"""Between two looks for transactional ids that are not used any more."""
+"""The time between two checks for unused transactional ids."""
 IDLE_MS_MAX: Final = 7 * 24 * 3_600_000
 """How long an unused transactional id is kept."""
 ASK_SECONDS_MAX: Final = 3.0
@@ -59,7 +63,7 @@ INQUIRE_SECONDS_MAX: Final = 2.0
 """Shorter than the time that the caller waits for the answer."""
 TellGroup = Callable[[str, Decision], Awaitable[bool]]
 PRODUCER_ID_BITS: Final = 58
-"""That are drawn. The rest says which partition of `__transactions` the id belongs to."""
+"""How many bits of a producer id are random. The rest selects the id's partition of `__transactions`."""
 
 
 class TransactionCoordinator:
@@ -78,9 +82,9 @@ class TransactionCoordinator:
         has_ended: Callable[[int], asyncio.Task[None]],
         tell_group: TellGroup,
     ) -> None:
-        """`has_ended`: told of producers that may have left something open in partitions nobody knows. The
-        task is done when all brokers have looked.
-        `tell_group`: tells a consumer group; returns whether it knows.
+        """`has_ended`: called with a producer that may have left a transaction open in unknown partitions;
+        its task is done when all brokers have checked. `tell_group`: sends an outcome to a consumer group,
+        and returns whether the group has it.
         """
         self._machine = TransactionMachine()
         self.host: Final = MachineHost(
@@ -98,16 +102,16 @@ class TransactionCoordinator:
         self._telling: dict[Transaction, asyncio.Future[None]] = {}
         """Ended transactions whose partitions or groups still have to be told the outcome."""
         self._told: dict[Transaction, None] = {}
-        """Those of which everybody knows. That is stored together with the next one that ends."""
+        """Transactions whose outcome all participants know. This is stored when the next transaction ends."""
         self._looking: dict[int, asyncio.Task[None]] = {}
-        """By producer id, while brokers look for what it has left open."""
+        """By producer id: the task in which brokers check what the producer has left open."""
         self._used: dict[str, None] = {}
-        """Transactional ids that were used since the last look. A clock that jumps must not drop them."""
+        """Transactional ids that were used since the last check. A clock that jumps must not drop them."""
         self._asked: dict[Transaction, None] = {}
         """Open transactions that were asked about, for example by the new leader of a partition."""
 
     async def run(self) -> None:
-        """Until the leadership ends."""
+        """Serve until the leadership ends."""
         await self.host.run(self._serve)
 
     async def _serve(self) -> None:
@@ -126,14 +130,14 @@ class TransactionCoordinator:
                             await self._ask(told)
                             await asyncio.sleep(0)
             finally:
-                self._tasks = None  # it takes no more
+                self._tasks = None  # the group accepts no more tasks
 
     async def _untold(self) -> tuple[Decision, ...]:
         """Transactions that ended under an earlier coordinator, and that a participant may think open."""
         while True:
             try:
                 found: tuple[Decision, ...] = await self._ask(r.Untold())
-            except MillpondError:  # such as no lease; if another one leads, the host ends this
+            except MillpondError:  # such as no lease; if another broker leads, the host cancels this
                 await asyncio.sleep(RETRY_SECONDS[0])
             else:
                 return found
@@ -142,7 +146,7 @@ class TransactionCoordinator:
         while True:
             await asyncio.sleep(FORGET_SECONDS)
             used, self._used = frozenset(self._used), {}
-            with suppress(MillpondError):  # the next look finds them again
+            with suppress(MillpondError):  # the next check finds the ids again
                 await self._ask(r.Forget(IDLE_MS_MAX, used))
 
     async def _ask(self, request: object) -> Any:
@@ -160,7 +164,9 @@ class TransactionCoordinator:
         await self._ask_and_look(request)
 
     async def _ask_and_look(self, request: r.Take | r.Abort) -> Transaction:
-        """Return once consumers go on behind what was open, or POLL_SECONDS_MAX later."""
+        """Serve the request, and wait up to POLL_SECONDS_MAX until the aborted transaction no longer blocks
+        consumers.
+        """
         following: Transaction = await self._ask(request)
         if (looking := self._looking.get(following.producer_id)) is not None:
             await asyncio.wait([looking], timeout=POLL_SECONDS_MAX)
@@ -183,8 +189,8 @@ class TransactionCoordinator:
         """See `Inquire`. Partitions that ask about a committed transaction are told before this returns, or
         INQUIRE_SECONDS_MAX later.
         """
-        # As of the instant at which the request is decided. When its answer comes, the state may have later
-        # decisions, which are not stored yet, or are aborts.
+        # Read the decisions at the instant the request is decided. By the time of the reply, the state may
+        # have later decisions, which are not stored yet, or are aborts.
         decisions = [self._machine.state.untold.get(each.transaction) for each in request.inquiries]
         for inquiry in request.inquiries:
             if not inquiry.group and self._is_open(inquiry.transaction):
@@ -211,13 +217,13 @@ class TransactionCoordinator:
         name = self._machine.state.names.get(transaction.producer_id)
         return name is not None and self._machine.state.holders[name].transaction == transaction
 
-    # --- telling everybody ----------------------------------------------------------------------------
+    # --- announcing outcomes --------------------------------------------------------------------------
 
     def _have_effect(self, effects: Sequence[object]) -> None:
         for effect in effects:
             if isinstance(effect, Transaction):
                 self._let_look(effect.producer_id)
-            elif isinstance(effect, Decision) and self._tasks is not None:  # else `_serve` finds it
+            elif isinstance(effect, Decision) and self._tasks is not None:  # else `_serve` finds the decision
                 self._tell(effect)
 
     def _let_look(self, producer_id: int) -> None:
@@ -232,7 +238,7 @@ class TransactionCoordinator:
     def _tell(self, decision: Decision) -> None:
         if decision.transaction in self._telling:
             return
-        if decision.reason:  # aborted by another than its producer, who alone knows the partitions
+        if decision.reason:  # not aborted by its producer, which alone knows the partitions
             self._let_look(decision.transaction.producer_id)
         markers = self._markers.of(decision)
         if not decision.groups and decision.transaction not in self._asked:
@@ -242,10 +248,10 @@ class TransactionCoordinator:
         self._tell_later(decision)
 
     def _have_markers(self, decision: Decision, has_failed: bool) -> None:
-        """The replicas of all partitions have the marker of a transaction, unless that has failed."""
+        """Note that a transaction's markers are replicated in all partitions, or retry if `has_failed`."""
         if not has_failed:
             self._told[decision.transaction] = None
-        elif self._tasks is not None:  # else the next coordinator finds it
+        elif self._tasks is not None:  # else the next coordinator finds the decision
             self._tell_later(decision)
 
     def _tell_later(self, decision: Decision) -> None:
@@ -269,7 +275,7 @@ class TransactionCoordinator:
         self._telling.pop(decision.transaction).set_result(None)
 
     def _take_told(self) -> r.Told:
-        """Some of those that are not stored as told."""
+        """Return up to TOLD_MAX transactions whose participants know the outcome, which is not yet stored."""
         untold = self._machine.state.untold
         self._told = {transaction: None for transaction in self._told if transaction in untold}
         return r.Told(tuple(islice(self._told, TOLD_MAX)))
@@ -279,7 +285,7 @@ class _Replicated:
     """An `AckReceiver` for the markers of one transaction."""
 
     def __init__(self, markers: int, over: Callable[[bool], None]) -> None:
-        """`over`: called at the end, with whether one of them has failed."""
+        """`over`: called after the last marker, with whether any of them has failed."""
         self._left = markers
         self._over = over
         self._has_failed = False
@@ -319,7 +325,7 @@ class Transactions:
             metadata, partitions, self._others, broker_id=broker_id, end_messages=end_messages
         )
         self.open = OpenTransactions(partitions, clock, self.ask_coordinators)
-        """Those that are open in partitions led here."""
+        """The transactions that are open in partitions that this broker leads."""
         self._tasks: asyncio.TaskGroup | None = None
 
         def start(partition: Partition) -> TransactionCoordinator:
@@ -348,7 +354,7 @@ class Transactions:
     # --- producers and administrators -----------------------------------------------------------------
 
     def new_producer_id(self, name: str) -> int:
-        """A producer id for a transactional id, which no other producer has."""
+        """Return a new, unique producer id for a transactional id."""
         return self._new_producer_id(partition_for(name.encode(), TRANSACTIONS.partitions))
 
     def _new_producer_id(self, number: int) -> int:
@@ -356,13 +362,13 @@ class Transactions:
         return drawn * TRANSACTIONS.partitions + number
 
     def of(self, name: str) -> TransactionCoordinator:
-        """The coordinator of a transactional id. Raises as `Coordinators.of`, and BrokerNotReady."""
+        """Return the coordinator of a transactional id. Raises as `Coordinators.of`, and BrokerNotReady."""
         if self._metadata.image.feature_level < TRANSACTIONS_LEVEL:
             raise BrokerNotReady(reason="transactions are available once all brokers have been upgraded")
         return self._coordinators.of(name)
 
     async def list(self) -> list[r.Listed]:
-        """The transactional ids that this broker coordinates. Raises CoordinatorLoading."""
+        """Return the transactional ids that this broker coordinates. Raises CoordinatorLoading."""
         return [listed for coordinator in self._coordinators.here() for listed in await coordinator.list()]
 
     async def acknowledged(
@@ -372,7 +378,7 @@ class Transactions:
         await self.open.acknowledged(self._partitions.find(topic_id, number), transaction, records)
 
     def has_topics(self, topic_ids: Sequence[bytes]) -> bool:
-        """Whether all of these exist, as far as this broker knows."""
+        """Whether all of these topics exist, as far as this broker knows."""
         return all(topic_id in self._metadata.image.topics for topic_id in topic_ids)
 
     def check_sure(self, topic_id: bytes, number: int) -> None:
@@ -388,7 +394,7 @@ class Transactions:
                 return Coordinated(m.CODEC.encode(await self._answer(m.CODEC.decode(question.request))))
         except MillpondError as error:
             return Coordinated(b"", Refused.of(error))
-        except TimeoutError:  # it is asked again
+        except TimeoutError:  # the other broker asks again
             return Coordinated(b"", Refused.of(BrokerNotReady(reason="the replicas did not answer in time")))
 
     async def _answer(self, message: Any) -> Any:
@@ -409,7 +415,7 @@ class Transactions:
         return m.Outcomes(tuple(await self._inquire(inquiries)))
 
     async def _inquire(self, inquiries: Sequence[r.Inquiry]) -> Sequence[r.Outcome]:
-        """Ask a coordinator on this broker. All of them are about the same partition of `__transactions`."""
+        """Ask a coordinator on this broker. All inquiries concern the same partition of `__transactions`."""
         number = inquiries[0].transaction.producer_id % TRANSACTIONS.partitions
         new_ids = [self._new_producer_id(number) for _ in inquiries]
         return await self._coordinators.at(number).inquire(r.Inquire(inquiries, new_ids))
@@ -424,7 +430,7 @@ class Transactions:
 
         async def ask(number: int, positions: Sequence[int]) -> None:
             asked = [inquiries[position] for position in positions]
-            with suppress(MillpondError, TimeoutError):  # they are asked again
+            with suppress(MillpondError, TimeoutError):  # the inquiries are repeated later
                 async with asyncio.timeout(ASK_SECONDS_MAX):
                     outcomes = await self._ask_one(number, asked)
                 for position, outcome in zip(positions, outcomes, strict=True):
@@ -462,11 +468,11 @@ class Transactions:
                 elif leader is not None:
                     await self._others.ask(leader, Transact(m.CODEC.encode(message)))
         except (MillpondError, TimeoutError):
-            return False  # it is told again
+            return False  # the caller retries
         return leader is not None
 
     def _has_ended(self, producer_id: int) -> asyncio.Task[None]:
-        """Let all brokers ask about what they have open of this producer. If one does not hear it, it asks
+        """Make all brokers ask about this producer's open transactions. A broker that misses the request asks
         later by itself.
         """
         assert self._tasks is not None, "it runs"

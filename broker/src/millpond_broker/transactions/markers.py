@@ -1,8 +1,7 @@
-"""Tells partitions how transactions have ended, whichever broker leads them (rule 20).
+"""Writes the outcome of transactions to their partitions, whichever broker leads them (rule 20).
 
-The leader of a partition writes a marker to its log. It can be told any number of times, and writes one. Its
-readers go by that at once, because the outcome is final. The leader after it may not have the marker, and is
-told again.
+The leader of a partition appends a marker to its log, only once however often it is asked. Readers act on the
+marker at once, because the outcome is final. The next leader may not have the marker, and is asked again.
 """
 
 from __future__ import annotations
@@ -22,9 +21,9 @@ from millpond_broker.replication.partition import AckReceiver
 from millpond_broker.replication.replica_manager import ReplicaManager
 
 MARK_SECONDS_MAX: Final = 2.0
-"""For all replicas in sync to have the markers. The rest is told again."""
+"""How long to wait for all in-sync replicas to have the markers. Unconfirmed markers are sent again."""
 TOGETHER: Final = 50
-"""Markers that are written before other tasks get their turns."""
+"""How many markers are written before yielding to other tasks."""
 
 
 class Marker(NamedTuple):
@@ -35,15 +34,17 @@ class Marker(NamedTuple):
     transaction: Transaction
     is_committed: bool
     group: str = ""
-    """With a group: its queue is told, and no marker is written."""
+    """If set, the outcome goes to this group's queue, and no marker is written."""
 
 
 EndMessages = Callable[[Marker], Awaitable[None]]
-"""Settles messages that are part of a transaction, or gives them back. Returns when that is stored."""
+"""Acknowledges the queue messages that are part of a transaction, or releases them. Returns when that is
+stored.
+"""
 
 
 class Markers:
-    """See the module. `run` owns its tasks."""
+    """Sends markers to the leaders of their partitions, and writes them as a leader. `run` owns its tasks."""
 
     def __init__(
         self,
@@ -59,18 +60,18 @@ class Markers:
         self._others = others
         self._broker_id = broker_id
         self._end_messages = end_messages
-        # By the broker that leads the partition. They leave together at the end of a turn of the event loop.
+        # By leader. A leader's markers are sent together, at the end of an event loop iteration.
         self._waiting: dict[int, list[tuple[Marker, asyncio.Future[bool]]]] = {}
         self._tasks: asyncio.TaskGroup | None = None
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Own the tasks that send markers, until cancelled."""
         async with asyncio.TaskGroup() as self._tasks:
             await asyncio.Event().wait()
 
     @staticmethod
     def of(decision: Decision) -> list[Marker]:
-        """What has to be told of a decision, but to consumer groups."""
+        """Return the markers of a decision. Consumer groups are informed separately."""
         return [
             Marker(
                 bytes.fromhex(part.topic_id),
@@ -84,11 +85,11 @@ class Markers:
         ]
 
     def write_here(self, markers: Sequence[Marker], told: AckReceiver) -> bool:
-        """Write markers at once, if this broker leads all of their partitions. `told` is called for each one,
-        when the replicas in sync have it.
+        """Write markers at once, if this broker leads all of their partitions. `told` is called for each
+        marker when the in-sync replicas have it.
 
-        Returns False if some could not be written. Then `write` has to tell them all, and `told` may not hear
-        of each.
+        Returns False if some could not be written. Then pass them all to `write`; `told` may not be called
+        for each.
         """
         if not 0 < len(markers) <= TOGETHER or any(marker.group for marker in markers):
             return False
@@ -102,9 +103,9 @@ class Markers:
         return True
 
     async def write(self, markers: Iterable[Marker], metadata_version: int) -> list[Marker]:
-        """Tell the partitions once. Return the markers that have to be told again.
+        """Send the markers once, and return those that have to be sent again.
 
-        Partitions are done with if they are gone. Metadata older than `metadata_version` do not prove that.
+        A deleted partition needs no marker. Metadata older than `metadata_version` cannot prove a deletion.
         """
         asked: list[tuple[Marker, asyncio.Future[bool]]] = []
         again: list[Marker] = []
@@ -146,7 +147,7 @@ class Markers:
                 assert isinstance(reply, m.Marked), "the answer to markers"
                 done = reply.done
         except (MillpondError, TimeoutError):
-            pass  # they are told again
+            pass  # the markers are sent again
         finally:
             for (_, waiting), is_done in zip(sent, [*done, *[False] * (len(sent) - len(done))], strict=True):
                 if not waiting.done():
@@ -179,7 +180,7 @@ class Markers:
             waiting.settle(None)
         except MillpondError as error:
             waiting.settle(error)
-        except TimeoutError:  # it is told again
+        except TimeoutError:  # the marker is sent again
             waiting.settle(BrokerNotReady(reason="a queue does not answer"))
 
 
@@ -195,7 +196,7 @@ class _Waiting:
 
 
 def encoded(markers: Sequence[Marker]) -> m.Mark:
-    """Markers as a message."""
+    """Encode markers as a message."""
     return m.Mark(
         tuple(marker.topic_id.hex() for marker in markers),
         tuple(marker.partition for marker in markers),
@@ -207,7 +208,7 @@ def encoded(markers: Sequence[Marker]) -> m.Mark:
 
 
 def decoded(message: m.Mark) -> list[Marker]:
-    """What `encoded` was given. Raises BrokerNotReady for what cannot be markers."""
+    """Decode the result of `encoded`. Raises BrokerNotReady for a malformed message."""
     try:
         return [
             Marker(bytes.fromhex(topic_id), partition, Transaction(producer_id, epoch), is_committed, group)

@@ -1,4 +1,4 @@
-"""Looks after transactions that stay open in partitions that this broker leads (rules 21 and 22).
+"""Resolves transactions that stay open in partitions that this broker leads (rules 21 and 22).
 
 The partitions that a transaction will write to are not recorded in advance. Instead, a leader that has had a
 transaction open for a long time asks its coordinator for the outcome. If the transaction is unknown, or has
@@ -32,7 +32,7 @@ from millpond_broker.system import Clock, is_idle
 _log: Final = logging.getLogger(__name__)
 
 POLL_SECONDS: Final = 0.5
-"""Between two looks for open transactions."""
+"""The time between two scans for open transactions."""
 
 
 @dataclass(slots=True, eq=False)
@@ -41,21 +41,21 @@ class OpenTransaction:
 
     partition: Partition
     leader: Any
-    """The leadership in which it was found open."""
+    """The leadership in which the transaction was found open."""
     transaction: Transaction
     start: int
-    """The offset of its first batch."""
+    """The offset of the transaction's first batch."""
     since: float
-    """When it was first seen, by a clock that only goes forward."""
+    """When the transaction was first seen, by the monotonic clock."""
     ask_at: float
     open_ms: int = 0
-    """For how long it was open at the last look."""
+    """How long the transaction had been open at the last scan."""
     is_sure: bool = False
-    """It was open when its coordinator was asked."""
+    """Whether its coordinator has answered an inquiry about the transaction."""
 
     @property
     def is_open(self) -> bool:
-        """Whether it still is, in the same leadership."""
+        """Whether the transaction is still open, in the same leadership."""
         log = self.partition.log
         if log is None or self.partition.leader is not self.leader:
             return False
@@ -64,7 +64,7 @@ class OpenTransaction:
 
 
 class OpenTransactions:
-    """See the module. `run` is its task."""
+    """Finds transactions that stay open here, and asks for their outcome. `run` is its task."""
 
     def __init__(self, partitions: ReplicaManager, clock: Clock, ask: Ask) -> None:
         self._partitions = partitions
@@ -72,13 +72,13 @@ class OpenTransactions:
         self._ask = ask
         self._known: dict[tuple[bytes, int, Transaction], OpenTransaction] = {}
         self._ended: dict[int, None] = {}
-        """Producers of which some transaction has ended. What is open of them is asked about at once."""
+        """Producers with a transaction that has ended. Their open transactions are asked about at once."""
         self._wake = asyncio.Event()
         self._looked: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        """Done after the next look that begins from now on."""
+        """Completes after the next scan that starts from now on."""
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Scan for open transactions and resolve them, until cancelled."""
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(POLL_SECONDS):
@@ -91,7 +91,7 @@ class OpenTransactions:
             looked.set_result(None)
 
     async def has_ended(self, producer_ids: Iterable[int]) -> None:
-        """A transaction of these producers has ended. Returns once it has been asked about."""
+        """Note that a transaction of these producers has ended, and return once it has been asked about."""
         self._ended |= dict.fromkeys(producer_ids)
         self._wake.set()
         await asyncio.shield(self._looked)
@@ -119,12 +119,12 @@ class OpenTransactions:
                 return
             found = self._known.get((*partition.key, transaction))
             if found is not None and found.is_sure and found.leader is leader:
-                return  # readers stop at the first one
+                return  # readers stop at the first open transaction
             self._wake.set()
             raise BrokerNotReady(reason=f"{partition.name.topic}-{partition.name.partition} has a new leader")
 
     def gauges(self) -> Iterator[Gauge]:
-        """For how long readers of a topic have been held up."""
+        """Yield how long an open transaction has blocked the readers of each topic."""
         oldest: dict[str, float] = {}
         for found in self._known.values():
             topic = found.partition.name.topic
@@ -135,7 +135,7 @@ class OpenTransactions:
             yield "transaction_open_seconds", {"topic": topic}, round(seconds, 1)
 
     def look(self) -> list[OpenTransaction]:
-        """All transactions that are open in partitions led here, the oldest first."""
+        """Return all transactions that are open in partitions that this broker leads, oldest first."""
         known, now, ended = self._known, self._clock.monotonic(), self._ended
         self._known, self._ended = {}, {}
         for partition, transaction, start in self._open():
@@ -161,7 +161,9 @@ class OpenTransactions:
                 yield partition, transaction, next(iter(offsets)).start
 
     async def _resolve(self, due: Sequence[OpenTransaction], now: float) -> None:
-        """Ask what has become of these, and abort in the log what has ended without this partition."""
+        """Ask for the outcome of these transactions, and abort in the log those that ended without this
+        partition.
+        """
         inquiries = [
             Inquiry(
                 found.transaction,
@@ -182,7 +184,7 @@ class OpenTransactions:
             found.is_sure |= outcome is not None
             if outcome is not Outcome.ABORTED or not found.is_open:
                 continue
-            with suppress(MillpondError):  # it is asked about again
+            with suppress(MillpondError):  # the transaction is asked about again
                 found.partition.mark(found.transaction, _Nobody(), is_committed=False)
                 event(
                     _log,
@@ -216,4 +218,4 @@ class _Nobody:
     """An `AckReceiver` for which nobody waits."""
 
     def settle(self, error: MillpondError | None) -> None:
-        """The marker is written again if it was lost."""
+        """Do nothing: a lost marker is written again."""
