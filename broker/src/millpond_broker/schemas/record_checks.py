@@ -20,15 +20,14 @@ from millpond_broker.schemas.registry import SchemaRegistry
 from millpond_broker.system import Clock
 
 FRESH_SECONDS: Final = 5.0
-"""How long the latest schema of a subject is taken for that without asking. Before a value is refused, it is
-asked for."""
+"""How long the id of a subject's latest schema is cached. It is looked up again before a value is refused."""
 LEARNT_SECONDS: Final = 60.0
-"""The time after which schemas are asked for again: one may have been deleted."""
+"""The time after which schemas are fetched again, because one may have been deleted."""
 POLL_SECONDS_MAX: Final = 3.0
 POSITIONS_CHARACTERS_MAX: Final = 500
-"""An error has little room. Clients send the records that it does not name again."""
+"""Limits the list of positions, because errors are small. Clients resend the records that it omits."""
 SCHEMAS_MAX: Final = 100
-"""Which a batch may name that were not used just now. Clients send others again in parts."""
+"""How many schemas that are not cached a batch may name. Clients resend a batch with more in parts."""
 
 
 class _Latest(NamedTuple):
@@ -37,7 +36,7 @@ class _Latest(NamedTuple):
 
 
 class RecordChecks:
-    """See the module."""
+    """Validates batches in the checker process, and loads the schemas that it needs from the registry."""
 
     def __init__(
         self,
@@ -52,10 +51,10 @@ class RecordChecks:
         self._checking = checking or ProcessChecking()
         self._latest: dict[str, _Latest] = {}
         self._counts: dict[bytes, Counter[str]] = {}
-        """Records by topic that were checked, and that were refused."""
+        """By topic id: how many records were checked, and how many were refused."""
 
     async def close(self) -> None:
-        """End the process."""
+        """End the checker process."""
         await self._checking.close()
 
     def are_needed(self, topic_id: bytes) -> bool:
@@ -64,7 +63,7 @@ class RecordChecks:
         return topic is not None and topic.config.schema != "none"
 
     async def check(self, topic_id: bytes, batch: bytes) -> None:
-        """Raise InvalidRecord, which names the records that the topic does not take, and BrokerNotReady."""
+        """Validate a batch. Raises InvalidRecord, which names the refused records, and BrokerNotReady."""
         image = self._metadata.image
         topic = image.topics.get(topic_id)
         if topic is None or topic.config.schema == "none":
@@ -117,8 +116,8 @@ class RecordChecks:
         counts["refused"] += len(verdict.wrong)
 
     async def _look(self, subject: str, schema_id: int) -> tuple[int, ResolvedSchema | None]:
-        """As `SchemaRegistry.look`, but whatever keeps it from answering is not the batch's fault, which is
-        not written: raises BrokerNotReady.
+        """Like `SchemaRegistry.look`, but raise BrokerNotReady for any failure: the batch is not at fault,
+        and has not been written.
         """
         try:
             async with asyncio.timeout(POLL_SECONDS_MAX):
@@ -128,7 +127,7 @@ class RecordChecks:
             raise BrokerNotReady(reason=reason) from None
 
     async def _latest_of(self, subject: str, since: float) -> int:
-        """The id of the latest schema, asked for after this time; 0 without any."""
+        """Return the id of the subject's latest schema, as looked up after `since`; 0 if there is none."""
         if not subject:
             return 0
         known = self._latest.get(subject)

@@ -36,14 +36,14 @@ from millpond_broker.system import Clock
 T = TypeVar("T")
 
 UNCHECKED: Final = Basis("", ())
-"""That of no subject: such a registration only finds what is there."""
+"""A basis that matches no subject, so a registration with it can only find an existing schema."""
 REASONS_MAX: Final = 20
 COMPARE_SECONDS_MAX: Final = 20.0
-"""For a schema with all versions that it has to be compatible with."""
+"""The time limit for comparing a schema with all versions that it must be compatible with."""
 
 
 class SchemaCoordinator:
-    """All schemas, for as long as this broker leads them."""
+    """Holds all schemas while this broker leads their partition."""
 
     def __init__(
         self,
@@ -59,12 +59,14 @@ class SchemaCoordinator:
         )
 
     async def run(self) -> None:
-        """Until the leadership ends."""
+        """Serve until the leadership ends."""
         await self.host.run()
 
 
 class SchemaRegistry:
-    """See the module. `run` is its task. All its methods also raise as `Coordinators.at`."""
+    """Registers, finds and deletes schemas. `run` is its task. All methods also raise as
+    `Coordinators.at`.
+    """
 
     def __init__(
         self,
@@ -76,7 +78,7 @@ class SchemaRegistry:
         others: OtherBrokers,
         checking: Checking | None = None,
     ) -> None:
-        """`checking`: judges schemas; without it a process does."""
+        """`checking`: validates and compares schemas; by default in a child process."""
         self._broker_id = broker_id
         self._others = others
         self._metadata = metadata
@@ -108,7 +110,9 @@ class SchemaRegistry:
             yield "schema_bytes", {}, schemas.size_bytes
 
     def size_bytes(self, prefix: str) -> int:
-        """Of the schemas of subjects that begin with this. 0 on brokers that do not have them."""
+        """Return the size of the schemas whose subjects have this prefix; 0 on brokers without the
+        registry.
+        """
         return sum(each.machine.state.size_of(prefix) for each in self._coordinators.serving())
 
     async def _ask(self, request: Register | Delete | Configure | Read) -> Any:
@@ -117,7 +121,9 @@ class SchemaRegistry:
         return await self._coordinators.at(0).host.ask(request)
 
     async def read(self, find: Callable[[Schemas], T]) -> T:
-        """What `find` returns or raises. It is not older than any answer before."""
+        """Return the result of `find`, or raise its error. It sees a state at least as new as any earlier
+        response.
+        """
         found: T = await self._ask(Read(find))
         return found
 
@@ -141,7 +147,7 @@ class SchemaRegistry:
                 raise IncompatibleSchema(subject=subject, reason="; ".join(reasons))
 
     async def find(self, subject: str, schema: Schema, *, normalize: bool, deleted: bool) -> Found:
-        """The version of a subject with this schema. Raises UnknownSchema and InvalidSchema."""
+        """Return the version of a subject with this schema. Raises UnknownSchema and InvalidSchema."""
         await self.read(lambda schemas: schemas.version(subject, 0, deleted=deleted))
         stored = await self._stored(schema, normalize=normalize)
         return await self.read(lambda schemas: schemas.find(subject, stored, deleted=deleted))
@@ -149,8 +155,8 @@ class SchemaRegistry:
     async def check(
         self, subject: str, schema: Schema, *, normalize: bool, version: int | None
     ) -> Sequence[str]:
-        """Why a schema could not be the next version. With a `version`, which may be 0 for the latest, it is
-        compared with that one only. Raises UnknownSchema and InvalidSchema.
+        """Return why a schema could not be the next version. With a `version`, which may be 0 for the latest,
+        it is compared with that one only. Raises UnknownSchema and InvalidSchema.
         """
 
         def basis_of(schemas: Schemas) -> Basis:
@@ -165,22 +171,23 @@ class SchemaRegistry:
         return await self._compare(stored, basis)
 
     async def delete(self, subject: str, version: int | None, *, permanent: bool) -> tuple[int, ...]:
-        """The versions that were deleted. Raises UnknownSchema and SchemaProtected."""
+        """Delete one version or all, and return their numbers. Raises UnknownSchema and SchemaProtected."""
         numbers: tuple[int, ...] = await self._ask(Delete(subject, version, permanent))
         return numbers
 
     async def configure(
         self, subject: str, compatibility: str | None, mode: str | None, *, force: bool
     ) -> Settings:
-        """The settings of a subject after a change. Raises InvalidRequest and SchemaProtected."""
+        """Change a subject's settings, and return them. Raises InvalidRequest and SchemaProtected."""
         settings: Settings = await self._ask(Configure(subject, compatibility, mode, force))
         return settings
 
     # --- for brokers that check values --------------------------------------------------------------------
 
     async def look(self, query: SchemaQuery) -> tuple[int, ResolvedSchema | None]:
-        """The id of the latest schema of a subject, 0 without any, and the schema that was asked for; None:
-        it has none with this id. The broker that has the registry answers. Raises BrokerNotReady.
+        """Return the id of a subject's latest schema (0 if none), and the requested schema (None if the
+        subject has none with this id). The query goes to the broker that has the registry. Raises
+        BrokerNotReady.
         """
         topic = self._metadata.image.topics.get(SCHEMAS.topic_id)
         leader = None if topic is None else topic.partitions[0].leader
@@ -201,10 +208,10 @@ class SchemaRegistry:
             return Coordinated(b"", Refused.of(error))
         return Coordinated(json.dumps(found).encode())
 
-    # --- judging ----------------------------------------------------------------------------------------
+    # --- validating and comparing ---------------------------------------------------------------------
 
     async def _stored(self, schema: Schema, *, normalize: bool, is_new: bool = False) -> Schema:
-        """The schema as it is stored, if it is valid."""
+        """Validate a schema, and return it in the form in which it is stored."""
         check_schema(schema)
 
         def resolved(schemas: Schemas) -> tuple[Schema, ResolvedSchema]:
@@ -220,7 +227,9 @@ class SchemaRegistry:
         return schema._replace(text=text, descriptor=descriptor)
 
     async def _compare(self, new: Schema, basis: Basis) -> Sequence[str]:
-        """Why a schema is not compatible with those before. Raises InvalidSchema and BrokerNotReady."""
+        """Return why a schema is incompatible with earlier versions. Raises InvalidSchema and
+        BrokerNotReady.
+        """
         try:
             async with asyncio.timeout(COMPARE_SECONDS_MAX):
                 return await self._compare_all(new, basis)
@@ -261,7 +270,7 @@ def found_in(schemas: Schemas, query: SchemaQuery) -> tuple[int, ResolvedSchema 
 
 
 def whole_of(schemas: Schemas, schema: Schema, *, is_new: bool = False) -> ResolvedSchema:
-    """A schema with all that it uses. Raises InvalidSchema."""
+    """Return a schema together with all schemas that it references. Raises InvalidSchema."""
     used = schemas.used_by(schema, is_new=is_new)
     return ResolvedSchema(
         schema.kind,

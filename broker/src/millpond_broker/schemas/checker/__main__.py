@@ -1,9 +1,9 @@
-"""The process that judges schemas: `python -m millpond_broker.schemas.checker`.
+"""The process that checks schemas: `python -m millpond_broker.schemas.checker`.
 
 A broker starts it when it first needs it.
 
-It reads questions from its standard input and writes the answers to its standard output (`schemas.messages`).
-It ends when its standard input is closed, as it is when the broker ends in any way.
+The process reads requests from its standard input and writes the responses to its standard output
+(`messages.py`). It ends when its standard input is closed, as it is when the broker ends in any way.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from millpond_broker.schemas.checker.messages import answer_line, question_in
 
 MEMORY_BYTES_MAX: Final = 2 << 30
 CPU_SECONDS_MAX: Final = 10.0
-"""For one question."""
+"""The CPU time limit for one request."""
 NESTED_MAX: Final = 5000
-"""Calls in each other. A schema that is nested deeper is refused."""
+"""The recursion limit. A schema that is nested deeper is refused."""
 
 
 def main() -> None:
-    """Answer until there are no more questions."""
+    """Answer requests until standard input ends."""
     _, hard = resource.getrlimit(resource.RLIMIT_AS)
     limit = MEMORY_BYTES_MAX if hard == resource.RLIM_INFINITY else min(hard, MEMORY_BYTES_MAX)
     resource.setrlimit(resource.RLIMIT_AS, (limit, hard))
@@ -37,7 +37,7 @@ def main() -> None:
             answer = answer_line(kinds.answer(question_in(line)))
         except InvalidSchema as error:
             answer = answer_line(error)
-        except Exception as error:  # whatever a library makes of it: the next question may be a good one
+        except Exception as error:  # whatever a library raises: the next request may be valid
             answer = answer_line(InvalidSchema(reason=f"it cannot be checked: {error!r}"))
         signal.setitimer(signal.ITIMER_PROF, 0)
         output.write(answer)

@@ -20,7 +20,7 @@ from millpond_broker.schemas.checker.values import Checker
 
 
 def read(schema: ResolvedSchema, *, normalize: bool) -> Stored:
-    """Return what is stored. Raises InvalidSchema."""
+    """Return the form in which a schema is stored. Raises InvalidSchema."""
     value = json_of(schema.text)
     _parsed(schema)
     named: dict[str, Any] = {}
@@ -49,12 +49,12 @@ def compare(reader: ResolvedSchema, writer: ResolvedSchema) -> Sequence[str]:
 
 
 def _told(message: str) -> str:
-    """Of a field without a default, the library tells only the name."""
+    """Complete the library's message: for a field without a default, it gives only the name."""
     return f"field {message!r} is new and has no default" if message.isidentifier() else message
 
 
 def checker(schema: ResolvedSchema) -> Checker:
-    """What checks values."""
+    """Return a function that checks values against the schema."""
     named: dict[str, Any] = {}
     for _, text, _ in schema.used:
         fastavro.parse_schema(json_of(text), named_schemas=named)
@@ -65,7 +65,7 @@ def checker(schema: ResolvedSchema) -> Checker:
         data.seek(start)
         try:
             fastavro.schemaless_reader(data, parsed, None)
-        except Exception as error:  # whatever the library makes of bytes that do not fit
+        except Exception as error:  # whatever the library raises for invalid bytes
             return f"it does not match its schema: {error!r}"
         return "" if data.tell() == len(value) else "it has more bytes than its schema describes"
 

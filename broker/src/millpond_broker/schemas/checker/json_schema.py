@@ -16,14 +16,14 @@ from millpond_broker.schemas.checker.texts import compact, json_of
 from millpond_broker.schemas.checker.values import Checker
 
 BASE: Final = "json-schema:///"
-"""Where a schema is that does not say it, and what it names."""
+"""The base URI of a schema that declares none, and of its references."""
 DRAFT: Final = jsonschema_rs.Draft7
-"""Of schemas that do not say it, as for Confluent's registry."""
+"""The draft of schemas that declare none, as in Confluent's registry."""
 PATTERNS: Final = jsonschema_rs.FancyRegexOptions(backtrack_limit=100_000, size_limit=10 << 20)
-"""A pattern that takes longer matches nothing."""
+"""A pattern that exceeds these limits matches nothing."""
 REASONS_MAX: Final = 5
 LOOKS_MAX: Final = 200
-"""Parts of a schema that are compared, to name those that matter."""
+"""How many parts of a schema are compared in order to name the incompatible ones."""
 
 
 def _refuse_constant(name: str) -> NoReturn:
@@ -31,11 +31,11 @@ def _refuse_constant(name: str) -> NoReturn:
 
 
 _VALUES: Final = json.JSONDecoder(parse_constant=_refuse_constant)
-"""Python reads NaN and Infinity, and consumers in other languages do not."""
+"""Rejects NaN and Infinity, which Python reads but consumers in other languages do not."""
 
 
 def read(schema: ResolvedSchema, *, normalize: bool) -> Stored:
-    """Return what is stored. Raises InvalidSchema."""
+    """Return the form in which a schema is stored. Raises InvalidSchema."""
     value = json_of(schema.text)
     if not isinstance(value, dict | bool):
         raise InvalidSchema(reason="a JSON Schema is an object, true or false")
@@ -44,7 +44,7 @@ def read(schema: ResolvedSchema, *, normalize: bool) -> Stored:
 
 
 def validator(schema: ResolvedSchema) -> Any:
-    """What checks values. Raises InvalidSchema."""
+    """Return the library's validator for the schema. Raises InvalidSchema."""
     value = json_of(schema.text)
     make = jsonschema_rs.validator_for if _has_draft(value) else jsonschema_rs.Draft7Validator
     try:
@@ -54,7 +54,7 @@ def validator(schema: ResolvedSchema) -> Any:
 
 
 def checker(schema: ResolvedSchema) -> Checker:
-    """What checks values."""
+    """Return a function that checks values against the schema."""
     its = validator(schema)
 
     def check(value: bytes, start: int) -> str:
@@ -66,7 +66,7 @@ def checker(schema: ResolvedSchema) -> Checker:
             if its.is_valid(found):
                 return ""
             first = next(iter(its.iter_errors(found)))
-        except (ValueError, RecursionError) as error:  # such as too many levels; the others may be good
+        except (ValueError, RecursionError) as error:  # such as too deep nesting; other values may be valid
             return f"it cannot be checked: {error}"
         where = "/".join(map(str, first.instance_path)) or "the value"
         return f"{where}: {first.message}"
@@ -92,8 +92,8 @@ def compare(reader: ResolvedSchema, writer: ResolvedSchema) -> Sequence[str]:
 
 
 def _spelled_out(old: Any, new: Any) -> Any:
-    """The same schema with the properties that the new one names: it says in other words what they may be.
-    The library cannot compare them otherwise.
+    """Return a schema equivalent to `old` that explicitly lists the properties that `new` names. The library
+    cannot compare the two otherwise.
     """
     if not isinstance(old, dict) or not isinstance(new, dict) or "unevaluatedProperties" in old:
         return old
@@ -101,13 +101,13 @@ def _spelled_out(old: Any, new: Any) -> Any:
     if not isinstance(ours, dict) or not isinstance(theirs, dict):
         return old
     patterns, others = old.get("patternProperties", {}), old.get("additionalProperties", True)
-    if isinstance(others, bool):  # which draft 4 does not have elsewhere
+    if isinstance(others, bool):  # draft 4 allows no booleans as schemas elsewhere
         others = {} if others else {"not": {}}
     spelled = {name: _spelled_out(part, ours.get(name)) for name, part in theirs.items()}
     for name in ours.keys() - theirs.keys():
         try:
             rules = [part for pattern, part in patterns.items() if re.search(pattern, name)]
-        except re.error:  # only other languages know it
+        except re.error:  # a pattern syntax that Python lacks
             return old
         spelled[name] = {"allOf": rules} if rules else others
     return old | {"properties": dict(sorted(spelled.items()))} if spelled else old
@@ -130,7 +130,7 @@ def _registry(schema: ResolvedSchema) -> Any:
 
 
 def _covers(new: Any, old: Any, registries: tuple[Any, Any]) -> bool:
-    """Whether it is certain that one accepts every value that the other does."""
+    """Whether `new` certainly accepts every value that `old` accepts."""
     if new == old and registries[0] is registries[1] is None:
         return True
     try:
@@ -153,7 +153,7 @@ def _covers(new: Any, old: Any, registries: tuple[Any, Any]) -> bool:
 
 
 def _inlined(value: Any, registry: Any) -> Any:
-    """The same schema with the parts of others that it names."""
+    """Return the schema with its references inlined."""
     draft = None if _has_draft(value) else DRAFT
     return jsonschema_rs.dereference(value, registry=registry, draft=draft, base_uri=BASE, offline=True)
 
@@ -188,7 +188,7 @@ def _parts(new: dict[str, Any], old: dict[str, Any]) -> Iterator[tuple[str, Any,
 
 
 def _alone(part: Any, whole: dict[str, Any]) -> Any:
-    """A part with the definitions that it may name."""
+    """Return a part of a schema together with the definitions that it may reference."""
     if not isinstance(part, dict):
         return part
     return {name: whole[name] for name in ("$schema", "$defs", "definitions") if name in whole} | part

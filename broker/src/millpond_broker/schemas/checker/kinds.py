@@ -1,4 +1,4 @@
-"""Answers questions about schemas of any kind."""
+"""Answers requests about schemas of any kind."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a broker and its process for schemas say to each other: one line of JSON each."""
+"""The messages between a broker and its checker process: one line of JSON each."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ from millpond.wire.errors import InvalidSchema
 
 
 class ResolvedSchema(NamedTuple):
-    """A schema with all that it uses: name, text and descriptor of each, after those that it uses itself."""
+    """A schema with all schemas that it references. `used` has the name, text and descriptor of each, in
+    dependency order.
+    """
 
     kind: str
     text: str
@@ -41,8 +43,8 @@ class Compare(NamedTuple):
 
 
 class LoadSchema(NamedTuple):
-    """Says what a schema is that values may name. `place` is where it counts, and `since` has to be the same
-    in questions: others are asked for it again.
+    """Loads a schema that values may name. `place` is the subject for which it is valid. `since` must match
+    that of a `ValidateBatch`; otherwise the schema has to be loaded again.
     """
 
     place: str
@@ -52,26 +54,26 @@ class LoadSchema(NamedTuple):
 
 
 class ValidateBatch(NamedTuple):
-    """Asks which values of a batch do not match the schemas that count in a place."""
+    """Asks which values of a batch do not match the schemas of the subject `place`."""
 
     place: str
     since: int
     latest: int
-    """For JSON that names no schema; 0: there is none."""
+    """The id of the schema for JSON that names none; 0 if there is no such schema."""
     strange: tuple[int, ...]
-    """Ids that do not count there."""
+    """Ids that are not registered for the subject."""
     only_ids: bool
     batch: bytes
 
 
 class Verdict(NamedTuple):
-    """The answer to `ValidateBatch`. With `unknown` ids the others are not judged yet."""
+    """The answer to `ValidateBatch`. If there are `unknown` schema ids, no value has been checked yet."""
 
     unknown: tuple[int, ...]
     wrong: tuple[int, ...] = ()
-    """Positions in the batch."""
+    """The positions of the invalid records in the batch."""
     reason: str = ""
-    """Why the first of them is wrong."""
+    """Why the first of those records is invalid."""
     checked: int = 0
     """How many records the batch has."""
 

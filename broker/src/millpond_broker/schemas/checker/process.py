@@ -1,4 +1,4 @@
-"""Asks about schemas in a process of its own, which is ended if it takes too long. The other side is
+"""Checks schemas in a child process, which is killed if it takes too long. The child runs
 `millpond_broker.schemas.checker`.
 """
 
@@ -29,42 +29,42 @@ from millpond_broker.schemas.checker.messages import (
 
 COMMAND: Final = (sys.executable, "-P", "-m", "millpond_broker.schemas.checker")
 SECONDS_MAX: Final = 25.0
-"""For one question. On a busy machine, the process has long worked less when these are over; it limits that
-itself.
+"""The wall-clock limit for one request. On a busy machine the process gets far less CPU time than this; it
+limits its CPU time itself.
 """
 LINE_BYTES_MAX: Final = 64 << 20
-"""Of an answer."""
+"""The largest response."""
 
 
 class Checking(Protocol):
-    """Judges schemas."""
+    """Validates and compares schemas, and checks values against them."""
 
     async def read(self, schema: ResolvedSchema, *, normalize: bool) -> Stored:
-        """The form in which a schema is stored. Raises InvalidSchema."""
+        """Return the form in which a schema is stored. Raises InvalidSchema."""
 
     async def compare(self, reader: ResolvedSchema, writer: ResolvedSchema) -> Sequence[str]:
-        """Why readers with one schema cannot read what was written with another; none: they can. Raises
-        InvalidSchema.
+        """Return why readers with one schema cannot read what was written with another; empty if they can.
+        Raises InvalidSchema.
         """
 
     async def learn(self, question: LoadSchema) -> None:
-        """Tell a schema that values may name. Raises InvalidSchema."""
+        """Load a schema that values may name. Raises InvalidSchema."""
 
     async def judge(self, question: ValidateBatch) -> Verdict:
-        """Which values do not match. Raises InvalidSchema."""
+        """Return which values do not match. Raises InvalidSchema."""
 
     async def close(self) -> None:
-        """Nothing is asked any more."""
+        """Release all resources. No more requests follow."""
 
 
 class _Died(Exception):
-    """The process has ended while it was asked, twice."""
+    """The process has died twice while handling a request."""
 
 
 class ProcessChecking:
-    """Implements `Checking`. The process starts with the first question.
+    """Implements `Checking` with a child process, which starts at the first request.
 
-    What keeps the process from answering says nothing about a schema or a value: it raises BrokerNotReady.
+    A failure of the process to respond says nothing about a schema or a value, and raises BrokerNotReady.
     """
 
     def __init__(self, command: Sequence[str] = COMMAND, seconds_max: float = SECONDS_MAX) -> None:
@@ -73,8 +73,8 @@ class ProcessChecking:
         self._process: Process | None = None
         self._turn = asyncio.Lock()
         self._owed = 0
-        """Answers that are not read yet. A caller who gives up leaves its own to the next one, so that the
-        process goes on for all others.
+        """How many responses are still unread. If a caller is cancelled, the next caller skips its response,
+        so that the process can keep running.
         """
         self._is_closed = False
 
@@ -127,7 +127,7 @@ class ProcessChecking:
     async def _ask(self, question: Question) -> Answer:
         line = question_line(question)
         async with self._turn:
-            for _ in range(2):  # what ended the process may have been something else
+            for _ in range(2):  # something other than this request may have ended the process
                 try:
                     async with asyncio.timeout(self._seconds_max):
                         answer = await self._exchange(line)
@@ -139,7 +139,7 @@ class ProcessChecking:
                     answer = b""
                 if answer:
                     return answer_in(answer)
-                is_alone = self._owed <= 1  # otherwise it may have been the question of one who gave up
+                is_alone = self._owed <= 1  # otherwise the request of a cancelled caller may be to blame
                 if await self._end() == -signal.SIGPROF and is_alone:
                     raise InvalidSchema(reason="it takes too long to check it: it is too complicated")
                 if self._is_closed:

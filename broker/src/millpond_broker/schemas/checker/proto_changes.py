@@ -33,7 +33,7 @@ _SCALARS: Final[Mapping[int, str]] = MappingProxyType(
         Field.TYPE_BYTES: "text or bytes",
     }
 )
-"""Types with the same words read each other's bytes."""
+"""Types with the same description are compatible on the wire."""
 
 
 _LABELS: Final[Mapping[int, str]] = MappingProxyType(
@@ -45,7 +45,7 @@ class _Type(NamedTuple):
     package: str
     message: pb.DescriptorProto
     is_own: bool
-    """Whether the schema itself has it, and not one that it uses."""
+    """Whether the type is defined in the schema itself, rather than in an import."""
 
 
 class _Side:
@@ -65,12 +65,12 @@ class _Side:
             self._add(name, message.nested_type, package, is_own=is_own)
 
     def local(self, name: str) -> str:
-        """The name of a type without its package."""
+        """Return the name of a type without its package."""
         package = self.types[name].package if name in self.types else ""
         return name.removeprefix(f".{package}").removeprefix(".")
 
     def entry(self, field: Field) -> pb.DescriptorProto | None:
-        """The key and the value of a map; None: it is none."""
+        """Return the entry type (key and value) of a map field; None if the field is not a map."""
         found = self.types.get(field.type_name)
         return found.message if found is not None and found.message.options.map_entry else None
 
@@ -91,7 +91,7 @@ class _Changes:
         self._old = old
         self._new = new
         self._seen: set[tuple[str, str]] = set()
-        """Types of used schemas that are compared already: they may contain themselves."""
+        """Pairs of imported types that have been compared already. Types may be recursive."""
 
     def of_messages(self, old: Any, new: Any, path: str) -> Iterator[str]:
         present = {message.name: message for message in new}
@@ -153,14 +153,14 @@ class _Changes:
 
 
 def _oneof(message: pb.DescriptorProto, field: Field) -> str:
-    """The group of fields of which only one can be set; a single optional field is none."""
+    """Return the name of the field's oneof; empty if it has none or is just a proto3 optional field."""
     if not field.HasField("oneof_index") or field.proto3_optional:
         return ""
     return message.oneof_decl[field.oneof_index].name
 
 
 def _exclusions(old: pb.DescriptorProto, new: pb.DescriptorProto, path: str) -> Iterator[str]:
-    """Fields that could be set together, and now exclude each other."""
+    """Yield a reason for fields that could be set together, and now exclude each other."""
     before = {field.number: _oneof(old, field) or field.number for field in old.field}
     groups: dict[str, dict[str | int, str]] = {}
     for field in new.field:

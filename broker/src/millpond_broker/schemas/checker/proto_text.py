@@ -146,7 +146,7 @@ def _range(first: int, last: int, end: int) -> str:
 
 
 def _options(options: Any) -> Iterator[str]:
-    """Yield those that protoc knows. Others are in a descriptor without their names."""
+    """Yield the options that protoc knows. A descriptor has the others without their names."""
     for field, value in options.ListFields():
         if field.name == "map_entry" or field.message_type is not None:
             continue

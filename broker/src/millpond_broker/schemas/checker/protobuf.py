@@ -28,17 +28,17 @@ from millpond_broker.schemas.checker.proto_text import printed
 from millpond_broker.schemas.checker.values import Checker
 
 OWN_NAME: Final = "schema.proto"
-"""The file of a schema, unless it uses one of that name."""
+"""The file name for a schema, unless it imports a file of that name."""
 _ENCODED: Final = re.compile(r"[A-Za-z0-9+/\s]+={0,2}")
 _BUILT_IN: Final = re.compile(r"google/protobuf/\w+\.proto")
 _NO_ERROR: Final = re.compile(r"warning:|^WARNING: All log messages|^[IW]\d{4} ")
-"""Lines that are not errors, though protoc writes them at the same place."""
+"""Lines that are not errors, though protoc writes them to standard error too."""
 _PATH: Final = re.compile(r"(?!/)(?:(?!\.{1,2}/)[^/\\\x00]+/)*[^/\\\x00]+")
 
 
 def read(schema: ResolvedSchema, *, normalize: bool) -> Stored:
-    """Return what is stored. The text may also be a serialized FileDescriptorProto in base64, which is what
-    Confluent's client for Python sends. Raises InvalidSchema.
+    """Return the form in which a schema is stored. The text may also be a serialized FileDescriptorProto in
+    base64, which is what Confluent's client for Python sends. Raises InvalidSchema.
     """
     if not _ENCODED.fullmatch(schema.text.strip()):
         descriptor = _encoded(compiled(schema.text, schema))
@@ -48,7 +48,7 @@ def read(schema: ResolvedSchema, *, normalize: bool) -> Stored:
     text = printed(_decoded(descriptor))
     try:
         is_same = _encoded(compiled(text, schema)) == descriptor
-    except InvalidSchema:  # it has something that is not printed, such as a group
+    except InvalidSchema:  # the descriptor has something that `printed` omits, such as a group
         is_same = False
     return Stored(text if is_same else schema.text, descriptor)
 
@@ -59,7 +59,7 @@ def compare(reader: ResolvedSchema, writer: ResolvedSchema) -> Sequence[str]:
 
 
 def checker(schema: ResolvedSchema) -> Checker:
-    """What checks values. Raises InvalidSchema."""
+    """Return a function that checks values against the schema. Raises InvalidSchema."""
     pool = DescriptorPool()
     files = [(name, _decoded(descriptor)) for name, _, descriptor in schema.used]
     files.append((_own_name(schema), _decoded(schema.descriptor)))
@@ -123,7 +123,7 @@ def _with_used(schema: ResolvedSchema) -> list[pb.FileDescriptorProto]:
 
 
 def compiled(text: str, schema: ResolvedSchema) -> pb.FileDescriptorProto:
-    """What protoc makes of a text. `schema` has those that it uses. Raises InvalidSchema."""
+    """Compile a text with protoc. `schema` supplies its imports. Raises InvalidSchema."""
     names = [name for name, _, _ in schema.used]
     own = _own_name(schema)
     if wrong := [name for name in names if not _PATH.fullmatch(name)]:
@@ -155,7 +155,7 @@ def compiled(text: str, schema: ResolvedSchema) -> pb.FileDescriptorProto:
 
 @contextmanager
 def _complaints(path: Path) -> Iterator[None]:
-    """What protoc, which is not written in Python, says on standard error goes to a file."""
+    """Redirect file descriptor 2 to a file, because protoc is native code and bypasses `sys.stderr`."""
     sys.stderr.flush()
     before = os.dup(2)
     file = os.open(path, os.O_CREAT | os.O_WRONLY, 0o600)
@@ -185,7 +185,7 @@ def _decoded(encoded: str) -> pb.FileDescriptorProto:
 
 
 def _encoded(file: pb.FileDescriptorProto) -> str:
-    """The descriptor without what does not change the schema."""
+    """Return the descriptor in base64, without the parts that do not affect the schema."""
     file.ClearField("name")
     file.ClearField("source_code_info")
     _strip(file.extension)
@@ -202,12 +202,12 @@ def _strip_message(message: pb.DescriptorProto) -> None:
 
 
 def _strip(fields: Iterable[pb.FieldDescriptorProto]) -> None:
-    """Remove names for JSON that would be made anyway. Some compilers add them."""
+    """Remove JSON names that equal the default. Some compilers add them."""
     for field in fields:
         if field.json_name == json_name(field.name):
             field.ClearField("json_name")
 
 
 def json_name(name: str) -> str:
-    """The name in JSON that a field has by default."""
+    """Return the default JSON name of a field."""
     return re.sub(r"_+(.?)", lambda found: found[1].upper(), name)

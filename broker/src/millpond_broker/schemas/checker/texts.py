@@ -1,4 +1,4 @@
-"""Schemas that are JSON."""
+"""Parsing and printing of schemas that are written in JSON."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from millpond.wire.errors import InvalidSchema
 
 
 def json_of(text: str) -> Any:
-    """Parse it. Raises InvalidSchema."""
+    """Parse a schema's JSON text. Raises InvalidSchema."""
     try:
         return json.loads(text, parse_constant=_refuse)
     except ValueError as error:
@@ -21,14 +21,12 @@ def _refuse(name: str) -> None:
 
 
 def compact(value: Any, *, normalize: bool) -> str:
-    """The same JSON without spaces, and if it is to be normalized with its names in order. Raises
-    InvalidSchema.
-    """
+    """Return JSON without whitespace, with sorted keys if `normalize`. Raises InvalidSchema."""
     try:
         text = json.dumps(
             value, separators=(",", ":"), ensure_ascii=False, sort_keys=normalize, allow_nan=False
         )
         text.encode()
-    except ValueError as error:  # a number that is too large, or half a character
+    except ValueError as error:  # a number that is too large, or a lone surrogate
         raise InvalidSchema(reason=str(error)) from None
     return text

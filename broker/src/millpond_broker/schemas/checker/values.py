@@ -1,4 +1,4 @@
-"""Judges the values of batches by schemas that this process has learnt."""
+"""Validates the values of batches against the schemas that this process has loaded."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from millpond.wire.schemas import Framed, unframed
 from millpond_broker.schemas.checker.messages import LoadSchema, ValidateBatch, Verdict
 
 Checker = Callable[[bytes, int], str]
-"""Says why a value, whose own bytes begin there, does not match; empty: it does."""
+"""Takes a value and the position of its payload. Returns why the value does not match; empty if it does."""
 
 LEARNT_MAX: Final = 2000
 REASON_CHARACTERS_MAX: Final = 400
@@ -25,22 +25,22 @@ class _Learnt(NamedTuple):
 
 
 class Validator:
-    """Knows schemas, and judges values by them."""
+    """Caches schemas, and validates values against them."""
 
     def __init__(self) -> None:
         self._learnt: dict[tuple[str, int], _Learnt] = {}
 
     def learn(self, question: LoadSchema, check: Checker) -> None:
-        """Know a schema from now on."""
+        """Add a schema to the cache."""
         if len(self._learnt) >= LEARNT_MAX:
-            self._learnt.clear()  # those that are still used are told again
+            self._learnt.clear()  # the broker loads the schemas that are still in use again
         self._learnt[question.place, question.id] = _Learnt(question.since, question.schema.kind, check)
 
     def judge(self, question: ValidateBatch) -> Verdict:
         """Return what is wrong with a batch. Raises InvalidSchema if it has no values."""
         try:
             batch = parse_batch(question.batch)
-        except MillpondError:  # the log refuses it, with a better reason
+        except MillpondError:  # the log refuses the batch, with a better reason
             return Verdict(())
         try:
             column = decode_batch(batch).values
@@ -59,7 +59,7 @@ class Validator:
         wrong, first = [], ""
         for position, (value, head) in enumerate(zip(column, heads, strict=True)):
             if value is None:
-                continue  # it deletes a key
+                continue  # a tombstone
             if reason := _why_not(question, value, head, known):
                 first = first or _short(reason)
                 wrong.append(position)
@@ -67,7 +67,7 @@ class Validator:
 
 
 def _short(reason: str) -> str:
-    """Its beginning names the field, and its end says what is wrong."""
+    """Shorten a reason in the middle: its start names the field, and its end says what is wrong."""
     half = REASON_CHARACTERS_MAX // 2
     return reason if len(reason) <= REASON_CHARACTERS_MAX else f"{reason[:half]} … {reason[-half:]}"
 
@@ -75,7 +75,7 @@ def _short(reason: str) -> str:
 def _why_not(
     question: ValidateBatch, value: bytes, head: Framed | None, known: Mapping[int, _Learnt | None]
 ) -> str:
-    """Why a value does not match; empty: it does."""
+    """Return why a value does not match; empty if it does."""
     schema_id, start = (question.latest, 0) if head is None else head
     learnt = known.get(schema_id)
     if learnt is None and head is not None:
