@@ -1,7 +1,8 @@
 """One state machine on one partition, for as long as one leadership of this broker lasts.
 
-It loads the state from the partition's log, appends events by the path that batches of producers take, and
-releases answers at the high watermark. All on the event loop: `core/coordination.py` has the order of things.
+The host loads the state from the partition's log, appends events the way producers' batches are appended, and
+releases replies at the high watermark. Everything runs on the event loop. `core/coordination.py` defines the
+order of these steps.
 """
 
 from __future__ import annotations
@@ -32,20 +33,24 @@ from millpond_broker.system import Clock
 _log: Final = logging.getLogger(__name__)
 
 READ_BYTES: Final = 256 << 10
-"""Read in one go while loading: about a millisecond's work."""
+"""How much is read at a time while loading: about a millisecond's work."""
 TURN_SECONDS: Final = 0.02
-"""The time after which loading gives the event loop a turn."""
+"""The time after which loading yields to the event loop."""
 RETRY_SECONDS: Final = 1.0
-"""After a snapshot that could not be written, or a load that failed for something that may pass."""
+"""The pause after a failed snapshot, or after a load that failed with a retriable error."""
 WAITING_MAX: Final = 20_000
-"""Answers that wait to be committed. Beyond it requests are refused, because nothing is being committed."""
+"""The most replies that may wait to be committed. Beyond that, requests are refused, because nothing is being
+committed.
+"""
 
 
 class Caller(Protocol):
     """Something that waits for the answer to a request."""
 
     def answer(self, reply: object) -> None:
-        """The reply; a MillpondError is to be raised. Called once, and must not ask for anything itself."""
+        """Receive the reply, which may be a MillpondError. Called once, and must not make a request
+        itself.
+        """
 
 
 class Reply:
@@ -59,7 +64,7 @@ class Reply:
             self._done.set_result(reply)
 
     async def wait(self) -> object:
-        """The reply, raised if it is an error. The caller has the deadline."""
+        """Return the reply, or raise it if it is an error. The caller sets the deadline."""
         reply = await self._done
         if isinstance(reply, MillpondError):
             raise reply
@@ -67,7 +72,9 @@ class Reply:
 
 
 class MachineHost:
-    """See the module. `run` is its task, and ends with the leadership."""
+    """Runs a state machine on a partition that this broker leads. `run` is its task, and ends with the
+    leadership.
+    """
 
     def __init__(
         self,
@@ -79,8 +86,8 @@ class MachineHost:
         feature_level: Callable[[], int],
         on_effects: Callable[[Sequence[object]], None] = lambda _effects: None,
     ) -> None:
-        """`machine`: a new one. `feature_level`: that of the cluster. `on_effects`: gets the effects of each
-        request once they may leave.
+        """`machine`: a new, empty machine. `feature_level`: returns the cluster's feature level.
+        `on_effects`: receives the effects of each request once the request is committed.
         """
         self.partition: Final = partition
         self.machine: Final = machine
@@ -92,15 +99,15 @@ class MachineHost:
         self._coordinator: Coordinator | None = None
         self._waiting = 0
         self._error: MillpondError = CoordinatorLoading(reason="it has only just taken over")
-        # Each event is used once: tasks that wait hold the one that the next change sets.
+        # Each event is used once: `wake` sets it for the tasks that wait, and creates a new one.
         self._moved = asyncio.Event()
         self._event_bytes = self._snapshot_bytes = 0
-        # Whether the state that the log had is lost: a snapshot then replaces what is left of it.
+        # Whether the state in the log is lost. A snapshot then replaces what is left of it.
         self._begins_anew = False
 
     @property
     def is_leading(self) -> bool:
-        """Whether the leadership that this host belongs to lasts."""
+        """Whether the leadership that this host belongs to still lasts."""
         return self.partition.leader is self.leader
 
     @property
@@ -108,7 +115,9 @@ class MachineHost:
         return self.partition.loss_accepted_by is self.leader
 
     def check_serving(self) -> None:
-        """Raise why it does not serve: NotLeader, CoordinatorLoading, or what is wrong with the log."""
+        """Raise unless the host is serving: NotLeader, CoordinatorLoading, or the error in loading the
+        log.
+        """
         if not self.is_leading:
             self.partition.leading()  # raises, unless this broker was elected again
             raise CoordinatorLoading(reason="it has only just taken over")
@@ -118,7 +127,7 @@ class MachineHost:
             raise BrokerNotReady(reason="no controller answers this broker")
 
     def fail(self, error: MillpondError) -> None:
-        """It does not serve again in this leadership, for this reason."""
+        """Set the error that requests get from now on. The host does not serve again in this leadership."""
         self._error = error
 
     # --- requests -------------------------------------------------------------------------------------
@@ -136,8 +145,8 @@ class MachineHost:
         self._release()
 
     async def ask(self, request: object) -> object:
-        """The reply to one request, raised if it is an error. The caller has the deadline: after it, the
-        outcome is unknown (rule H4).
+        """Serve one request and return the reply, or raise it if it is an error. The caller sets the
+        deadline, after which the outcome is unknown (rule H4).
         """
         reply = Reply()
         self.serve([Call(reply, request)])
@@ -162,7 +171,7 @@ class MachineHost:
     # --- the partition --------------------------------------------------------------------------------
 
     def wake(self) -> None:
-        """The high watermark has moved, or the leadership is over: a `Watcher` of the partition."""
+        """Implement `Watcher`: called when the high watermark has moved, or the leadership has ended."""
         self._moved.set()
         self._moved = asyncio.Event()
 
@@ -190,7 +199,7 @@ class MachineHost:
             self._end()
 
     def _end(self) -> None:
-        """Outcomes that are not known yet never will be from here (rule H5)."""
+        """Fail the pending requests with an unknown outcome: this host will never learn it (rule H5)."""
         coordinator, self._coordinator = self._coordinator, None
         if coordinator is not None:
             name = self.partition.name
@@ -200,7 +209,7 @@ class MachineHost:
     # --- loading (rule H6) ----------------------------------------------------------------------------
 
     async def _load(self) -> bool:
-        """Whether the state is there; False if the leadership ended before."""
+        """Load the state, and return whether that succeeded. False if the leadership ended first."""
         while self.is_leading:
             try:
                 began = self._clock.monotonic()
@@ -225,7 +234,7 @@ class MachineHost:
         return False
 
     async def _restore(self) -> bool:
-        """Apply what the log has. False if the leadership ended before."""
+        """Apply the log's contents. Return False if the leadership ended first."""
         stored = await self._read()
         if stored is None or not await self._apply(stored):
             return False
@@ -304,14 +313,14 @@ class MachineHost:
 
 
 class TimeSlice:
-    """Gives the event loop a turn after TURN_SECONDS of work."""
+    """Yields to the event loop after every TURN_SECONDS of work."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._began = clock.monotonic()
 
     async def over(self) -> None:
-        """Between two steps of work."""
+        """Yield if the time slice is used up. Call this between two steps of work."""
         if self._clock.monotonic() - self._began >= TURN_SECONDS:
             await asyncio.sleep(0)
             self._began = self._clock.monotonic()

@@ -1,7 +1,7 @@
-"""The way to a topic from state machines that have messages to post there (rule S1).
+"""Posts the messages of state machines to topics (rule S1).
 
-A batch has a producer id and a sequence of the machine's own. So it can be repeated until it is known to be
-there, and is there once.
+A batch carries the machine's own producer id and sequence. So it can be resent until it is acknowledged, and
+is stored only once.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.replication.replica_manager import ReplicaManager
 
 POST_SECONDS_MAX: Final = 3.0
-"""For one attempt, until all replicas in sync have the batch."""
+"""The timeout of one attempt, until all in-sync replicas have the batch."""
 
 
 class Outbox:
-    """See the module."""
+    """Appends a batch to a partition, locally or through the broker that leads it."""
 
     def __init__(
         self, metadata: Proposing, partitions: ReplicaManager, others: OtherBrokers, *, broker_id: int
@@ -34,8 +34,8 @@ class Outbox:
 
     async def post(self, topic_id: bytes, partition: int, batch: bytes) -> None:
         """Append a batch to a partition, whichever broker leads it. Returns once it is committed. Raises
-        UnknownTopic and UnknownPartition, what the leader refuses it with, and BrokerNotReady or
-        TimeoutError, after which the outcome is unknown.
+        UnknownTopic and UnknownPartition, the leader's errors, and BrokerNotReady or TimeoutError, after
+        which the outcome is unknown.
         """
         topic = self._metadata.image.topics.get(topic_id)
         if topic is None:

@@ -20,11 +20,11 @@ from millpond_broker.replication.replica_manager import ReplicaManager
 _log: Final = logging.getLogger(__name__)
 
 POLL_SECONDS_MAX: Final = 1.0
-"""Between two looks at which partitions this broker leads. It also looks when all replicas here have followed
-newer metadata.
+"""The longest time between two checks of which partitions this broker leads. A check also runs whenever all
+local replicas have applied newer metadata.
 """
 CREATION_RETRY_SECONDS: Final = 1.0
-"""After the topic could not be made."""
+"""The pause after a failure to create the topic."""
 
 
 RESTART_SECONDS: Final = 5.0
@@ -32,21 +32,23 @@ RESTART_SECONDS: Final = 5.0
 
 
 class Hosted(Protocol):
-    """What runs on a partition."""
+    """A coordinator that runs on one partition."""
 
     @property
     def host(self) -> MachineHost:
-        """Its machine's host."""
+        """The host of the coordinator's state machine."""
 
     async def run(self) -> None:
-        """Until the leadership ends."""
+        """Serve until the leadership ends."""
 
 
 H = TypeVar("H", bound=Hosted)
 
 
 class Coordinators(Generic[H]):
-    """See the module. `run` is its task."""
+    """Starts a coordinator for each partition of an internal topic that this broker leads, and creates the
+    topic on demand. `run` is its task.
+    """
 
     def __init__(
         self,
@@ -56,7 +58,7 @@ class Coordinators(Generic[H]):
         start: Callable[[Partition], H],
         broker_id: int,
     ) -> None:
-        """`start`: makes what runs on a partition that this broker has begun to lead."""
+        """`start`: creates the coordinator for a partition that this broker has begun to lead."""
         self._topic = topic
         self._partitions = partitions
         self._metadata = metadata
@@ -83,7 +85,7 @@ class Coordinators(Generic[H]):
 
     def _led(self) -> Iterator[tuple[int, Partition]]:
         for number in range(self._topic.partitions if self.exists else 0):
-            with suppress(MillpondError):  # it is on other brokers, or not open yet
+            with suppress(MillpondError):  # the partition is on other brokers, or not open yet
                 partition = self._partitions.find(self._topic.topic_id, number)
                 if partition.leader is not None:
                     yield number, partition
@@ -102,7 +104,7 @@ class Coordinators(Generic[H]):
     # --- the topic ------------------------------------------------------------------------------------
 
     async def _create(self) -> None:
-        """Make the topic whenever it is wanted, and not there."""
+        """Create the topic whenever it is needed and missing."""
         while True:
             await self._is_wanted.wait()
             self._is_wanted.clear()
@@ -116,19 +118,19 @@ class Coordinators(Generic[H]):
 
     @property
     def exists(self) -> bool:
-        """Whether the topic has been made."""
+        """Whether the topic has been created."""
         return self._topic.topic_id in self._metadata.image.topics
 
     # --- finding a coordinator ------------------------------------------------------------------------
 
     def of(self, name: str) -> H:
-        """The coordinator of that name, which serves. Raises NotLeader if it is on another broker, and
-        CoordinatorLoading, also while the topic is being made, which this asks for.
+        """Return the serving coordinator for a name. Raises NotLeader if it is on another broker, and
+        CoordinatorLoading while it loads or the topic is being created. This call triggers the creation.
         """
         return self.at(partition_for(name.encode(), self._topic.partitions))
 
     def at(self, number: int) -> H:
-        """The coordinator of a partition. Raises as `of`."""
+        """Return the coordinator of a partition. Raises as `of`."""
         if not self.exists:
             self._is_wanted.set()
             raise CoordinatorLoading(reason=f"{self._topic.name} is being created")
@@ -141,14 +143,14 @@ class Coordinators(Generic[H]):
         return hosted
 
     def serving(self) -> Iterator[H]:
-        """The coordinators on this broker that serve now."""
+        """Yield the coordinators on this broker that are serving now."""
         for hosted in list(self._hosted.values()):
             with suppress(MillpondError):
                 hosted.host.check_serving()
                 yield hosted
 
     def here(self) -> list[H]:
-        """All coordinators on this broker. Raises as `of`, if one of them does not serve yet."""
+        """Return all coordinators on this broker. Raises as `of` if one of them is not serving yet."""
         found = []
         topic = self._metadata.image.topics.get(self._topic.topic_id)
         for number, partition in enumerate(() if topic is None else topic.partitions):

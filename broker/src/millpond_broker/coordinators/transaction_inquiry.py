@@ -13,9 +13,9 @@ from millpond_broker.core.transactions.requests import Inquiry, Outcome
 from millpond_broker.system import Clock
 
 POLL_SECONDS = 0.5
-"""Between two calls of `find_aborted`."""
+"""The time between two calls of `find_aborted`."""
 ASK_SECONDS_MIN: Final = 1.0
-"""A transaction that is open for less is not asked about. Most of them have ended by then."""
+"""A transaction that has been open for a shorter time is not asked about. Most have ended by then."""
 ASK_SECONDS_MAX: Final = 5.0
 """The longest pause between two inquiries about one transaction."""
 
@@ -24,7 +24,9 @@ Ask = Callable[[Sequence[Inquiry]], Awaitable[Sequence[Outcome | None]]]
 
 
 class TransactionInquiry:
-    """See the module. Inquiries that are the same but for their times and `is_abandoned` are one."""
+    """Asks about open transactions, with growing pauses. Inquiries that differ only in their times and
+    `is_abandoned` count as one.
+    """
 
     def __init__(self, clock: Clock, ask: Ask) -> None:
         self._clock = clock
@@ -33,8 +35,8 @@ class TransactionInquiry:
         self._asked_at: dict[Inquiry, float] = {}
 
     async def find_aborted(self, found: Iterable[Inquiry]) -> list[Inquiry]:
-        """`found`: all that is open now, without times. Those that are due are asked about. Return those that
-        are aborted.
+        """Ask about the transactions that are due, and return the aborted ones. `found`: all transactions
+        that are open now, without times.
         """
         now = self._clock.monotonic()
         abandoned = {each._replace(is_abandoned=False): each.is_abandoned for each in found}
