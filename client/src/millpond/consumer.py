@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import os
 import random
 import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -32,7 +33,6 @@ from millpond._transport.admin.ends import find_ends
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, check_partition, list_offsets
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.beginnings import start_offset
-from millpond._transport.consumer.rack import rack_of
 from millpond._transport.consumer.stream import Fetching
 from millpond._transport.opening import Openable
 from millpond.wire.errors import (
@@ -53,6 +53,7 @@ T = TypeVar("T")
 Isolation = Literal["committed", "uncommitted"]
 OnRevoke = Callable[[list[TopicPartition]], Awaitable[None] | None]
 
+RACK_VARIABLE: Final = "MILLPOND_RACK"
 YIELD_RECORDS: Final = 1000
 """The number of records after which iteration lets other tasks run, even if more are ready."""
 TROUBLE_CHECK_SECONDS: Final = 0.5
@@ -154,7 +155,7 @@ class Consumer(Openable, Generic[K, V]):
         self._connection = connection
         self._trouble_timeout = trouble_timeout
         self._is_trouble_told = False
-        rack = rack_of(read_from, rack)
+        rack = _rack_of(read_from, rack)
         self._fetcher = Fetcher(
             buffer_bytes=buffer_bytes, raise_on_gap=on_gap == "raise", jitter=random.random, rack=rack
         )
@@ -598,3 +599,16 @@ class Batches(Generic[K, V]):
         if batch is None:
             raise StopAsyncIteration
         return batch
+
+
+def _rack_of(read_from: str, rack: str | None) -> str:
+    """Return the rack to read in; empty: only from leaders."""
+    if read_from == "leader":
+        return ""
+    if read_from != "nearest":
+        raise ValueError(f"read_from must be 'leader' or 'nearest', not {read_from!r}")
+    rack = rack or os.environ.get(RACK_VARIABLE, "")
+    if not rack:
+        reason = f"read_from='nearest' needs to know where this client is: rack=…, or {RACK_VARIABLE}"
+        raise InvalidConfig(key="rack", reason=reason)
+    return rack

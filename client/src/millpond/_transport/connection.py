@@ -12,7 +12,7 @@ import logging
 import random
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn, Protocol, TypeVar
 
 import grpc.aio
 from google.protobuf.descriptor import ServiceDescriptor
@@ -22,11 +22,9 @@ from millpond._core.cluster_view import ClusterView, NotReady, TopicView, Unreac
 from millpond._core.counters import Telemetry
 from millpond._core.durations import Duration, in_seconds
 from millpond._core.retry import Backoff, Deadline
-from millpond._core.watch import IDLE_MS, patience_s
 from millpond._transport import at_exit, process
 from millpond._transport.authorization import Authorization, explained
 from millpond._transport.channel import Link, read_within
-from millpond._transport.children import Child, ExitWork
 from millpond._transport.convert import update_of
 from millpond._transport.own_loop import OwnLoop, is_other
 from millpond._transport.tasks import Tasks
@@ -52,6 +50,14 @@ T = TypeVar("T")
 
 METADATA: Final = metadata_pb2.DESCRIPTOR.services_by_name["MetadataService"]
 
+IDLE_MS: Final = 2000
+"""How often a broker is asked for an update if nothing changes. Hundreds of clients may watch one broker,
+and each message costs it more than a tenth of a millisecond.
+"""
+SILENCES: Final = 3
+"""How many of these updates a broker may miss before the client tries the next address."""
+LATE_SECONDS: Final = 2.0
+"""How late one of these updates may be."""
 WATCH_FIRST_SECONDS: Final = 3.0
 """How long a broker may take for the first message of a watch before the client tries the next address."""
 WATCH_BEHIND_SECONDS: Final = 3.0
@@ -84,6 +90,29 @@ NOTHING: Final = metadata_pb2.DescribeRequest(topics=["."])
 """Asks for a topic with an invalid name, so that the answer has brokers but no topics."""
 
 _log: Final = logging.getLogger("millpond")
+
+
+def patience_s(idle_s: float) -> float | None:
+    """The silence after which a broker is considered hung. `idle_s`: how often it sends; 0 means never."""
+    return min(SILENCES * idle_s, idle_s + LATE_SECONDS) if idle_s else None
+
+
+class Child(Protocol):
+    """A producer or consumer, which a connection closes before itself."""
+
+    async def close(self, timeout: float | None = None) -> None:
+        """Release all resources, within `timeout` seconds if given. Closing again does nothing."""
+
+
+class ExitWork(Protocol):
+    """What a child has to do before the program ends: deliver buffered records, or leave a group."""
+
+    async def deliver(self, timeout: float) -> None:
+        """Do it. A producer stays open if that succeeds, and raises DeliveryFailed otherwise."""
+
+    @property
+    def undelivered(self) -> int:
+        """The number of records that are not acknowledged, or failed without being awaited."""
 
 
 class Connection:
