@@ -4,7 +4,6 @@ Their attributes hold the details, so that a program never has to parse a messag
 code to its class.
 """
 
-from millpond.wire.error_codes import ErrorCode
 from millpond.wire.errors import (
     ERRORS,
     BrokerNotReady,
@@ -18,6 +17,7 @@ from millpond.wire.errors import (
     DeliveryTimeout,
     DeserializationError,
     DirectoryInUse,
+    ErrorCode,
     FencedEpoch,
     Forbidden,
     ForkedClient,

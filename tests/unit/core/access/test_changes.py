@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from millpond.wire.error_codes import ErrorCode
+from millpond.wire.errors import ErrorCode
 from millpond_broker.core.access.rules import Kind, Operation, Resource, may, roles_of, tenant_of
 from millpond_broker.core.metadata.apply import digest, from_snapshot, to_snapshot
 from millpond_broker.core.metadata.commands import (

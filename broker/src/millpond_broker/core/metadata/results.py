@@ -5,8 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from millpond.wire.error_codes import ErrorCode
-from millpond.wire.errors import ERRORS, MillpondError, Outcome
+from millpond.wire.errors import ERRORS, ErrorCode, MillpondError, Outcome
 
 Fact = str | int | None
 

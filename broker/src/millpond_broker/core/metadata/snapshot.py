@@ -11,7 +11,7 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from millpond.wire.error_codes import ErrorCode
+from millpond.wire.errors import ErrorCode
 from millpond_broker.core.metadata import access
 from millpond_broker.core.metadata.commands import REPLICATION_LEVEL, Voter
 from millpond_broker.core.metadata.image import (

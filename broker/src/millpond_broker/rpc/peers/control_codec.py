@@ -11,8 +11,7 @@ from typing import Any, Final
 
 from google.protobuf.message import DecodeError, Message
 
-from millpond.wire.error_codes import ErrorCode
-from millpond.wire.errors import InternalError
+from millpond.wire.errors import ErrorCode, InternalError
 from millpond_broker.core.cluster.clocks import ClockReport, ClusterTime
 from millpond_broker.core.cluster.sessions import Heartbeat, HeartbeatResult
 from millpond_broker.core.groups.lag import Lag, ReadPosition

@@ -1,4 +1,4 @@
-"""The base of all errors, and the table that each class of `errors.py` adds its row to."""
+"""The base of all errors, and the table that each subclass adds its row to."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Any, ClassVar, Final, dataclass_transform
 
-from millpond.wire.error_codes import ErrorCode
+from millpond.wire.errors.codes import ErrorCode
 
 
 class Outcome(enum.StrEnum):

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from millpond.wire.error_base import MillpondError
-from millpond.wire.error_codes import ErrorCode
+from millpond.wire.errors.base import MillpondError
+from millpond.wire.errors.codes import ErrorCode
 
 
 class UnknownSchema(MillpondError, code=ErrorCode.UNKNOWN_SCHEMA, status="NOT_FOUND"):

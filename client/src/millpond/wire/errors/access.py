@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from millpond.wire.error_base import MillpondError, Outcome
-from millpond.wire.error_codes import ErrorCode
+from millpond.wire.errors.base import MillpondError, Outcome
+from millpond.wire.errors.codes import ErrorCode
 
 
 class Unauthenticated(MillpondError, code=ErrorCode.UNAUTHENTICATED, status="UNAUTHENTICATED"):

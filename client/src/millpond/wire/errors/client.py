@@ -1,0 +1,132 @@
+"""The errors that arise in a client: timeouts, failed deliveries, and a cluster that cannot be reached."""
+
+from __future__ import annotations
+
+from typing import Any, TypeVar
+
+from millpond.wire.errors.base import MillpondError, Outcome
+from millpond.wire.errors.codes import ErrorCode
+
+
+class BufferFull(MillpondError, code=ErrorCode.BUFFER_FULL, status="RESOURCE_EXHAUSTED", retriable=True):
+    """The producer's buffer has no room for the record."""
+
+    buffer_bytes: int
+    outcome: Outcome = Outcome.NOT_WRITTEN
+    message = "the producer's buffer of {buffer_bytes} bytes is full"
+
+
+class DeliveryTimeout(
+    MillpondError, TimeoutError, code=ErrorCode.DELIVERY_TIMEOUT, status="DEADLINE_EXCEEDED"
+):
+    """A record was not acknowledged in time."""
+
+    timeout: float
+    outcome: Outcome = Outcome.UNKNOWN
+    reason: str = ""
+    """What the call waited for, if known. This is the message of the error's `__cause__`, if it has one."""
+    retriable: bool = False
+    """Whether the cause is retriable."""
+    message = "no acknowledgement within {timeout:g} s"
+
+    def __str__(self) -> str:
+        return _with_reason(super().__str__(), self.reason)
+
+
+class OperationTimeout(
+    MillpondError, TimeoutError, code=ErrorCode.OPERATION_TIMEOUT, status="DEADLINE_EXCEEDED", retriable=True
+):
+    """A call did not end within its `timeout`."""
+
+    what: str
+    timeout: float
+    reason: str = ""
+    """What the call waited for, if known. This is the message of the error's `__cause__`, if it has one."""
+    retriable: bool = True
+    """Whether the cause, if known, is retriable."""
+    outcome: Outcome = Outcome.UNKNOWN
+    message = "{what} did not end within {timeout:.3g} s"
+
+    def __str__(self) -> str:
+        return _with_reason(super().__str__(), self.reason)
+
+
+T = TypeVar("T", DeliveryTimeout, OperationTimeout)
+
+
+def caused(error: T, cause: MillpondError | None) -> T:
+    """Return a timeout error with its cause: chained, included in the message, and retriable if the cause is.
+
+    `cause` is None if it is not known.
+    """
+    if cause is not None:
+        error.reason, error.retriable = _told(cause), cause.retriable
+    error.__cause__ = cause  # also None, so that an exception being handled is not shown as the cause
+    return error
+
+
+def _told(cause: MillpondError) -> str:
+    """The message of an error and of its own cause, unless the first includes the second."""
+    behind = cause.__cause__
+    if isinstance(cause, DeliveryTimeout | OperationTimeout) or not isinstance(behind, MillpondError):
+        return str(cause)
+    return f"{cause}: {_told(behind)}"
+
+
+def _with_reason(text: str, reason: str) -> str:
+    return f"{text}: {reason}" if reason else text
+
+
+class DeliveryFailed(MillpondError, code=ErrorCode.DELIVERY_FAILED, status="ABORTED"):
+    """Records failed whose results were not awaited. `count` is their number, `first` the first error."""
+
+    count: int
+    first: BaseException
+    outcome = Outcome.UNKNOWN  # for all of this class
+    message = "{count} records were not delivered; the first: {first}"
+
+
+class PartialDelivery(MillpondError, code=ErrorCode.PARTIAL_DELIVERY, status="ABORTED"):
+    """Some records of a call failed. `result` has the others, and `failed` maps indexes to errors."""
+
+    result: Any
+    failed: dict[int, MillpondError]
+    outcome = Outcome.UNKNOWN  # for all of this class
+    message = "some records of the call were not delivered; see .failed"
+
+
+class ClientClosed(MillpondError, code=ErrorCode.CLIENT_CLOSED, status="CANCELLED"):
+    """The object is closed. Create a new one."""
+
+    what: str
+    outcome: Outcome = Outcome.NOT_WRITTEN
+    message = "this {what} is closed"
+
+
+class ForkedClient(MillpondError, code=ErrorCode.FORKED_CLIENT, status="FAILED_PRECONDITION"):
+    """The object was created before a fork and used in the child process, which needs one of its own."""
+
+    what: str
+    outcome: Outcome = Outcome.NOT_WRITTEN
+    message = "this {what} was opened before fork(); open it after the fork instead, in the child"
+
+
+class ClusterUnavailable(
+    MillpondError, code=ErrorCode.CLUSTER_UNAVAILABLE, status="UNAVAILABLE", retriable=True
+):
+    """No broker could be reached, or, if `leader_of` is set, not the leader of that partition.
+
+    `tried` maps each address to its error.
+    """
+
+    tried: dict[str, str]
+    outcome = Outcome.UNKNOWN  # for all of this class
+    leader_of: str = ""
+    """The partition, as `topic-partition`. Empty if any broker could have answered."""
+
+    def __str__(self) -> str:
+        tried = ", ".join(
+            f"{address} ({reason})" if address else reason for address, reason in self.tried.items()
+        )
+        whom = f"the leader of {self.leader_of} could not" if self.leader_of else "no broker could"
+        return f"{whom} be reached: {tried or 'no address is known'}"

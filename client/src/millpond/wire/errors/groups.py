@@ -1,0 +1,90 @@
+"""The errors of consumer groups and work queues."""
+
+from __future__ import annotations
+
+from millpond.wire.errors.base import MillpondError, Outcome
+from millpond.wire.errors.codes import ErrorCode
+
+
+class CommitFenced(MillpondError, code=ErrorCode.COMMIT_FENCED, status="FAILED_PRECONDITION"):
+    """The group member no longer owns the partition whose offset it commits."""
+
+    group: str
+    message = "this member of group {group!r} no longer owns what it commits"
+
+
+class UnknownMember(MillpondError, code=ErrorCode.UNKNOWN_MEMBER, status="NOT_FOUND"):
+    """The group has no such member: it was fenced or never joined."""
+
+    group: str
+    member: str
+    message = "group {group!r} does not know member {member!r}"
+
+
+class InvalidGroupName(MillpondError, code=ErrorCode.INVALID_GROUP_NAME, status="INVALID_ARGUMENT"):
+    """The group name is not 1 to 249 of the characters a-z, A-Z, 0-9, `.`, `_` and `-`."""
+
+    group: str
+    reason: str
+    message = "group name {group!r} {reason}"
+
+
+class UnknownGroup(MillpondError, code=ErrorCode.UNKNOWN_GROUP, status="NOT_FOUND"):
+    """No group of that name exists."""
+
+    group: str
+    message = "group {group!r} does not exist"
+
+
+class GroupNotEmpty(MillpondError, code=ErrorCode.GROUP_NOT_EMPTY, status="FAILED_PRECONDITION"):
+    """The request needs a group without members, and this one has some. `members` names up to five."""
+
+    group: str
+    members: str
+    message = "group {group!r} has members; stop them first: {members}"
+
+
+class CoordinatorLoading(
+    MillpondError,
+    code=ErrorCode.COORDINATOR_LOADING,
+    status="UNAVAILABLE",
+    retriable=True,
+    refresh_metadata=True,
+):
+    """The coordinator of the group has just taken over and is loading its state; nothing was done."""
+
+    reason: str
+    message = "the group's coordinator is not ready yet: {reason}"
+
+
+class LeaseLost(MillpondError, code=ErrorCode.LEASE_LOST, status="FAILED_PRECONDITION"):
+    """The worker no longer had the message that it settled. It was silent for too long, and another one may
+    have got it.
+    """
+
+    id: str
+    message = "this worker no longer has message {id}; another worker may have it now"
+
+
+class QueueFull(MillpondError, code=ErrorCode.QUEUE_FULL, status="RESOURCE_EXHAUSTED", retriable=True):
+    """The workers of `group` have as many messages to settle as its `depth` allows. For `room` more there was
+    room.
+    """
+
+    topic: str
+    group: str
+    depth: int
+    room: int = 0
+    outcome: Outcome = Outcome.NOT_WRITTEN
+    message = (
+        "the queue of group {group!r} on topic {topic!r} is full: it may have {depth} unsettled messages"
+    )
+
+
+class RequestFailed(MillpondError, code=ErrorCode.REQUEST_FAILED, status="ABORTED"):
+    """The handler of a request raised an exception; `reason` is its text. The request is not repeated."""
+
+    topic: str
+    reason: str
+    outcome: Outcome = Outcome.UNKNOWN
+    message = "the request to {topic!r} failed: {reason}"

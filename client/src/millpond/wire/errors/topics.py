@@ -1,0 +1,63 @@
+"""The errors of topics, partitions and offsets."""
+
+from __future__ import annotations
+
+from millpond.wire.errors.base import MillpondError, Outcome
+from millpond.wire.errors.codes import ErrorCode
+
+
+class UnknownTopic(MillpondError, code=ErrorCode.UNKNOWN_TOPIC, status="NOT_FOUND", refresh_metadata=True):
+    """The topic does not exist. Producing and consuming never create topics."""
+
+    topic: str
+    outcome: Outcome = Outcome.NOT_WRITTEN
+    message = "topic {topic!r} does not exist"
+
+
+class TopicExists(MillpondError, code=ErrorCode.TOPIC_EXISTS, status="ALREADY_EXISTS"):
+    """A topic with this name already exists."""
+
+    topic: str
+    message = "topic {topic!r} already exists"
+
+
+class InvalidTopicName(MillpondError, code=ErrorCode.INVALID_TOPIC_NAME, status="INVALID_ARGUMENT"):
+    """The topic name is reserved, or not 1 to 249 of the characters a-z, A-Z, 0-9, `.`, `_` and `-`."""
+
+    topic: str
+    reason: str
+    message = "topic name {topic!r} {reason}"
+
+
+class UnknownPartition(
+    MillpondError, code=ErrorCode.UNKNOWN_PARTITION, status="NOT_FOUND", refresh_metadata=True
+):
+    """The topic has no partition with this number. `partitions` is the number of its partitions."""
+
+    topic: str
+    partition: int
+    partitions: int
+    outcome: Outcome = Outcome.NOT_WRITTEN
+    message = "topic {topic!r} has no partition {partition}; it has {partitions}, numbered from 0"
+
+
+class NotEnoughBrokers(MillpondError, code=ErrorCode.NOT_ENOUGH_BROKERS, status="FAILED_PRECONDITION"):
+    """There are fewer brokers than requested replicas."""
+
+    replicas: int
+    brokers: int
+    message = "not enough brokers: {replicas} needed (one for each replica), {brokers} available"
+
+
+class OffsetOutOfRange(MillpondError, code=ErrorCode.OFFSET_OUT_OF_RANGE, status="OUT_OF_RANGE"):
+    """The offset is outside of [log_start, log_end], the bounds of the log at the time of the answer."""
+
+    topic: str
+    partition: int
+    offset: int
+    log_start: int
+    log_end: int
+    message = (
+        "{topic}-{partition} has no offset {offset};"
+        " its records begin at {log_start} and end before {log_end}"
+    )

@@ -1,0 +1,39 @@
+"""The errors of idempotent producers and of transactions."""
+
+from __future__ import annotations
+
+from millpond.wire.errors.base import MillpondError, Outcome
+from millpond.wire.errors.codes import ErrorCode
+
+
+class OutOfOrderSequence(MillpondError, code=ErrorCode.OUT_OF_ORDER_SEQUENCE, status="FAILED_PRECONDITION"):
+    """The sequence number of a batch does not follow the producer's last one in this partition (rule 17)."""
+
+    producer_id: int
+    sequence: int
+    expected: int
+    outcome: Outcome = Outcome.UNKNOWN
+    message = "producer {producer_id} sent sequence {sequence}, expected {expected}"
+
+
+class ProducerFenced(MillpondError, code=ErrorCode.PRODUCER_FENCED, status="FAILED_PRECONDITION"):
+    """A newer epoch of this producer exists (rule 18): another producer has taken its `transactional_id`."""
+
+    producer_id: int
+    epoch: int
+    outcome: Outcome = Outcome.NOT_WRITTEN
+    transactional_id: str = ""
+    message = "producer {producer_id} epoch {epoch} was replaced by a newer one"
+
+    def __str__(self) -> str:
+        taken = f"another producer has taken the transactional id {self.transactional_id!r}: "
+        return (taken if self.transactional_id else "") + super().__str__()
+
+
+class TransactionAborted(MillpondError, code=ErrorCode.TRANSACTION_ABORTED, status="ABORTED"):
+    """The transaction was not committed, and nothing of it counts. The producer can begin the next one."""
+
+    transactional_id: str
+    reason: str
+    outcome: Outcome = Outcome.NOT_WRITTEN
+    message = "the transaction of {transactional_id!r} was aborted: {reason}"
