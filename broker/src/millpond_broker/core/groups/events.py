@@ -17,7 +17,7 @@ AS_KNOWN: Final = -1
 
 
 class GroupCreated(NamedTuple):
-    """A group name is claimed, by consumers or by workers. Only snapshots set the fields that have defaults."""
+    """A name is claimed, by consumers or by workers. Only snapshots set the fields that have defaults."""
 
     group: str
     kind: str
@@ -133,7 +133,7 @@ class StagedEnded(NamedTuple):
 
 
 class Counted(NamedTuple):
-    """The group has seen a topic with this many partitions. Partitions added later are newer than the group."""
+    """The group has seen a topic with this many partitions. Later partitions are newer than the group."""
 
     group: str
     topic_id: str

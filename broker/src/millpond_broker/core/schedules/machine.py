@@ -87,7 +87,7 @@ class Rewrite(NamedTuple):
 
 
 class Release(NamedTuple):
-    """Carry out the request in a committed transaction's batch (rule S4). Its messages are already numbered."""
+    """Carry out the request in a committed transaction's batch (rule S4). Its messages have numbers."""
 
     transaction: Transaction
     offset: int
@@ -172,7 +172,7 @@ class ScheduleMachine:
     # --- reading --------------------------------------------------------------------------------------
 
     def named(self, topic_id: bytes, chosen: str) -> Entry | None:
-        """Return the message with this user-chosen id, or None if there is none that can still be cancelled."""
+        """Return the message with this user-chosen id, or None if none can still be cancelled."""
         found = self._named.get(topic_id + chosen.encode())
         return None if found is None else self._entry(found.when, found.number)
 
