@@ -8,13 +8,13 @@ from millpond_broker.core.coordination import EventCodec
 
 
 class Taken(NamedTuple):
-    """A producer has taken a transactional id. The previous holder is fenced, and any transaction that it
+    """A producer has claimed a transactional id. The previous holder is fenced, and any transaction that it
     left open is aborted.
     """
 
     name: str
     instance: str
-    """Drawn by the producer, so that it is recognised."""
+    """A random value that the producer chose, by which it is recognized."""
     producer_id: int
     epoch: int
     timeout_ms: int
@@ -25,17 +25,19 @@ class Taken(NamedTuple):
 
 
 class Wrote(NamedTuple):
-    """The transaction that ends with the next `Ended` has records in these partitions."""
+    """The transaction that the next `Ended` closes has records in these partitions."""
 
     name: str
     topic_id: str
     partitions: tuple[int, ...]
     group: str = ""
-    """It has none there, but settles messages of this group's queue."""
+    """If set, the transaction settles messages of this group's queue in the partitions, instead of
+    writing.
+    """
 
 
 class Ended(NamedTuple):
-    """The transaction is committed or aborted, and that is final (rule 20). The next one has another name."""
+    """The transaction is committed or aborted for good (rule 20). The next one has another epoch or id."""
 
     name: str
     producer_id: int
@@ -45,29 +47,31 @@ class Ended(NamedTuple):
     next_epoch: int
     at_ms: int
     metadata_version: int = 0
-    """In which its topics were seen. Older metadata prove nothing about them."""
+    """The metadata version in which its topics were seen. Older metadata prove nothing about them."""
     reason: str = ""
-    """Why it was aborted, if its producer did not ask for it."""
+    """Why the transaction was aborted, if its producer did not ask for the abort."""
     groups: tuple[str, ...] = ()
-    """Consumer groups whose offsets are part of it."""
+    """The consumer groups whose offsets are part of the transaction."""
 
 
 class Told(NamedTuple):
-    """Everybody concerned knows how these transactions have ended. Two columns."""
+    """All participants know the outcomes of these transactions. The two tuples are parallel."""
 
     producer_ids: tuple[int, ...]
     epochs: tuple[int, ...]
 
 
 class Forgotten(NamedTuple):
-    """These transactional ids have not been used for long."""
+    """These transactional ids are dropped, because they have long been unused."""
 
     names: tuple[str, ...]
 
 
 class AskedInVain(NamedTuple):
-    """A broker has asked about a transaction that is not known here. This changes nothing: a broker that can
-    commit it is the coordinator, and its answer counts.
+    """A broker has asked about a transaction that is unknown here.
+
+    The event changes no state. Committing it proves that this broker is still the coordinator, so that its
+    answer ("aborted") is valid.
     """
 
     producer_id: int
@@ -84,4 +88,4 @@ CODEC: Final = EventCodec(
         "asked-in-vain": AskedInVain,
     }
 )
-"""These names are stored."""
+"""The names of the events are stored in the log, and must not change."""

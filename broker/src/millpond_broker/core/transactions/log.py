@@ -1,8 +1,8 @@
 """What the log of one partition says about transactions (rules 20 and 21).
 
-A transaction is named by a producer id and an epoch, which no other one has. Its batches count once a
-*marker* has followed them: a control batch without records, which says whether they were committed. Every
-replica derives this state from the headers of its log, and snapshots of it
+A transaction is identified by a unique pair of producer id and epoch. Its batches are decided once a *marker*
+follows them: a control batch without records, which says whether they were committed. Every replica derives
+this state from the batch headers in its log, and from snapshots of the state
 (`core/storage/producer_state.py`).
 """
 
@@ -21,38 +21,39 @@ from millpond.wire.header import HEADER_BYTES, NO_PRODUCER_ID, Attributes, Batch
 from millpond_broker.core.queues.offsets import OffsetSet, Range
 
 MARKERS_MAX: Final = 4000
-"""Markers whose offsets are remembered one by one, to count the records behind a reader's position. Of older
-ones every second is forgotten, again and again, and a reader that far behind may be told a few more.
+"""How many marker offsets are remembered, for counting the records that a reader has left. Beyond this, every
+second one of the older half is dropped, so the lag of a reader that far behind may be overstated.
 """
 GONE_RANGES_MAX: Final = 1000
-"""Ranges of aborted offsets that are remembered after their batches have gone, so that a reader is not told
-that it has missed them.
+"""How many ranges of aborted offsets are remembered after their batches were deleted, so that a reader is not
+told that it has missed records.
 """
 READING_MS: Final = 30_000
-"""How long retention spares what a transaction has held up, once that has ended. Its readers could not have
-any of it before."""
+"""How long after a transaction ends retention spares the records that it blocked. Readers could not read them
+earlier.
+"""
 _ABORTED, _COMMITTED = 0, 1
-"""The sequence of a marker. It is not part of the producer's sequence."""
+"""The base sequence of a marker holds the outcome. It is not part of the producer's sequence."""
 _NOTHING: Final = DecodedBatch([], None, None, [], [])
 _NO_BATCH: Final = BatchHeader(0, 0, -1, 0, 0, 0, 0, 0, 0, NO_PRODUCER_ID, -1, -1, 0)
 
 
 class Transaction(NamedTuple):
-    """The name of a transaction."""
+    """Identifies a transaction."""
 
     producer_id: int
     epoch: int
 
 
 def transaction_of(header: BatchHeader) -> Transaction | None:
-    """The transaction that a batch belongs to, or that a marker ends. None: it is not part of any."""
+    """Return the transaction that a batch belongs to or that a marker ends, or None if there is none."""
     if not header.attributes & Attributes.TRANSACTIONAL:
         return None
     return Transaction(header.producer_id, header.producer_epoch)
 
 
 def marker(transaction: Transaction, *, is_committed: bool) -> Batch:
-    """The batch that ends a transaction in a log."""
+    """Return the batch that ends a transaction in a log."""
     header = _NO_BATCH._replace(
         producer_id=transaction.producer_id,
         producer_epoch=transaction.epoch,
@@ -62,22 +63,23 @@ def marker(transaction: Transaction, *, is_committed: bool) -> Batch:
 
 
 def concealed(header: BatchHeader) -> bytes | memoryview:
-    """What a reader of committed records gets in place of an aborted batch. Clients of every version pass
-    over control batches, while a gap would look like damage to them.
+    """Return what a reader of committed records gets in place of an aborted batch.
+
+    Clients of every version skip control batches, while a gap would look like damage to them.
     """
     unnamed = header._replace(producer_id=NO_PRODUCER_ID, producer_epoch=-1, base_sequence=-1)
     return _controlling(unnamed, 0).data
 
 
 def _controlling(header: BatchHeader, attributes: int) -> Batch:
-    """A control batch without records, which has the offsets of this header."""
+    """Return a control batch without records that covers the offsets of this header."""
     empty = rewritten(header, _NOTHING, Codec.NONE)
     header = empty.header._replace(attributes=empty.header.attributes | Attributes.CONTROL | attributes)
     return seal(header, memoryview(empty.data)[HEADER_BYTES:])
 
 
 class LogTransactions:
-    """See the module. Batches must be observed in the order of their offsets."""
+    """Tracks the open and aborted transactions of one log. Batches must be observed in offset order."""
 
     def __init__(self) -> None:
         self.open: dict[Transaction, OffsetSet] = {}
@@ -85,10 +87,10 @@ class LogTransactions:
         self.aborted = OffsetSet()
         """The offsets of aborted batches, which readers of committed records do not get."""
         self._markers = array("q")
-        # How many markers there are up to the one at the same position, with those that are forgotten.
+        # For each entry of `_markers`, the number of markers up to it, including dropped ones.
         self._counts = array("q")
-        # The first offset of the transactions that have ended since `kept_from` was called, and those of
-        # earlier calls, each with the time until which it is kept.
+        # `_ended_from`: the first offset of the transactions that ended since the last call of `kept_from`.
+        # `_kept`: those offsets from earlier calls, each with the time until which it is retained.
         self._ended_from: int | None = None
         self._kept: list[tuple[int, int]] = []
 
@@ -96,13 +98,13 @@ class LogTransactions:
         return bool(self.open or self.aborted or self._markers)
 
     def stable_end(self, high_watermark: int) -> int:
-        """The last stable offset: no transaction below it is open (rule 21)."""
+        """Return the last stable offset: no transaction below it is open (rule 21)."""
         for offsets in self.open.values():
             return min(high_watermark, next(iter(offsets)).start)
         return high_watermark
 
     def kept_from(self, high_watermark: int, now_ms: int) -> int:
-        """The offset at which retention stops (rule 35). `now_ms` is of a clock that only goes forward."""
+        """Return the offset at which retention stops (rule 35). `now_ms` is from a monotonic clock."""
         self._kept = [(offset, until_ms) for offset, until_ms in self._kept if until_ms > now_ms]
         if self._ended_from is not None:
             self._kept.append((self._ended_from, now_ms + READING_MS))
@@ -128,8 +130,10 @@ class LogTransactions:
         self._note_marker(header.base_offset)
 
     def observe_empty(self, header: BatchHeader) -> None:
-        """Record a batch without records or a producer. That is what a restored log has in place of aborted
-        batches (see `concealed`) and of markers, and their offsets are not records for readers either.
+        """Record a batch without records or a producer.
+
+        A restored log has such batches in place of aborted batches (see `concealed`) and of markers. Their
+        offsets do not count as records either.
         """
         if header.attributes & Attributes.CONTROL:
             self.aborted.add(header.base_offset, header.next_offset)
@@ -145,19 +149,20 @@ class LogTransactions:
             self._counts = self._counts[:half:2] + self._counts[half:]
 
     def count_hidden(self, start: int, end: int) -> int:
-        """How many of these offsets are not records for readers: those of markers and of aborted batches.
-        Never too many, so that no lost record passes for a marker.
+        """Count the offsets in this range that readers do not see: markers and aborted batches.
+
+        The count is never too high, so that no lost record passes for a marker.
         """
         aborted = sum(part.end - part.start for part in self.aborted.within(start, end))
         first, last = bisect_left(self._markers, start), bisect_left(self._markers, end) - 1
         return aborted + (self._counts[last] - self._counts[first] + 1 if first <= last else 0)
 
     def count_records(self, start: int, end: int) -> int:
-        """How many of these offsets are records for readers, or will be if their transactions commit."""
+        """Count the offsets in this range that readers see, or will see if their transactions commit."""
         return max(0, end - start - self.count_hidden(start, end))
 
     def count_held(self, high_watermark: int) -> int:
-        """How many records only wait for open transactions before them."""
+        """Count the records that are blocked only by open transactions before them."""
         start = self.stable_end(high_watermark)
         undecided = (part for offsets in self.open.values() for part in offsets.within(start, high_watermark))
         return max(
@@ -165,7 +170,10 @@ class LogTransactions:
         )
 
     def shifted(self, offset: int, records: int, start: int, end: int) -> int:
-        """The nearest offset that is so many records later, or earlier if negative, from `start` to `end`."""
+        """Return the nearest offset that is `records` records later (earlier if negative).
+
+        The result is clamped to the range from `start` to `end`.
+        """
         if records < 0:
             earlier = range(offset, start, -1)
             found = offset - bisect_left(earlier, -records, key=lambda at: self.count_records(at, offset))
@@ -178,21 +186,23 @@ class LogTransactions:
         return bool(header.attributes & Attributes.TRANSACTIONAL) and header.base_offset in self.aborted
 
     def forget_before(self, offset: int) -> None:
-        """The log has no aborted batches before this offset any more."""
+        """Note that the log has no aborted batches before `offset`, and bound the ranges kept for them."""
         gone = list(self.aborted.within(0, offset))
         if len(gone) > GONE_RANGES_MAX:
             self.aborted.discard(0, gone[-GONE_RANGES_MAX - 1].end)
 
     def close_before(self, log_start: int) -> None:
-        """Forget open transactions that have only trimmed batches. Trimming stops at open ones, so these have
-        ended, and a mended log may have lost their markers with other trimmed batches (rule 48).
+        """Forget open transactions all of whose batches were trimmed.
+
+        Trimming stops at open transactions, so these have in fact ended. A mended log may have lost their
+        markers along with other trimmed batches (rule 48).
         """
         self.open = {name: offsets for name, offsets in self.open.items() if [*offsets][-1].end > log_start}
 
     # --- snapshots ------------------------------------------------------------------------------------
 
     def snapshot(self) -> dict[str, Any]:
-        """Everything as plain lists. Those of ranges have their starts and ends in turn."""
+        """Return the state as plain lists. In lists of ranges, starts and ends alternate."""
         return {
             "open": [[*transaction, *_flat(offsets)] for transaction, offsets in self.open.items()],
             "aborted": [*_flat(self.aborted)],

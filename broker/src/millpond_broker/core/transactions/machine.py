@@ -1,9 +1,9 @@
-"""Transactions as a state machine: what becomes of each request (rules H2, 20 and 22).
+"""The state machine of transactions, which decides each request (rules H2, 20 and 22).
 
 A transaction is decided by one event, `Ended`, and by nothing else. Its producer knows which partitions it
 has written to, and names them when it commits. A participant that has had a transaction open for a long time
-asks here. The transaction is aborted if it is unknown or superseded, if it has timed out, or if its
-consumer's session has ended. So a producer that dies leaves nothing behind that has to be tracked.
+asks the coordinator. The transaction is aborted if it is unknown or superseded, if it has timed out, or if
+its consumer's session has ended. So a producer that dies leaves nothing behind that has to be tracked.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.core.transactions.state import Holder, TransactionsState
 
 EPOCH_MAX: Final = (1 << 15) - 2
-"""The header has 16 bits for the epoch, and the one after the last transaction has to fit, too."""
+"""A batch header has 16 bits for the epoch, and the epoch after the last transaction must fit, too."""
 NAME_CHARACTERS_MAX: Final = 249
 TIMEOUT_MS_MIN: Final = 1000
 TIMEOUT_MS_MAX: Final = 15 * 60_000
 """A transaction may block all readers of its partitions for this long."""
 PARTITIONS_MAX: Final = 20_000
-"""Of one transaction, which is one batch of the coordinator's log."""
+"""The most partitions in one transaction, which must fit in one batch of the coordinator's log."""
 GROUPS_MAX: Final = 1000
 IDS_MAX: Final = 10_000
-"""Transactional ids of one coordinator, about. There are sixteen."""
+"""The approximate limit of transactional ids on one coordinator. There are sixteen coordinators."""
 
 _FORGOTTEN: Final = "its transactional id had not been used for so long that the cluster forgot it"
 
@@ -85,7 +85,10 @@ class TransactionMachine:
         return Decision([*events, taken], transaction, effects)
 
     def _make_room(self, principal: str) -> Iterator[Event]:
-        """Nobody keeps more ids than that: of his own, the one that was not used for longest goes."""
+        """Make room for a new id: a principal with half of `IDS_MAX` loses its least recently used one.
+
+        Otherwise raises InvalidRequest if the coordinator has twice `IDS_MAX`.
+        """
         busy = {decision.name for decision in self.state.untold.values()}
         own = [
             (holder.at_ms, name)
@@ -124,7 +127,7 @@ class TransactionMachine:
         return Decision(events, _why_aborted(decision) if refusal else following, [decision])
 
     def _end_again(self, holder: Holder, request: r.End) -> Decision | None:
-        """The answer if the transaction has ended already: the request is repeated, or comes too late."""
+        """Answer a repeated or late request for a transaction that has already ended. Else return None."""
         is_holder = holder.instance == request.instance
         last = holder.last
         if last is not None and last.transaction == request.transaction:
@@ -135,7 +138,7 @@ class TransactionMachine:
             return Decision(reply=holder.transaction if is_holder else None)
         if (known := self.state.untold.get(request.transaction)) is not None and known.name == request.name:
             if known.is_committed == request.is_committed:
-                return Decision()  # its answer was lost, and the id is another producer's now
+                return Decision()  # the response was lost, and another producer has the id now
             raise _why_aborted(known)
         return None
 
@@ -153,7 +156,8 @@ class TransactionMachine:
             elif (decision := self.state.untold.get(transaction)) is not None:
                 outcomes.append(_outcome(decision, inquiry))
             elif name is None:
-                # Maybe this broker does not coordinate it any more: then it cannot commit that.
+                # If this broker is no longer the coordinator, it cannot commit the event, so no answer is
+                # sent.
                 events.append(e.AskedInVain(*transaction))
                 outcomes.append(r.Outcome.ABORTED)
             else:
@@ -185,8 +189,8 @@ class TransactionMachine:
         if holder is None:
             raise InvalidRequest(reason=f"there is no transactional id {request.name!r}")
         if request.transaction not in (None, holder.transaction):
-            return Decision(reply=holder.transaction)  # it has ended, maybe by this very request
-        if _is_unheard(holder):  # its producer has to learn of that abort, and not that it is fenced
+            return Decision(reply=holder.transaction)  # the transaction has ended, maybe by this same request
+        if _is_unheard(holder):  # the producer must learn of the earlier abort, not be fenced
             return Decision(reply=holder.transaction)
         decision = _aborted(request.name, holder, "an administrator has aborted it")
         events = s.ended(decision, _after(holder.transaction, request.new_producer_id), now_ms)
@@ -236,7 +240,7 @@ class TransactionMachine:
 
 
 def _after(transaction: Transaction, new_producer_id: int) -> Transaction:
-    """What the next transaction is called."""
+    """Return the producer id and epoch of the next transaction."""
     if transaction.epoch >= EPOCH_MAX:
         return Transaction(new_producer_id, 0)
     return Transaction(transaction.producer_id, transaction.epoch + 1)
@@ -253,7 +257,11 @@ def _why_aborted(decision: s.Decision) -> TransactionAborted:
 
 
 def _outcome(decision: s.Decision, inquiry: r.Inquiry) -> r.Outcome:
-    """Those who are part of a committed transaction are told. What others have came late, and is void."""
+    """Answer an inquiry about a transaction that has ended.
+
+    A participant of a committed transaction gets OPEN, because its marker is on the way. Any other inquirer's
+    data arrived too late, and count as aborted.
+    """
     is_told = any(
         (part.topic_id, part.group) == (inquiry.topic_id, inquiry.group)
         and inquiry.partition in part.partitions
@@ -265,8 +273,9 @@ def _outcome(decision: s.Decision, inquiry: r.Inquiry) -> r.Outcome:
 
 
 def _is_unheard(holder: Holder) -> bool:
-    """Whether the cluster has aborted the last transaction, and nobody has taken the id since. No producer
-    knows the name of the next one then, so none is open.
+    """Whether the cluster aborted the last transaction, and nobody has claimed the id since.
+
+    No producer knows the next transaction's epoch then, so none is open.
     """
     last = holder.last
     if last is None or not last.reason:

@@ -1,7 +1,7 @@
-"""What brokers ask each other about transactions, as bytes: partitions and groups are told how a transaction
-has ended, and ask if they are not.
+"""Messages between brokers about transactions.
 
-The same encoding as that of events: fields are only added at the end, with defaults.
+Partitions and groups are notified of a transaction's outcome, and ask for it if no notification comes. The
+encoding is that of events: fields are only added at the end, with defaults.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from millpond_broker.core.coordination import EventCodec
 
 
 class Mark(NamedTuple):
-    """To the leader of partitions: these transactions have ended. In columns."""
+    """Asks the leader of partitions to write markers for ended transactions. The tuples are parallel."""
 
     topic_ids: tuple[str, ...]
     partitions: tuple[int, ...]
@@ -20,17 +20,17 @@ class Mark(NamedTuple):
     epochs: tuple[int, ...]
     committed: tuple[bool, ...]
     groups: tuple[str, ...] = ()
-    """With a group: messages of its queue are concerned, and no records."""
+    """Where a group is given, the transaction settled messages of its queue instead of writing records."""
 
 
 class Marked(NamedTuple):
-    """Answers `Mark`: where every replica in sync has the marker. The others have to be told again."""
+    """Answers `Mark`: for each entry, whether all in-sync replicas have the marker. If not, retry it."""
 
     done: tuple[bool, ...]
 
 
 class Ask(NamedTuple):
-    """To the coordinator of transactions: what became of those that are open here? In columns."""
+    """Asks the coordinator for the outcomes of transactions open at the sender. The tuples are parallel."""
 
     producer_ids: tuple[int, ...]
     epochs: tuple[int, ...]
@@ -42,13 +42,13 @@ class Ask(NamedTuple):
 
 
 class Outcomes(NamedTuple):
-    """Answers `Ask`: an `Outcome` for each."""
+    """Answers `Ask` with an `Outcome` for each transaction."""
 
     outcomes: tuple[str, ...]
 
 
 class TellGroup(NamedTuple):
-    """To the coordinator of a consumer group: a transaction with offsets of the group has ended."""
+    """Notifies a group's coordinator that a transaction with offsets of the group has ended."""
 
     group: str
     producer_id: int

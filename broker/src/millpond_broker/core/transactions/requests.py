@@ -1,4 +1,4 @@
-"""What the coordinator of transactions can be asked, and what it answers."""
+"""The requests that a transaction coordinator serves, and their replies."""
 
 from __future__ import annotations
 
@@ -11,29 +11,30 @@ from millpond_broker.core.transactions.state import Part
 
 
 class Told(NamedTuple):
-    """Everybody knows how these have ended. Comes with any other request, which saves an append."""
+    """All participants know these outcomes. May travel inside another request, which saves an append."""
 
     transactions: tuple[Transaction, ...] = ()
 
 
 class Take(NamedTuple):
-    """A producer wants a transactional id. The answer is the name of its first transaction."""
+    """A producer claims a transactional id. The reply is its first `Transaction`."""
 
     name: str
     instance: str
     timeout_ms: int
     new_producer_id: int
-    """One that was never used, if another is needed."""
+    """An unused producer id, in case a new one is needed."""
     is_again: bool = False
-    """It has had the id before, and must not take it from another producer."""
+    """Whether the producer has held the id before. If so, it must not take the id from another producer."""
     principal: str = ""
     client_id: str = ""
     address: str = ""
 
 
 class End(NamedTuple):
-    """A producer commits or aborts its transaction. The answer is the name of the next one, or None if
-    another producer has the id by now.
+    """A producer commits or aborts its transaction.
+
+    The reply is the next `Transaction`, or None if another producer has claimed the id since.
     """
 
     name: str
@@ -46,36 +47,36 @@ class End(NamedTuple):
     metadata_version: int = 0
     told: Told = Told()
     refusal: str = ""
-    """Why it cannot be committed, unless it has been already."""
+    """If set, why the transaction must not be committed. Ignored if it is already committed."""
 
 
 class Outcome(enum.StrEnum):
     """The outcome of a transaction that a participant has open."""
 
     OPEN = "open"
-    """Or it has ended, and a marker is on its way."""
+    """The transaction is open, or has ended and its marker is on the way."""
     ABORTED = "aborted"
 
 
 class Inquiry(NamedTuple):
-    """A partition or a group has a transaction open, or the queue of a group in a partition."""
+    """A participant has a transaction open: a partition, a group, or a group's queue in a partition."""
 
     transaction: Transaction
     open_ms: int
-    """For how long, at least."""
+    """A lower bound on how long the transaction has been open."""
     topic_id: str = ""
     partition: int = 0
     group: str = ""
     is_abandoned: bool = False
-    """Its producer is certainly gone."""
+    """Whether the producer is known to be gone."""
 
 
 class Inquire(NamedTuple):
-    """Ask about transactions that are open for long. The answer has an `Outcome` for each."""
+    """Ask about transactions that have been open for long. The reply has an `Outcome` for each."""
 
     inquiries: Sequence[Inquiry]
     new_producer_ids: Sequence[int]
-    """As many as there are inquiries."""
+    """One unused producer id for each inquiry."""
 
 
 class Abort(NamedTuple):
@@ -84,7 +85,7 @@ class Abort(NamedTuple):
     name: str
     new_producer_id: int
     transaction: Transaction | None = None
-    """Only this one; None: whichever is open."""
+    """Abort only this transaction; None: whichever is open."""
 
 
 class Forget(NamedTuple):
@@ -95,11 +96,11 @@ class Forget(NamedTuple):
 
 
 class List(NamedTuple):
-    """All transactional ids. The answer has a `Listed` for each."""
+    """List all transactional ids. The reply has a `Listed` for each."""
 
 
 class Untold(NamedTuple):
-    """List ended transactions that a participant may still think open. The answer has their `Decision`s."""
+    """List ended transactions that a participant may still think open. The reply has their `Decision`s."""
 
 
 class Listed(NamedTuple):
@@ -113,7 +114,7 @@ class Listed(NamedTuple):
     address: str
     at_ms: int
     last: str
-    """How its last transaction has ended: `committed`, `aborted`, or nothing."""
+    """The outcome of the last transaction: `committed`, `aborted`, or empty if there was none."""
     reason: str
     untold: int
-    """Transactions that have ended, and of which some partition or group does not know yet."""
+    """The number of ended transactions whose outcome some participant does not know yet."""

@@ -19,12 +19,14 @@ class Part(NamedTuple):
     topic_id: str
     partitions: tuple[int, ...]
     group: str = ""
-    """It settles messages of this group's queue. Without a group it has written records."""
+    """If set, the transaction settles messages of this group's queue. Otherwise it has written records."""
 
 
 def merged(parts: Iterable[Part]) -> tuple[Part, ...]:
-    """One part for each topic and group. Transactions are stored so, because a broker of feature level 6 or
-    less keeps only the last of several.
+    """Merge parts into one for each topic and group.
+
+    Transactions are stored this way because a broker of feature level 6 or less keeps only the last of
+    several.
     """
     found: dict[tuple[str, str], dict[int, None]] = {}
     for part in parts:
@@ -33,7 +35,7 @@ def merged(parts: Iterable[Part]) -> tuple[Part, ...]:
 
 
 class Decision(NamedTuple):
-    """How a transaction has ended, and who has to be told."""
+    """The outcome of a transaction, and the participants to notify."""
 
     name: str
     transaction: Transaction
@@ -49,17 +51,17 @@ class Holder:
     """A transactional id, and the producer that has it."""
 
     instance: str
-    """Drawn by that producer."""
+    """The random value by which the producer is recognized."""
     transaction: Transaction
-    """The one that is open, or comes next."""
+    """The transaction that is open, or comes next."""
     timeout_ms: int
     principal: str
     client_id: str
     address: str
     at_ms: int
-    """When it was last used."""
+    """When the id was last used."""
     last: Decision | None = None
-    """The latest transaction that has ended. A request that is repeated is about this one."""
+    """The latest transaction that has ended, kept to answer repeated requests."""
 
 
 class TransactionsState:
@@ -118,7 +120,7 @@ class TransactionsState:
             decision = self.untold.pop(transaction, None)
             holder = None if decision is None else self.holders.get(decision.name)
             if holder is not None and decision is not None and holder.last is decision:
-                holder.last = decision._replace(written=(), groups=())  # nobody needs that any more
+                holder.last = decision._replace(written=(), groups=())  # all participants know now
 
     def _forgotten(self, event: e.Forgotten) -> None:
         for name in event.names:
@@ -137,7 +139,7 @@ class TransactionsState:
     }
 
     def snapshot(self) -> Iterator[Event]:
-        """Events that make this state. What can change is copied now; all else is immutable (rule H7)."""
+        """Return events that rebuild this state (rule H7). Mutable parts are copied before returning."""
         holders = [(name, replace(holder)) for name, holder in self.holders.items()]
         return _events(holders, self.untold.copy())
 
@@ -168,7 +170,7 @@ def _events(holders: list[tuple[str, Holder]], untold: dict[Transaction, Decisio
 
 
 def ended(decision: Decision, following: Transaction, at_ms: int) -> Iterator[Event]:
-    """The events of a decision."""
+    """Yield the events that store a decision."""
     for part in decision.written:
         yield e.Wrote(decision.name, *part)
     yield e.Ended(
