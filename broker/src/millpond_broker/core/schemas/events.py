@@ -12,15 +12,15 @@ from millpond_broker.core.metadata.commands import SCHEMAS_LEVEL
 
 
 class SchemaAdded(NamedTuple):
-    """A schema with a new id. In the same batch, a subject gets it as a version."""
+    """A schema with a new id. A `VersionAdded` in the same batch makes it a version of a subject."""
 
     id: int
     kind: str
     text: str
     references: tuple[str | int, ...]
-    """Name, subject and version of each, one after the other."""
+    """The name, subject and version of each reference, flattened."""
     descriptor: str
-    """Of Protobuf: the serialized FileDescriptorProto, in base64."""
+    """For Protobuf: the serialized FileDescriptorProto, in base64."""
 
 
 class VersionAdded(NamedTuple):
@@ -33,8 +33,9 @@ class VersionAdded(NamedTuple):
 
 
 class VersionsDeleted(NamedTuple):
-    """Versions that are only found on request from now on, or not at all if this is permanent. A schema that
-    no subject has any more is gone.
+    """Versions are soft-deleted (found only on request), or removed if `permanent`.
+
+    A schema that no subject has any more is removed, too.
     """
 
     subject: str
@@ -43,7 +44,7 @@ class VersionsDeleted(NamedTuple):
 
 
 class SettingsChanged(NamedTuple):
-    """The settings of a subject, or with an empty name those of all others. An empty one is not set."""
+    """The settings of a subject, or the defaults if `subject` is empty. An empty value means "not set"."""
 
     subject: str
     compatibility: str
@@ -71,4 +72,4 @@ CODEC: Final = EventCodec(
         "settings-changed": SCHEMAS_LEVEL,
     },
 )
-"""These names are stored."""
+"""The names of the events are stored in the log, and must not change."""

@@ -1,4 +1,4 @@
-"""The schema registry as a state machine: what becomes of each request (rule H2).
+"""The state machine of the schema registry, which decides each request (rule H2).
 
 Checking that a schema is valid and compatible with others takes too long to do here. The caller checks it
 beforehand and states what the result is based on: if that has changed in the meantime, the request has no
@@ -17,22 +17,22 @@ from millpond_broker.core.schemas import events as e
 from millpond_broker.core.schemas.state import Basis, Found, Schema, Schemas, Settings, added
 
 NAME_CHARACTERS_MAX: Final = 500
-"""Of a subject, and of the name by which a schema is used."""
+"""The maximum length of a subject, and of the name of a reference."""
 REFERENCES_MAX: Final = 100
 TEXT_CHARACTERS_MAX: Final = 1 << 20
-"""Of one schema."""
+"""The maximum length of one schema."""
 EVENT_BYTES_MAX: Final = 3 << 20
-"""Of one schema as it is stored. With others, it has to fit in one batch of a snapshot."""
+"""The maximum size of one stored schema, which must fit, with others, in one batch of a snapshot."""
 TOTAL_BYTES_MAX: Final = 256 << 20
-"""Of all schemas. Three brokers have them in memory."""
+"""The maximum size of all schemas together. Three brokers keep them in memory."""
 VERSIONS_MAX: Final = 10_000
-"""Of one subject."""
+"""The most versions of one subject."""
 
 
 class Register(NamedTuple):
-    """Add a schema to a subject, unless that has it. `id` and `version` are given in mode IMPORT only.
+    """Add a schema to a subject, unless the subject has it. Only mode IMPORT gives `id` and `version`.
 
-    The reply is the version; None: something else has changed since the schema was checked.
+    The reply is the version, or None if `basis` has changed since the schema was checked.
     """
 
     subject: str
@@ -52,8 +52,9 @@ class Delete(NamedTuple):
 
 
 class Configure(NamedTuple):
-    """Change settings of a subject, or with an empty name those of all others. None leaves one as it is, and
-    an empty text takes it away. The reply has what is set now.
+    """Change the settings of a subject, or the defaults if `subject` is empty.
+
+    None leaves a setting unchanged, and "" unsets it. The reply has the resulting settings.
     """
 
     subject: str
@@ -63,13 +64,13 @@ class Configure(NamedTuple):
 
 
 class Read(NamedTuple):
-    """Ask something. The reply is what `find` returns or raises."""
+    """Query the state. The reply is what `find` returns or raises."""
 
     find: Callable[[Schemas], object]
 
 
 class SchemaMachine:
-    """Implements `StateMachine`."""
+    """The schema registry. Implements `StateMachine`."""
 
     codec = e.CODEC
 
@@ -118,7 +119,7 @@ class SchemaMachine:
         return self.state.basis(request.subject) != request.basis
 
     def _known(self, request: Register) -> Found | None:
-        """The version that the subject has already."""
+        """Return the subject's existing version that matches the request, or None."""
         try:
             found = self.state.find(request.subject, request.schema)
         except UnknownSchema:
@@ -193,7 +194,7 @@ class SchemaMachine:
         return Decision(events, reply=numbers)
 
     def _all_of(self, subject: str, *, permanent: bool) -> tuple[int, ...]:
-        """The versions that the deletion of a subject is about."""
+        """Return the versions that deleting the whole subject affects. Raises SchemaProtected."""
         versions = self.state.subjects[subject]
         live = tuple(sorted(number for number, version in versions.items() if not version.deleted))
         if permanent and live:
@@ -236,7 +237,7 @@ def check_subject(subject: str) -> None:
 
 
 def check_schema(schema: Schema) -> None:
-    """Raise InvalidSchema for one that is too large, or of an unknown kind."""
+    """Raise InvalidSchema for a schema that is too large, or of an unknown kind."""
     if schema.kind not in KINDS:
         raise InvalidSchema(reason=f"kind {schema.kind!r} is not one of {', '.join(KINDS)}")
     if not schema.text.strip():

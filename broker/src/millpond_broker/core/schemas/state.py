@@ -1,4 +1,4 @@
-"""All schemas of a cluster, and what can be asked about them."""
+"""The state of the schema registry, and queries on it."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from millpond_broker.core.coordination import Event
 from millpond_broker.core.schemas import events as e
 
 USED_MAX: Final = 200
-"""Schemas that one of them may use, directly or not."""
+"""The most schemas that one schema may reference, directly or indirectly."""
 
 
 class Reference(NamedTuple):
-    """Another schema that one uses, and the name by which it does."""
+    """A reference to another schema, and the name under which it is used."""
 
     name: str
     subject: str
@@ -49,7 +49,7 @@ class Found(NamedTuple):
 
 
 class Settings(NamedTuple):
-    """Empty ones are not set."""
+    """The settings of a subject. An empty value means "not set"."""
 
     compatibility: str = ""
     mode: str = ""
@@ -66,27 +66,27 @@ class Basis(NamedTuple):
 
 
 def key_of(schema: Schema) -> bytes:
-    """The same for schemas that are the same. With Protobuf these may differ in spaces and comments."""
+    """Return a hash that is equal for equal schemas. For Protobuf, spaces and comments do not count."""
     parts = [schema.kind, schema.descriptor or schema.text]
     parts += [str(part) for reference in schema.references for part in reference]
     return sha256("\0".join(parts).encode(errors="surrogatepass")).digest()
 
 
 class Schemas:
-    """See the module. `apply` is the only method that changes it."""
+    """All subjects, versions, schemas and settings of a cluster. Only `apply` changes them."""
 
     def __init__(self) -> None:
         self.subjects: dict[str, dict[int, Version]] = {}
         self.settings: dict[str, Settings] = {}
         self.last_id = 0
         self.size_bytes = 0
-        """Of all schemas together."""
+        """The size of all schemas together."""
         self._schemas: dict[int, Schema] = {}
         self._ids: dict[bytes, int] = {}
         self._keys: dict[int, bytes] = {}
-        """See `key_of`."""
+        """The `key_of` each schema, by its id."""
         self._uses: dict[int, int] = {}
-        """How many versions have a schema, by its id."""
+        """By schema id, how many versions have that schema."""
 
     # --- changes ----------------------------------------------------------------------------------------
 
@@ -134,7 +134,7 @@ class Schemas:
             del self.subjects[event.subject]
 
     def _release(self, schema_id: int) -> None:
-        """A version has this schema no more."""
+        """Count one use of a schema less, and forget the schema if no version has it any more."""
         self._uses[schema_id] -= 1
         if not self._uses[schema_id]:
             self._forget(schema_id)
@@ -147,7 +147,7 @@ class Schemas:
         self.size_bytes -= _size(schema)
 
     def snapshot(self) -> Iterator[Event]:
-        """Events that make this state."""
+        """Return events that rebuild this state."""
         settings, schemas = dict(self.settings), dict(self._schemas)
         subjects = {subject: dict(versions) for subject, versions in self.subjects.items()}
         return _snapshot(self.last_id, settings, schemas, subjects)
@@ -155,11 +155,11 @@ class Schemas:
     # --- questions --------------------------------------------------------------------------------------
 
     def compatibility(self, subject: str) -> str:
-        """How compatible new versions have to be."""
+        """Return the compatibility level that applies to the subject's new versions."""
         return self._setting(subject).compatibility
 
     def mode(self, subject: str) -> str:
-        """Whether the subject may be changed."""
+        """Return the mode that applies to the subject, which says whether it may be changed."""
         return self._setting(subject).mode
 
     def _setting(self, subject: str) -> Settings:
@@ -169,13 +169,13 @@ class Schemas:
         )
 
     def schema(self, schema_id: int) -> Schema:
-        """The schema with this id. Raises UnknownSchema."""
+        """Return the schema with this id. Raises UnknownSchema."""
         if schema_id not in self._schemas:
             raise UnknownSchema(missing="schema", reason=f"there is no schema {schema_id}")
         return self._schemas[schema_id]
 
     def size_of(self, prefix: str) -> int:
-        """The bytes of the schemas whose subjects begin with this."""
+        """Return the total size of the schemas whose subjects begin with `prefix`."""
         ids = {
             version.id
             for subject, versions in self.subjects.items()
@@ -189,11 +189,11 @@ class Schemas:
         return schema_id in self._schemas
 
     def id_of(self, schema: Schema) -> int | None:
-        """The id that a schema has already."""
+        """Return the id of an equal schema that is already stored, or None."""
         return self._ids.get(key_of(schema))
 
     def versions(self, subject: str, *, deleted: bool = False) -> list[Found]:
-        """The versions of a subject, from the first on, with those that were deleted or without."""
+        """Return a subject's versions in order, including soft-deleted ones if `deleted`."""
         return [
             Found(subject, number, *version, self._schemas[version.id])
             for number, version in sorted(self.subjects.get(subject, {}).items())
@@ -201,7 +201,7 @@ class Schemas:
         ]
 
     def version(self, subject: str, number: int, *, deleted: bool = False) -> Found:
-        """A version of a subject; 0 is the latest. Raises UnknownSchema."""
+        """Return a version of a subject, or the latest if `number` is 0. Raises UnknownSchema."""
         known = self.subjects.get(subject, {})
         numbers = [each for each, version in known.items() if deleted or not version.deleted]
         if not numbers:
@@ -213,12 +213,12 @@ class Schemas:
         return Found(subject, number, *known[number], self._schemas[known[number].id])
 
     def latest(self, subject: str) -> int:
-        """The number of the latest version; 0 without any."""
+        """Return the number of the latest version, or 0 if there is none."""
         found = self.versions(subject)
         return found[-1].version if found else 0
 
     def find(self, subject: str, schema: Schema, *, deleted: bool = False) -> Found:
-        """The latest version of a subject with this schema. Raises UnknownSchema."""
+        """Return the latest version of a subject with this schema. Raises UnknownSchema."""
         self.version(subject, 0, deleted=deleted)
         key = key_of(schema)
         for found in reversed(self.versions(subject, deleted=deleted)):
@@ -227,7 +227,7 @@ class Schemas:
         raise UnknownSchema(missing="schema", reason=f"subject {subject!r} has no such schema")
 
     def with_id(self, schema_id: int) -> list[Found]:
-        """The versions of all subjects that have this schema."""
+        """Return the versions of all subjects that have this schema."""
         return [
             Found(subject, number, *version, self._schemas[schema_id])
             for subject, versions in self.subjects.items()
@@ -236,7 +236,7 @@ class Schemas:
         ]
 
     def using(self, subject: str, numbers: Sequence[int]) -> list[Found]:
-        """The versions, of this subject and others, whose schemas name one of these."""
+        """Return the versions, of any subject, whose schemas reference one of these versions."""
         ids = [
             schema_id
             for schema_id, schema in self._schemas.items()
@@ -245,17 +245,19 @@ class Schemas:
         return [found for schema_id in ids for found in self.with_id(schema_id)]
 
     def basis(self, subject: str) -> Basis:
-        """What the next version of a subject is compared with."""
+        """Return what the next version of a subject must be checked against."""
         level = self.compatibility(subject)
         versions = [] if level == "NONE" else self.versions(subject)
         return Basis(level, tuple(versions if level.endswith("_TRANSITIVE") else versions[-1:]))
 
     def used_by(self, schema: Schema, *, is_new: bool = False) -> dict[str, Schema]:
-        """The schemas that one uses, by name. Each comes after those that it uses itself. A new one may not
-        use what was deleted. Raises InvalidSchema.
+        """Return the schemas that `schema` references, directly or not, by name. Raises InvalidSchema.
+
+        Each comes after the schemas that it references itself. A new schema may not reference deleted
+        versions.
         """
         found: dict[str, Schema] = {}
-        # Versions name older ones only, so that this ends.
+        # A version references only older ones, so this loop ends.
         waiting = [(reference, False) for reference in reversed(schema.references)]
         while waiting:
             reference, is_ready = waiting.pop()
@@ -285,7 +287,7 @@ def _size(schema: Schema) -> int:
 
 
 def added(schema_id: int, schema: Schema) -> e.SchemaAdded:
-    """The event that stores a schema."""
+    """Return the event that stores a schema."""
     references = tuple(part for reference in schema.references for part in reference)
     return e.SchemaAdded(schema_id, schema.kind, schema.text, references, schema.descriptor)
 

@@ -1,4 +1,4 @@
-"""Subjects and topics."""
+"""Maps schema subjects to topics, and back."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ ENDINGS: Final = {"value": "-value", "key": "-key"}
 
 
 def topic_of(subject: str) -> str:
-    """The topic whose rights a subject has."""
+    """Return the topic whose access rights apply to a subject."""
     for ending in ENDINGS.values():
         if subject.endswith(ending):
             return subject.removesuffix(ending) or subject
@@ -17,5 +17,5 @@ def topic_of(subject: str) -> str:
 
 
 def subject_of(topic: str, field: Literal["key", "value"]) -> str:
-    """The subject for the keys or values of a topic."""
+    """Return the subject for the keys or values of a topic."""
     return topic + ENDINGS[field]
