@@ -1,1 +1,1 @@
-"""Who calls come from, and what they may do."""
+"""Authentication and authorization: who a call comes from, and what the caller may do."""

@@ -1,5 +1,7 @@
-"""Changes of rights, as the commands in the metadata make them. They raise InvalidRequest and InvalidConfig,
-whose facts are replicated: see `core/metadata/apply.py`.
+"""Changes of rights, as metadata commands apply them.
+
+The functions raise InvalidRequest and InvalidConfig, whose facts are replicated: see
+`core/metadata/apply.py`.
 """
 
 from __future__ import annotations
@@ -27,23 +29,23 @@ from millpond_broker.core.access.rules import (
 )
 
 RULES_MAX: Final = 10_000
-"""For the whole cluster. They are in every image."""
+"""The most rules in a cluster. Every metadata image holds all of them."""
 MEMBERS_MAX: Final = 10_000
-"""Of one role or tenant."""
+"""The most members of one role or tenant."""
 SETS_MAX: Final = 10_000
-"""Of roles and tenants, and of quotas."""
+"""The most roles and tenants together, and the most quotas."""
 SUBJECT_CHARACTERS_MAX: Final = 256
 
 PARTY_CHARACTERS_MAX: Final = 100
-"""Of the name of a role or tenant."""
+"""The maximum length of the name of a role or tenant."""
 
 _PARTY: Final = re.compile(rf"(?:role|tenant):[a-zA-Z0-9_-]{{1,{PARTY_CHARACTERS_MAX}}}", re.ASCII)
-"""Without dots: the names of a tenant cannot begin with those of another one."""
+"""Dots are not allowed, so that one tenant's prefix is never the beginning of another's."""
 _NAME: Final = re.compile(r"[a-zA-Z0-9._-]{0,249}\*?", re.ASCII)
 
 
 def with_rules(rights: Rights, added: Iterable[Rule], removed: Iterable[Rule]) -> Rights:
-    """Add rules that are not there yet, and remove others, which have to be there."""
+    """Add rules that are not present yet, and remove rules, which must be present."""
     rules = set(rights.rules)
     for rule in removed:
         if rule not in rules:
@@ -59,8 +61,9 @@ def with_rules(rights: Rights, added: Iterable[Rule], removed: Iterable[Rule]) -
 
 
 def with_members(rights: Rights, party: str, added: Sequence[str], removed: Sequence[str]) -> Rights:
-    """Add principals to a role or tenant, and remove others. It is there as long as it has some. A principal
-    belongs to one tenant at most.
+    """Add principals to a role or tenant, and remove others.
+
+    A role or tenant exists as long as it has members. A principal belongs to at most one tenant.
     """
     if not _PARTY.fullmatch(party):
         raise InvalidRequest(reason=f"{party!r} is not role:NAME or tenant:NAME, of a-z A-Z 0-9 _ -")
@@ -84,8 +87,10 @@ def with_members(rights: Rights, party: str, added: Sequence[str], removed: Sequ
 
 
 def without_grants(rights: Rights, names: Collection[str]) -> Rights:
-    """Remove the rules and the roles of principals that have left their tenant. The tenant has confined
-    these to its own names; outside of it, `topic:*` would mean the topics of all tenants.
+    """Remove the rules and roles of principals that have left their tenant.
+
+    The tenant confined those grants to its own names. Outside it, `topic:*` would mean the topics of all
+    tenants.
     """
     members = {
         party: tuple(name for name in its if name not in names) for party, its in rights.members.items()
@@ -98,7 +103,7 @@ def without_grants(rights: Rights, names: Collection[str]) -> Rights:
 
 
 def check_may_leave(rights: Rights, name: str) -> None:
-    """Raise InvalidRequest if a rule for everybody would open a tenant to a principal that leaves its own."""
+    """Raise InvalidRequest if a principal that leaves its tenant would reach tenants by a `*` rule."""
     prefixes = [prefix_of(party.removeprefix(TENANT)) for party in rights.members if party.startswith(TENANT)]
     for rule in rights.rules:
         if rule.subject == EVERYBODY and any(_reaches(rule, prefix) for prefix in prefixes):
@@ -111,7 +116,7 @@ def check_may_leave(rights: Rights, name: str) -> None:
 def with_quota(
     rights: Rights, subject: str, limits: Iterable[tuple[str, int]], unset: Iterable[str]
 ) -> Rights:
-    """Change limits of a principal or tenant. Without any, there is no quota."""
+    """Change the limits of a principal or tenant. A quota without limits is removed."""
     if not (_PARTY.fullmatch(subject) and subject.startswith(TENANT)):
         _check_name(subject)
     quota = dict(rights.quotas.get(subject, {}))
@@ -130,7 +135,7 @@ def with_quota(
 
 
 def rule_of(subject: str, operation: str, kind: str, name: str) -> Rule:
-    """Return the rule with these texts. Raises InvalidRequest."""
+    """Build a rule from its parts as strings. Raises InvalidRequest."""
     if operation not in GRANTED:
         raise InvalidRequest(reason=f"no rule can allow {operation[:100]!r}")
     if kind not in tuple(Kind):
@@ -139,7 +144,7 @@ def rule_of(subject: str, operation: str, kind: str, name: str) -> Rule:
 
 
 def check_rule(rule: Rule) -> None:
-    """Raise InvalidRequest unless it can be one."""
+    """Raise InvalidRequest unless the rule is well-formed."""
     subject, _, kind, name = rule
     if subject != EVERYBODY and not _PARTY.fullmatch(subject):
         _check_name(subject)
@@ -151,7 +156,7 @@ def check_rule(rule: Rule) -> None:
 
 
 def _check_reach(rights: Rights, rule: Rule) -> None:
-    """Refuse a rule for a tenant, or one of its principals, about names that it cannot reach."""
+    """Refuse a rule for a tenant, or for one of its principals, about names outside that tenant."""
     subject, _, kind, name = rule
     tenant = subject.removeprefix(TENANT) if subject.startswith(TENANT) else tenant_of(rights, subject)
     if tenant and not _reaches(rule, prefix := prefix_of(tenant)):
@@ -161,7 +166,7 @@ def _check_reach(rights: Rights, rule: Rule) -> None:
 
 
 def _reaches(rule: Rule, prefix: str) -> bool:
-    """Whether a rule counts for some name with this prefix."""
+    """Whether a rule applies to some name with this prefix."""
     return rule.kind is Kind.CLUSTER or rule.name.startswith(prefix) or rule.is_about(prefix)
 
 
@@ -179,5 +184,5 @@ def _check_name(name: str) -> None:
 
 
 def ordered(mapping: Mapping[str, Any]) -> Mapping[str, Any]:
-    """A read-only copy, sorted by key, so that all brokers have the same."""
+    """Return a read-only copy, sorted by key, so that it is identical on all brokers."""
     return MappingProxyType({key: mapping[key] for key in sorted(mapping)})

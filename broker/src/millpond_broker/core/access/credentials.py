@@ -1,6 +1,6 @@
-"""What the metadata keep of tokens and users: enough to recognise a secret, but nothing to get in with.
+"""What the metadata store of tokens and users: enough to verify a secret, but not to sign in.
 
-`millpond.wire.credentials` says how it is made.
+`millpond.wire.credentials` explains how the hashes and verifiers are made.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ class Token:
     """A token. Its id is its key in the metadata."""
 
     name: str
-    """The principal that it stands for. Several tokens may, so that one can replace another."""
+    """The token's principal. A principal may have several tokens, so that they can be rotated."""
     token_hash: bytes
     created_ms: int = 0
     expires_ms: int | None = None
-    """From this instant (ms UTC) on it is refused."""
+    """When the token stops being accepted (ms UTC)."""
 
 
 @dataclass(frozen=True, slots=True)

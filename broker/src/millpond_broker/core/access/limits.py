@@ -1,7 +1,8 @@
 """The limits of quotas: what a principal or a tenant may use.
 
-A *rate* delays who exceeds it. A *stock* refuses what would exceed it. Topics and groups belong to a tenant
-by their names, so limits on what is stored are for tenants; a principal alone has rates and connections.
+A client that exceeds a *rate* is delayed. A request that would exceed any other limit is refused. Topics and
+groups belong to a tenant by their names, so limits on what is stored are for tenants; a principal alone has
+rates and connections.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from millpond_broker.core.access.rules import TENANT
 
 LIMIT_MAX: Final = (1 << 63) - 1
 WARNING: Final = 0.8
-"""The part of a limit from which on administrators are warned."""
+"""The fraction of a limit at which administrators are warned."""
 
 
 class Limit(NamedTuple):
@@ -23,7 +24,7 @@ class Limit(NamedTuple):
     unit: str
     is_rate: bool = False
     is_for_tenants: bool = True
-    """Only."""
+    """Whether only tenants can have this limit."""
 
 
 LIMITS: Final[Mapping[str, Limit]] = MappingProxyType(
@@ -37,11 +38,11 @@ LIMITS: Final[Mapping[str, Limit]] = MappingProxyType(
         "groups": Limit("groups"),
     }
 )
-"""By the name that commands and snapshots have."""
+"""The limits, by the names that commands and snapshots use."""
 
 
 def why_not(subject: str, limit: str, value: int) -> str | None:
-    """Why a quota cannot have this limit; None: it can."""
+    """Return why a quota cannot have this limit, or None if it can."""
     if limit not in LIMITS:
         return "there is no such limit"
     if LIMITS[limit].is_for_tenants and not subject.startswith(TENANT):

@@ -1,27 +1,27 @@
-"""How fast a principal or a tenant may write or read: who exceeds the rate waits until it is made up for."""
+"""Limits the write or read rate of a principal or tenant, by delaying those who exceed it."""
 
 from __future__ import annotations
 
 from typing import Final
 
 BURST_SECONDS: Final = 1.0
-"""What was not used in this time can be used at once."""
+"""Up to this many seconds of unused rate can be spent at once."""
 DEBT_SECONDS_MAX: Final = 10.0
-"""The longest wait. Clients take a broker that is silent for 20 s for one that hangs."""
+"""The longest delay. Clients assume that a broker that is silent for 20 s hangs."""
 
 RECENT_SECONDS: Final = 1.0
 
 
 class Pace:
-    """See the module. Times are those of a monotonic clock."""
+    """A token bucket of bytes that can go into debt. Times are seconds of a monotonic clock."""
 
     def __init__(self, rate: int, now: float) -> None:
-        """`rate`: in bytes a second."""
+        """`rate` is in bytes per second."""
         self.rate = rate
         self.used = 0
-        """All bytes so far."""
+        """The total bytes so far."""
         self.delayed_seconds = 0.0
-        """For how long answers had to wait, all together."""
+        """The total time by which responses were delayed."""
         self._left = rate * BURST_SECONDS
         self._filled_at = now
         self._recent = 0
@@ -29,7 +29,7 @@ class Pace:
         self._recent_at = now
 
     def take(self, size_bytes: int, now: float) -> None:
-        """So much was written or read."""
+        """Count bytes that were written or read."""
         self.used += size_bytes
         self._fill(now)
         before = max(0.0, -self._left)
@@ -37,12 +37,12 @@ class Pace:
         self.delayed_seconds += max(0.0, -self._left - before) / self.rate
 
     def wait_seconds(self, now: float) -> float:
-        """How long to wait now; 0: there is room."""
+        """Return how long to wait until the debt is paid, or 0 if there is none."""
         self._fill(now)
         return max(0.0, -self._left / self.rate)
 
     def per_second(self, now: float) -> float:
-        """The bytes a second of late."""
+        """Return the recent rate, in bytes per second."""
         if (seconds := now - self._recent_at) >= RECENT_SECONDS:
             self._per_second = (self.used - self._recent) / seconds
             self._recent, self._recent_at = self.used, now

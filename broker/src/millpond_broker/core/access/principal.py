@@ -6,12 +6,12 @@ from dataclasses import dataclass
 from typing import Final, Literal
 
 Kind = Literal["anonymous", "certificate", "token", "password"]
-"""By what the caller has shown who it is."""
+"""How the caller has authenticated."""
 
 
 @dataclass(frozen=True, slots=True)
 class Principal:
-    """A program or a person. `roles` names what it may do, besides what rules allow to `name` itself."""
+    """A program or a person. It may do what rules allow to its `name` or to one of its `roles`."""
 
     name: str
     kind: Kind
@@ -19,4 +19,4 @@ class Principal:
 
 
 ANONYMOUS: Final = Principal("anonymous", "anonymous")
-"""Who has shown nothing. Unless the cluster requires security, it may do everything."""
+"""A caller without credentials. Unless the cluster requires security, it may do everything."""

@@ -1,11 +1,11 @@
 """Who may do what: allow rules for principals, roles and tenants on topics, groups and the cluster.
 
-Nothing is allowed without a rule. `administer` includes the other operations, and a rule for the cluster
-those for every topic and group: `read` lets see what there is, but no records, and `administer` allows
-everything. A companion topic follows the topic that it belongs to.
+Nothing is allowed without a rule. `administer` includes the other operations. A rule for the cluster also
+applies to every topic and group: `read` allows describing them, but not reading records, and `administer`
+allows everything. A companion topic follows the topic that it belongs to.
 
-A tenant has the names that begin with its own and a dot, except for the companions of a topic that is named
-like the tenant. Its principals reach nothing else, whatever the rules say.
+A tenant owns the names that begin with the tenant's name and a dot, except for the companions of a topic that
+is named like the tenant. Its principals reach nothing else, whatever the rules say.
 """
 
 from __future__ import annotations
@@ -17,24 +17,24 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 EVERYBODY: Final = "*"
-"""The subject of rules for all principals, and the end of a rule's name that stands for any text."""
+"""As a rule's subject, all principals. At the end of a rule's name, a wildcard for any text."""
 ROLE: Final = "role:"
 TENANT: Final = "tenant:"
-"""What the subjects of rules and quotas begin with, unless they are names of principals."""
+"""`ROLE` and `TENANT` prefix the subjects of rules and quotas that are not principals."""
 
 
 class Operation(enum.StrEnum):
     """What is done to a topic, a group or the cluster."""
 
     DESCRIBE = "describe"
-    """To see that it is there, and its settings. Any rule for it allows that."""
+    """See that a resource exists, and its settings. Any rule for the resource allows this."""
     READ = "read"
     WRITE = "write"
     ADMINISTER = "administer"
 
 
 GRANTED: Final = (Operation.READ, Operation.WRITE, Operation.ADMINISTER)
-"""The operations that rules have."""
+"""The operations that a rule can grant."""
 
 
 class Kind(enum.StrEnum):
@@ -46,7 +46,7 @@ class Kind(enum.StrEnum):
 
 
 class Resource(NamedTuple):
-    """One of them. `owners` are the topics that a companion topic belongs to, whose rules count for it."""
+    """A topic, a group or the cluster. For a companion topic, the rules of its `owners` apply, too."""
 
     kind: Kind
     name: str = ""
@@ -60,7 +60,7 @@ CLUSTER: Final = Resource(Kind.CLUSTER)
 
 
 class Rule(NamedTuple):
-    """Allows `subject` an operation. A `name` that ends in `*` stands for all that begin like it."""
+    """Allows `subject` an operation. A `name` that ends in `*` matches all names with that prefix."""
 
     subject: str
     operation: Operation
@@ -71,7 +71,7 @@ class Rule(NamedTuple):
         return f"{self.subject} {self.operation} {Resource(self.kind, self.name)}"
 
     def covers(self, operation: Operation, resource: Resource) -> bool:
-        """Whether it allows its subject this operation."""
+        """Whether the rule allows its subject this operation on this resource."""
         if self.kind is Kind.CLUSTER:
             is_seen = operation is Operation.DESCRIBE or (operation, resource.kind) == (
                 Operation.READ,
@@ -88,7 +88,7 @@ class Rule(NamedTuple):
         return any(self.is_about(name) for name in (resource.name, *resource.owners))
 
     def is_about(self, name: str) -> bool:
-        """Whether it counts for a topic or group of this name."""
+        """Whether the rule applies to a topic or group of this name."""
         if self.name.endswith(EVERYBODY):
             return name.startswith(self.name[:-1])
         return name == self.name
@@ -100,7 +100,7 @@ class Decision(NamedTuple):
     allowed: bool
     rule: Rule | None = None
     reason: str = ""
-    """Without a rule that allows it."""
+    """Why the operation is refused, if no rule allows it."""
 
 
 def _nobody() -> Mapping[str, tuple[str, ...]]:
@@ -113,12 +113,12 @@ def _nothing() -> Mapping[str, Mapping[str, int]]:
 
 @dataclass(frozen=True, slots=True)
 class Rights:
-    """All that the metadata have about rights. It is empty until an administrator changes it."""
+    """All rules, memberships and quotas in the metadata. Empty until an administrator adds some."""
 
     rules: tuple[Rule, ...] = ()
-    """Sorted, each once."""
+    """Sorted, without duplicates."""
     members: Mapping[str, tuple[str, ...]] = field(default_factory=_nobody)
-    """The principals of roles and tenants, by `role:…` and `tenant:…`, both sorted. None is empty."""
+    """The principals of each `role:…` and `tenant:…`. Keys and values are sorted, and no value is empty."""
     quotas: Mapping[str, Mapping[str, int]] = field(default_factory=_nothing)
     """Limits by principal or tenant, and by the names of `core.access.limits`, both sorted."""
 
@@ -127,7 +127,7 @@ NO_RIGHTS: Final = Rights()
 
 
 def roles_of(rights: Rights, name: str) -> tuple[str, ...]:
-    """The roles of a principal, without `role:`."""
+    """Return the roles of a principal, without `role:`."""
     return tuple(
         role.removeprefix(ROLE)
         for role, members in rights.members.items()
@@ -136,7 +136,7 @@ def roles_of(rights: Rights, name: str) -> tuple[str, ...]:
 
 
 def tenant_of(rights: Rights, name: str) -> str:
-    """The tenant that a principal belongs to; empty: none."""
+    """Return the tenant that a principal belongs to, or "" if there is none."""
     return next(
         (
             tenant.removeprefix(TENANT)
@@ -153,12 +153,12 @@ def is_tenant(rights: Rights, name: str) -> bool:
 
 
 def prefix_of(tenant: str) -> str:
-    """What the names of a tenant begin with; without a tenant, nothing."""
+    """Return the prefix of a tenant's names, or "" without a tenant."""
     return f"{tenant}." if tenant else ""
 
 
 class Permissions:
-    """What one principal may do, prepared for many questions."""
+    """What one principal may do, precomputed for repeated checks."""
 
     def __init__(self, rights: Rights, name: str) -> None:
         self.roles: Final = roles_of(rights, name)
@@ -171,10 +171,10 @@ class Permissions:
             subjects.add(name)
         self._rules = tuple(rule for rule in rights.rules if rule.subject in subjects)
         self.rules: Final = frozenset(self._rules)
-        """Those that are about the principal."""
+        """The rules that apply to the principal."""
 
     def decide(self, operation: Operation, resource: Resource) -> Decision:
-        """Whether the principal may do it, and by which rule."""
+        """Decide whether the principal may perform the operation, and by which rule."""
         if self.tenant:
             if resource.kind is Kind.CLUSTER:
                 return Decision(allowed=False, reason=f"tenant {self.tenant} has no rights on the cluster")
@@ -188,12 +188,13 @@ class Permissions:
 
 
 def is_name(subject: str) -> bool:
-    """Whether it can be the name of a principal in rules. Otherwise a certificate with the common name
-    `role:admins` would have that role.
+    """Whether `subject` can be a principal's name in rules.
+
+    Without this check, a certificate with the common name `role:admins` would have that role.
     """
     return bool(subject) and subject != EVERYBODY and not subject.startswith((ROLE, TENANT))
 
 
 def may(rights: Rights, name: str, operation: Operation, resource: Resource) -> Decision:
-    """Whether the principal of this name may do it, and by which rule."""
+    """Decide whether the principal of this name may perform the operation, and by which rule."""
     return Permissions(rights, name).decide(operation, resource)

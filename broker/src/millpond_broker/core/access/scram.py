@@ -1,7 +1,7 @@
-"""The broker's side of SCRAM-SHA-256 (RFC 5802 and 7677): checks a password that never comes here.
+"""The broker's side of SCRAM-SHA-256 (RFC 5802 and 7677), which checks a password without receiving it.
 
-A client that has proven it lets the broker find out its client key, which only the password leads to. That
-key is what a gateway then shows in the client's name.
+A client's proof reveals its client key to the broker, and that key can only be derived from the password. A
+gateway then presents the key on the client's behalf.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ MESSAGE_CHARACTERS_MAX: Final = 2000
 WRONG: Final = "the name or the password is wrong"
 
 _FIRST: Final = re.compile(r"([ny]),(?:a=([^,]+))?,(n=([^,]+),r=([!-+\--~]+))(?:,[^m].*)?", re.DOTALL)
-"""Without channel binding: a gateway stands between the two ends of the encryption."""
+"""Channel binding is not supported, because TLS ends at the gateway between client and broker."""
 _FINAL: Final = re.compile(r"(c=([^,]+),r=([!-+\--~]+)(?:,[^p].*)?),p=([^,]+)", re.DOTALL)
 
 
 class ClientFirst(NamedTuple):
-    """What a client begins with."""
+    """A client's first message, parsed."""
 
     header: str
     name: str
@@ -33,11 +33,11 @@ class ClientFirst(NamedTuple):
 
 
 class Proven(NamedTuple):
-    """The client knows the password."""
+    """The result of a successful exchange: the client knows the password."""
 
     client_key: bytes
     message: str
-    """The proof for the client that the other side knows it, too."""
+    """The final message, which proves to the client that the broker has the password's verifier."""
 
 
 def client_first(text: str) -> ClientFirst:
@@ -53,7 +53,7 @@ def client_first(text: str) -> ClientFirst:
 
 
 def _name(text: str) -> str:
-    """A name in which commas and equals signs are encoded."""
+    """Decode the escaped commas and equals signs in a name."""
     return text.replace("=2C", ",").replace("=3D", "=")
 
 
@@ -66,7 +66,7 @@ def unknown(name: str, key: bytes) -> Verifier:
 
 
 class Exchange:
-    """One attempt to sign in. `nonce` is drawn at random for it."""
+    """One attempt to sign in. `nonce` must be random, and new for each attempt."""
 
     def __init__(self, first: ClientFirst, verifier: Verifier, nonce: str) -> None:
         self._first = first
@@ -77,7 +77,7 @@ class Exchange:
         """The broker's first message."""
 
     def finish(self, text: str) -> Proven:
-        """Check the client's last message. Raises Unauthenticated if that is wrong, and InvalidRequest."""
+        """Check the client's last message. Raises Unauthenticated for a wrong proof, or InvalidRequest."""
         found = _FINAL.fullmatch(text) if len(text) <= MESSAGE_CHARACTERS_MAX else None
         if found is None:
             raise InvalidRequest(reason="expected the last message of SCRAM")
@@ -94,7 +94,7 @@ class Exchange:
 
 
 def is_key_of(verifier: Verifier, client_key: bytes) -> bool:
-    """Whether only the password of this verifier can have led to the key."""
+    """Whether `client_key` was derived from the password of this verifier."""
     return hmac.compare_digest(hashlib.sha256(client_key).digest(), verifier.stored_key)
 
 

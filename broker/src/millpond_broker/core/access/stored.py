@@ -10,7 +10,7 @@ from millpond_broker.core.access.rules import NO_RIGHTS, Kind, Operation, Rights
 
 
 def to_values(rights: Rights) -> dict[str, Any]:
-    """Convert them. What is empty is left out."""
+    """Convert rights to plain values, leaving out empty parts."""
     parts: dict[str, Any] = {
         "rules": [list(rule) for rule in rights.rules],
         "members": {party: list(members) for party, members in rights.members.items()},
@@ -20,7 +20,7 @@ def to_values(rights: Rights) -> dict[str, Any]:
 
 
 def from_values(values: Mapping[str, Any]) -> Rights:
-    """Convert them back."""
+    """Convert the result of `to_values` back to rights."""
     if not values:
         return NO_RIGHTS
     return Rights(
