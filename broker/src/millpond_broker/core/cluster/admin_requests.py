@@ -143,8 +143,8 @@ def spread_replicas(image: MetadataImage, topic: TopicImage, replicas: int) -> R
 
 
 def preferred_elections(image: MetadataImage, wanted: Iterable[tuple[bytes, int]]) -> list[ElectLeaders]:
-    """Elect the preferred leaders of those partitions that another replica leads, if they are running and in
-    sync.
+    """Elect the preferred leaders of those partitions that another replica leads, if the preferred ones are
+    running and in sync.
     """
     alive, elections = running(image), []
     for topic_id, number, _topic, old in _each(image, wanted):

@@ -12,17 +12,20 @@ from statistics import median_low
 from typing import Final, NamedTuple
 
 SKEW_MS_MAX: Final = 60_000
-"""Clocks that differ by more disagree. Far more than a heartbeat is under way, and far less than a usual
-retention."""
+"""Clocks that differ by more than this disagree. It is far more than a heartbeat's latency, and far less than
+a usual retention.
+"""
 JUMP_HOLD_MS: Final = 3_600_000
-"""How long nothing is deleted for its age after the cluster's time has jumped ahead: time to notice a wrong
-clock, and to correct it."""
+"""How long deletion by age is suspended (a *hold*) after the cluster's time has jumped ahead, so that a wrong
+clock can be noticed and corrected.
+"""
 OFF_AFTER_MS: Final = 2000
 """How long a clock must disagree before that counts as a fault. If all clocks jump together, each disagrees
 until the controller has heard the others."""
 FLOOR_STEP_MS: Final = 600_000
-"""How far the agreed time moves before it is stored again. Each step is a write to the metadata, and a clock
-that is behind by less may pass for right after a restart."""
+"""How far the agreed time advances before it is stored again as the floor. Each step is a metadata write; but
+a clock that is behind by less than a step may pass as correct after a restart.
+"""
 
 
 class ClockReport(NamedTuple):
@@ -31,13 +34,13 @@ class ClockReport(NamedTuple):
     own_ms: int
     """The machine's wall clock."""
     correction_ms: int = 0
-    """What the broker adds to it."""
+    """What the broker adds to its wall clock."""
     is_confirmed: bool = False
     """Whether a majority has confirmed the corrected time since the broker started."""
     is_off: bool = False
     """Whether the machine's clock has disagreed for a while, so that the broker should not lead."""
     held_ms: int = 0
-    """For how long a jump of the cluster's time still holds its deletions up."""
+    """How much longer the broker suspends deletions because the cluster's time jumped."""
 
     @property
     def used_ms(self) -> int:
@@ -45,7 +48,7 @@ class ClockReport(NamedTuple):
         return self.own_ms + self.correction_ms
 
     def later(self, by_ms: int) -> ClockReport:
-        """The report with its clocks as they would be after that time."""
+        """Return the report with its clock advanced by `by_ms`."""
         return self._replace(own_ms=self.own_ms + by_ms)
 
 
@@ -59,12 +62,13 @@ class ClusterTime(NamedTuple):
 
 
 def cluster_time(reports: Collection[ClockReport], expected: int, floor_ms: int = 0) -> ClusterTime:
-    """Return the time by the reports of the live brokers, all of the same instant. `expected` is the number
-    of brokers that should be running, and `floor_ms` the last `agreed_time` that was stored.
+    """Return the cluster's time from the reports of the live brokers, all of the same instant. `expected` is
+    the number of brokers that should be running, and `floor_ms` the last `agreed_time` that was stored.
 
-    Without a majority of clocks, the time that an earlier majority confirmed goes on. If no broker knows such
-    a time, the earliest clock counts, because nothing that is stored expires or comes due too soon by it. A
-    clock that is far behind the floor is wrong, though, and if all are, the time goes on from the floor.
+    Without a majority of clocks, the time that an earlier majority confirmed keeps running. If no broker
+    knows such a time, the earliest clock counts, because nothing that is stored expires or comes due too soon
+    by it. A clock that is far behind the floor is wrong, though, and if all are, the time continues from the
+    floor.
     """
     clocks = [report.own_ms for report in reports]
     held_ms = max(report.held_ms for report in reports)
@@ -80,7 +84,7 @@ def cluster_time(reports: Collection[ClockReport], expected: int, floor_ms: int 
 def agreed_time(reports: Collection[ClockReport], expected: int) -> int | None:
     """Return a time that is safe to store as the floor, or None. Arguments as in `cluster_time`.
 
-    A clock that has jumped is corrected at first and held afterwards, so it has no say until the hold is
+    A clock that has jumped is corrected at first and held afterwards, so it is ignored until the hold is
     over. A single clock agrees with nothing.
     """
     clocks = [
@@ -90,7 +94,7 @@ def agreed_time(reports: Collection[ClockReport], expected: int) -> int | None:
 
 
 def _of_majority(clocks: Collection[int], brokers: int) -> int | None:
-    """Return the median, if the clocks of most of that many brokers are near it."""
+    """Return the median of the clocks, if a majority of `brokers` brokers agrees with it. Else None."""
     median = median_low(clocks)
     return median if 2 * sum(agree(clock, median) for clock in clocks) > brokers else None
 
@@ -114,7 +118,7 @@ class Correction:
         self._is_alone = is_alone
         self._difference_ms = own_ms - steady_ms
         self._needless_at_ms = steady_ms
-        """When there was last no correction."""
+        """The last time at which no correction was needed."""
         self._held_until_ms = steady_ms
 
     def read(self, own_ms: int, steady_ms: int) -> int:
@@ -130,12 +134,12 @@ class Correction:
         return own_ms + self.ms
 
     def told(self, time: ClusterTime | None, own_ms: int, steady_ms: int) -> None:
-        """The controller has answered. None: it compares no clocks, so this machine's has to be believed."""
+        """Take in the controller's answer. None means that it compares no clocks: trust the local one."""
         self.read(own_ms, steady_ms)
         time = time or ClusterTime(own_ms, is_confirmed=True)
         if self.is_confirmed and not time.is_confirmed:
             return
-        # A clock near the limit would otherwise be right and wrong by turns.
+        # Hysteresis: a clock near the limit would otherwise alternate between right and wrong.
         skew_ms_max = SKEW_MS_MAX // 2 if self.ms else SKEW_MS_MAX
         wanted_ms = time.now_ms - own_ms
         if abs(wanted_ms) <= skew_ms_max:
@@ -150,7 +154,7 @@ class Correction:
         if self.is_confirmed and correction_ms - self.ms > 2 * SKEW_MS_MAX:
             self._held_until_ms = steady_ms + JUMP_HOLD_MS
         elif correction_ms - self.ms < -2 * SKEW_MS_MAX:
-            self._held_until_ms = steady_ms  # a jump was taken back
+            self._held_until_ms = steady_ms  # the jump was reverted
         self.ms = correction_ms
 
     def report(self, own_ms: int, steady_ms: int) -> ClockReport:
@@ -160,5 +164,5 @@ class Correction:
         return ClockReport(own_ms, self.ms, self.is_confirmed, is_off, self.held_ms(steady_ms))
 
     def held_ms(self, steady_ms: int) -> int:
-        """Return for how long a jump still holds deletions up."""
+        """Return how much longer deletions are suspended because of a jump."""
         return max(0, self._held_until_ms - steady_ms)

@@ -1,6 +1,6 @@
 """Companion topics: `emails.low` and `emails.dlq` belong to `emails`, and are deleted with it.
 
-Its id says so: see `companion_id` in `millpond.wire.companions`.
+A companion's id shows which topic it belongs to: see `companion_id` in `millpond.wire.companions`.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ from millpond_broker.core.metadata.commands import CreateTopic, SetTopicConfig
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage
 
 ENDINGS: Final = (*(f".{priority}" for priority in PRIORITIES if priority != "normal"), DEAD_LETTERS)
-"""What a companion's name has after the name of its topic."""
+"""The suffixes that companions add to their topic's name."""
 OWN_SETTINGS: Final = ("flush", "has_grown", "restoring")
-"""Settings that do not follow those of the topic."""
+"""The settings that a companion does not inherit when its topic is changed."""
 OWN_SETTINGS_OF_LETTERS: Final = (
     *OWN_SETTINGS,
     *("cleanup_policy", "compaction_lag_ms_min", "compaction_lag_ms_max", "record_bytes_max"),
     *("retention_bytes", "retention_ms", "schema"),
 )
-"""The same for dead letters, which are kept for their own time, whatever they are."""
+"""The same for dead-letter topics, which have their own retention and accept any record."""
 
 
 def new_companion(
@@ -38,7 +38,7 @@ def new_companion(
     if name not in {owner.name + ending for ending in ENDINGS}:
         raise InvalidRequest(reason=f"{name!r} is not a companion of topic {owner.name!r}")
     left_out = {"has_grown"}
-    if name.endswith(DEAD_LETTERS):  # all of them are kept, and whatever they are
+    if name.endswith(DEAD_LETTERS):  # dead letters are never compacted, and need no schema
         left_out |= {"cleanup_policy", "compaction_lag_ms_max", "schema"}
     return new_topic(
         image,
@@ -52,7 +52,7 @@ def new_companion(
 
 
 def passed_on(companion: TopicImage, change: SetTopicConfig) -> SetTopicConfig:
-    """Return what a change of its topic means for a companion (rule Q8)."""
+    """Return the change that a companion inherits from a change of its topic (rule Q8)."""
     own = OWN_SETTINGS_OF_LETTERS if companion.name.endswith(DEAD_LETTERS) else OWN_SETTINGS
     min_insync = change.min_insync
     if min_insync is not None:
@@ -67,7 +67,7 @@ def passed_on(companion: TopicImage, change: SetTopicConfig) -> SetTopicConfig:
 
 
 def owner_of(image: MetadataImage, topic: TopicImage) -> TopicImage:
-    """Return the topic that a companion belongs to, or the topic itself if it is none."""
+    """Return the topic that a companion belongs to, or the topic itself if it is not a companion."""
     for ending in ENDINGS:
         owner_id = (
             image.topic_ids.get(topic.name.removesuffix(ending)) if topic.name.endswith(ending) else None
@@ -78,7 +78,7 @@ def owner_of(image: MetadataImage, topic: TopicImage) -> TopicImage:
 
 
 def companions_of(image: MetadataImage, owner: TopicImage) -> Iterator[TopicImage]:
-    """Yield the companions of a topic, and before each one its own."""
+    """Yield the companions of a topic recursively, each after its own companions."""
     for ending in ENDINGS:
         topic_id = image.topic_ids.get(owner.name + ending)
         if topic_id is not None and companion_id(topic_id, owner.topic_id) == topic_id:

@@ -31,27 +31,27 @@ class InternalTopic(NamedTuple):
     """A topic of the brokers."""
 
     topic_id: bytes
-    """Fixed. The ids of other topics are random UUIDs, whose version this one does not have."""
+    """Fixed. The ids of other topics are random UUIDs, and this id lacks their version bits."""
     name: str
     stored_name: str
     partitions: int
     config: Pairs = ()
-    """Beside what all of them have."""
+    """Settings in addition to those that all internal topics have."""
 
 
 GROUPS: Final = InternalTopic(b"millpond-groups\0", "__groups", "_groups", 16)
 """Consumer groups: the events of their coordinators."""
 
 QUEUES: Final = InternalTopic(b"millpond-queues\0", "__queues", "_queues", 16)
-"""Work queues: what of each partition is settled, failed or leased."""
+"""Work queues: which messages of each partition are settled, failed or leased."""
 
 SCHEDULED: Final = InternalTopic(
     b"millpond-schedul",
     SCHEDULED_TOPIC,
     "_scheduled",
     PARTITIONS,
-    # Small segments, so that little is kept of what is not needed any more; and room for the largest record
-    # of any topic.
+    # Small segments, so that obsolete messages are soon trimmed; and room for the largest record of any
+    # topic.
     (("record_bytes_max", str(BODY_BYTES_MAX // 2)), ("segment_bytes", str(1 << 20))),
 )
 """Scheduled messages, until they are posted."""
@@ -69,13 +69,13 @@ _BY_NAME: Final = {topic.name: topic for topic in _BY_ID.values()}
 
 
 def shown_name(topic: TopicImage) -> str:
-    """The name by which clients, logs and metrics know a topic."""
+    """Return the name by which clients, logs and metrics know a topic."""
     internal = _BY_ID.get(topic.topic_id)
     return topic.name if internal is None else internal.name
 
 
 def topic_id_of(image: MetadataImage, name: str) -> bytes | None:
-    """The topic that clients know by this name; None: there is none."""
+    """Return the id of the topic that clients know by this name, or None."""
     if name in _BY_NAME:
         topic_id = _BY_NAME[name].topic_id
         return topic_id if topic_id in image.topics else None
@@ -95,7 +95,7 @@ def check_not_internal(topic_id: bytes) -> None:
 
 
 def new_internal_topic(image: MetadataImage, internal: InternalTopic) -> CreateTopic:
-    """The command that makes it, on up to three brokers. Raises NotEnoughBrokers."""
+    """Return the command that creates an internal topic, on up to three brokers. Raises NotEnoughBrokers."""
     names = (internal.stored_name + (f"-{number}" if number else "") for number in count())
     return new_topic(
         image,
@@ -109,8 +109,9 @@ def new_internal_topic(image: MetadataImage, internal: InternalTopic) -> CreateT
 
 
 def grown_topics(image: MetadataImage) -> list[ReassignPartitions | SetTopicConfig]:
-    """What gives internal topics their replicas, if they were made when the cluster had fewer brokers. Once
-    the added replicas are in sync, a majority has to be.
+    """Return commands that add replicas to internal topics created when the cluster was smaller.
+
+    Once the added replicas are in sync, `min_insync` is raised to a majority.
     """
     topics = [image.topics[topic_id] for topic_id in _BY_ID if topic_id in image.topics]
     commands = [_grown(image, topic) for topic in topics if image.feature_level >= REPLICATION_LEVEL]

@@ -33,7 +33,7 @@ def assign(
 ) -> tuple[Assignment, ...]:
     """Return the replicas of `partitions` additional partitions, the preferred leader first.
 
-    `racks` has all brokers that may hold replicas with their racks, of which "" is one like any other;
+    `racks` has all brokers that may hold replicas with their racks, where "" counts as an ordinary rack;
     `there` has the existing partitions of the topic, and `load` the number of partitions that each broker
     leads in other topics.
     """

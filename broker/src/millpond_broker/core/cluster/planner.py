@@ -53,12 +53,13 @@ class PlanOptions:
     """How long the controller waits, and how much it changes at once. Times are in ms."""
 
     cut_grace_ms: int = 30_000
-    """How long to wait for absent members of the ISR and the ELR if others have lost records: one of the
-    absent may have lost none (rule 15)."""
+    """How long to wait for absent members of the ISR and the ELR if others have lost records: an absent one
+    may have lost none (rule 15).
+    """
     rebalance_after_ms: int = 10_000
     """How long a preferred leader must have been running before it gets its partitions back."""
     clocks_grace_ms: int = 10_000
-    """How long a broker waits for others to compare its clock with, before it may lead all the same."""
+    """How long a broker waits for others to compare its clock with, before it may lead anyway."""
     rebalance_max: int = 500
     """How many leaderships may move at once only for balance, since each move interrupts producers for a
     moment."""
@@ -156,15 +157,13 @@ def _unfences(
 
 
 def _session(broker: BrokerImage, live: Mapping[int, Session]) -> Session | None:
-    """Return the open session of this start of the broker, or None."""
+    """Return the open session of this incarnation of the broker, or None."""
     session = live.get(broker.broker_id)
     return session if session is not None and session.broker_epoch == broker.epoch else None
 
 
 def _stops(image: MetadataImage) -> list[Command]:
-    """Stop brokers again that were the last in sync for a partition when they began to stop, if others are in
-    sync now.
-    """
+    """Repeat the stop of brokers that were a partition's last in-sync replica, once others are in sync."""
     stopping = {key for key, broker in image.brokers.items() if broker.state is BrokerState.STOPPING}
     if not stopping:
         return []
@@ -223,7 +222,7 @@ def _next_steps(look: _PlanInput) -> tuple[list[Election], list[PartitionSeen]]:
 
 
 def _with_wrong_clocks(look: _PlanInput) -> set[int]:
-    """Return the brokers that lead only where no other replica is in sync (rule 45)."""
+    """Return the brokers with wrong clocks, which lead only if no other replica is in sync (rule 45)."""
     if look.image.feature_level < CLOCKS_LEVEL:
         return set()
     return {key for key, session in look.live.items() if session.clock is not None and session.clock.is_off}
@@ -263,8 +262,9 @@ def _choice(
 
 
 def _is_grace_over(look: _PlanInput, partition: PartitionImage) -> bool:
-    """Whether all members have reported their losses, or the others have waited long enough since this
-    controller saw them.
+    """Whether all ELR members have reported their losses, or the grace period for the absent is over.
+
+    The period starts when this controller saw the last of the members that have reported.
     """
     if len(partition.cuts) == len(partition.elr):
         return True
@@ -279,8 +279,8 @@ def allows_unclean(topic: TopicImage) -> bool:
 
 
 def unclean_leader(topic: TopicImage, partition: PartitionImage, alive: frozenset[int]) -> int | None:
-    """Return the running replica that probably loses the fewest records: first by what is left, then the last
-    leader, then any. Replicas without records or with a damaged log come last.
+    """Return the running replica that probably loses the fewest records: first by how much of its log is
+    left, then the last leader, then any. Replicas without records or with a damaged log come last.
     """
     ranked = sorted(partition.cuts, key=lambda cut: cut.rank, reverse=True)
     preferred = [*recoverable(topic, partition), *(cut.broker_id for cut in ranked), partition.last_leader]

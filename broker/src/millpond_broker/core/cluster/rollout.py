@@ -1,14 +1,14 @@
-"""Whether another broker may be stopped, as far as this one is concerned: the answer of `/readyz?in_sync`.
+"""Whether another broker may be stopped, from this broker's view: the answer of `/readyz?in_sync`.
 
 Kubernetes has one signal for each pod. An upgrade goes from the highest id to the lowest, and stops a broker
 once all higher ones are ready; it does not look at the lower ones. A drain stops one if all others are ready.
 New clients come only to brokers that are ready. So:
 
 - A broker is not ready while one of its replicas is out of sync.
-- A broker that has just started also waits for the lower brokers, except for the next one to be stopped.
-  Once it has been ready, the faults of others no longer count: they must not take it away from clients.
-- If these rules could leave no broker ready, the lowest one that runs is. Another one is then down or not
-  ready, which holds up upgrades and drains.
+- A broker that has just started also waits for the lower brokers, except for the next one to be stopped. Once
+  it has been ready, the faults of others no longer count, so that they do not make it unavailable to clients.
+- If these rules could leave no broker ready, the lowest running broker is ready. Another one is then down or
+  not ready, which holds up upgrades and drains.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from millpond_broker.core.metadata.image import BrokerState, MetadataImage
 
 
 class Rollout:
-    """The answers of one start of one broker."""
+    """Decides the readiness of one broker, from its start until it stops."""
 
     def __init__(self, broker_id: int) -> None:
         self._broker_id = broker_id
         self._is_new = True
-        """Whether it has never been ready by the first two rules."""
+        """Whether the broker has never been ready by the first two rules."""
 
     def why_wait(self, image: MetadataImage) -> str | None:
         """Return why no other broker should be stopped now, or None."""

@@ -78,13 +78,13 @@ class HeartbeatResult(enum.Enum):
     """There is no lease, because the session has ended and the broker is about to be fenced, or because its
     event loop hangs."""
     STRANGER = "stranger"
-    """Another start of the broker is registered, or none: it must register, or has been replaced."""
+    """Another incarnation of the broker is registered, or none: the sender must register, or was replaced."""
 
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """An open session of one start of a broker, with the broker's last report. `is_heard` is False if this
-    controller has not received a heartbeat yet.
+    """An open session of one incarnation of a broker, with the broker's last report. `is_heard` is False if
+    this controller has not received a heartbeat yet.
     """
 
     broker_epoch: int
@@ -93,7 +93,7 @@ class Session:
     feature_level: int = 1
     is_heard: bool = False
     clock: ClockReport | None = None
-    """As of time 0 of the controller's monotonic clock, so that those of all sessions can be compared."""
+    """Shifted to time 0 of the controller's monotonic clock, so that all sessions' clocks are comparable."""
 
 
 def time_of(live: Mapping[int, Session], image: MetadataImage, now_ms: int) -> ClusterTime | None:
@@ -131,7 +131,7 @@ class Probe:
 
 @dataclass(slots=True)
 class _Known:
-    """A registered start of a broker. `session` is None unless the session is open."""
+    """A registered incarnation of a broker. `session` is None unless the session is open."""
 
     broker: BrokerImage
     session: Session | None
@@ -163,8 +163,8 @@ class Sessions:
         return tuple(probe for probe in probes if probe is not None)
 
     def follow(self, image: MetadataImage, now_ms: int) -> None:
-        """Apply a newer image. A new start of a broker gets a full session; one that was fenced since its
-        registration must send a heartbeat first.
+        """Apply a newer image. A new incarnation of a broker gets a full session; one that was fenced since
+        its registration must send a heartbeat first.
         """
         self._advance(now_ms)
         self._known = {key: known for key, known in self._known.items() if key in image.brokers}
@@ -211,8 +211,8 @@ class Sessions:
 
     def probed(self, probe: Probe, incarnation: bytes | None, now_ms: int) -> None:
         """Record the result of a probe: the incarnation that answered, or None. Any other incarnation than
-        the expected one means that the start has ended. The right answer keeps the session open, but does not
-        extend it.
+        the expected one means that the registered process has ended. The right answer keeps the session open,
+        but does not extend it.
         """
         self._advance(now_ms)
         known = self._known.get(probe.broker_id)

@@ -20,7 +20,7 @@ IDS_SKIPPED: Final = 1 << 32
 
 
 class Gap(NamedTuple):
-    """A partition that lacks records on this broker, or may."""
+    """A partition that lacks, or may lack, records on this broker."""
 
     partition: str
     reason: str
