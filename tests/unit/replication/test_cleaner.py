@@ -8,13 +8,20 @@ from random import Random
 import pytest
 
 from millpond.wire.batch import decode_batch, encode_batch
-from millpond.wire.errors import BrokerNotReady, InvalidRecord, InvalidRequest
-from millpond_broker.core.metadata.commands import TOPIC_SETTINGS_LEVEL, Election, ElectionKind, ElectLeaders
+from millpond.wire.errors import BrokerNotReady, CorruptBatch, InvalidRecord, InvalidRequest
+from millpond_broker.core.metadata.commands import (
+    FEATURE_LEVEL,
+    TOPIC_SETTINGS_LEVEL,
+    Election,
+    ElectionKind,
+    ElectLeaders,
+)
 from millpond_broker.core.replication.follower_progress import Followers
 from millpond_broker.core.replication.leader import Acks, Leader
 from millpond_broker.core.storage import compaction
 from millpond_broker.replication.cleaner import PassResult
 from millpond_broker.storage.cleaning import CleaningJob
+from millpond_broker.storage.segment import segment_path
 from tests.unit.replication.brokers import TOPIC, Brokers, Node, brokers
 
 CONFIG = (("cleanup_policy", "compact"), ("delete_retention_ms", "0"), ("segment_bytes", "4096"))
@@ -175,6 +182,23 @@ async def test_after_an_unclean_election_nothing_is_missing_that_the_leader_has(
         assert await cluster.settled() == 200
         assert len(table(behind)) == 10
         assert table(cleaned) == table(behind)
+
+
+async def test_a_segment_that_was_removed_while_it_is_open_is_mended_and_cleaned() -> None:
+    async with brokers(FEATURE_LEVEL) as cluster:
+        await cluster.create(config=CONFIG)
+        fill(cluster)
+        await cluster.settled()
+        node = cluster.leader()
+        before, log = table(node), node.log()
+        node.files.unlink(segment_path(log.directory, log.segments()[1].base_offset))
+        with pytest.raises(CorruptBatch, match="missing"):
+            await clean(node)
+        await node.partitions.upkeep()
+        await cluster.until(lambda: node.partition().log is not None and node.log().corruption is None)
+        await cluster.settled()
+        await clean(node)
+        assert table(node) == before
 
 
 async def test_a_pass_ends_when_its_log_is_worked_on() -> None:

@@ -27,6 +27,7 @@ from millpond_broker.storage.files import DISK_FULL, Files
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.replacing import remove_outputs
 from millpond_broker.storage.scan import LogDamaged
+from millpond_broker.storage.segment import segment_path
 from millpond_broker.system import Blocking, ClusterClock
 
 _log: Final = logging.getLogger(__name__)
@@ -195,6 +196,8 @@ class Cleaner:
                 log.note_cleaned(report)
             return PassResult(size_bytes, removed_bytes, report.records_removed)
         except (_Outdated, FileNotFoundError):  # trimmed or truncated, or it has another leader
+            if partition.log is log and (offset := self._first_removed(log)) is not None:
+                return self._damage(partition, log, LogDamaged(offset, "a segment is missing"))
             return BrokerNotReady(reason="the log has changed")
         except MillpondError as error:
             return error
@@ -219,11 +222,16 @@ class Cleaner:
         if not log.put_cleaned(job, cleaned):
             raise _Outdated
 
+    def _first_removed(self, log: Log) -> int | None:
+        """Return the base offset of the first segment whose file somebody has removed."""
+        offsets = (info.base_offset for info in log.segments())
+        return next((at for at in offsets if not self._files.exists(segment_path(log.directory, at))), None)
+
     def _damage(self, partition: Partition, log: Log, found: LogDamaged) -> MillpondError:
         """Let the log find the damage, too, so that it is repaired (rule 15)."""
         try:
             if partition.log is log:
-                log.read_framed(max(found.offset, log.first_offset), 1, log.log_end)
+                log.verify_at(found.offset)
         except MillpondError as error:
             if partition.following is not None and log.corruption is not None:
                 partition.following.log_corrupt()

@@ -120,7 +120,7 @@ class Scrubber:
     def _lets_find(self, partition: Partition, log: Log, offset: int) -> bool:
         """Have the log read at the offset. Return whether it has found what is wrong."""
         try:
-            log.read_framed(max(offset, log.first_offset), 1, log.log_end)
+            log.verify_at(offset)
         except MillpondError:
             if log.corruption is None and log.failure is None:
                 return False

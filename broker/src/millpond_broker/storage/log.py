@@ -243,6 +243,13 @@ class Log(LogCleaning):
         """
         return self._reader.read_framed(offset, bytes_max, below)
 
+    def verify_at(self, offset: int) -> None:
+        """Read at an offset where another reader has found damage, so that the log records it. Files are
+        opened anew, because an open one can still be read after it was removed. Raises as `read`.
+        """
+        self.rest()
+        self.read_framed(max(offset, self.first_offset), 1, self.log_end)
+
     def find_time(self, timestamp: int, below: int | None = None) -> tuple[int, int] | None:
         """Return (offset, timestamp) of the first record at or after `timestamp` (ms) and before offset
         `below`, by default the log end; None if there is none.
