@@ -378,6 +378,27 @@ async def test_topics_that_are_deleted_while_they_are_copied_are_left_out(
     assert (found["topics"], found["records"]) == (expected["topics"], expected["records"])
 
 
+async def test_a_topic_that_becomes_compacted_while_it_is_copied_is_restored_as_compacted(
+    source: Client, empty: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its copy may have gaps, which a topic that was never compacted cannot have."""
+    monkeypatch.setattr("millpond.backup.writing.FILE_BYTES", 1)
+    await source.admin.create_topic("tariffs", partitions=1)
+    async with source.producer() as producer:
+        await producer.send("tariffs", b"1", key=b"tea")
+
+    class Altering(DirectoryStore):
+        async def write(self, name: str, data: bytes) -> None:
+            if name.startswith("files"):
+                await source.admin.alter_topic("tariffs", config={"cleanup_policy": "compact"})
+            await super().write(name, data)
+
+    async with opened(str(tmp_path / "backup"), is_new=True) as store:
+        await back_up(source, Altering(Path(store.where)), topics=["tariffs"])
+        await restore(empty, store)
+    assert (await empty.admin.describe_topic("tariffs")).config["cleanup_policy"] == "compact"
+
+
 async def test_on_a_full_disk_fewer_snapshots_make_room_for_the_next(source: Client, tmp_path: Path) -> None:
     await source.admin.create_topic("large", partitions=1)
     async with opened(str(tmp_path / "backup"), is_new=True) as store, source.producer() as producer:

@@ -200,6 +200,10 @@ async def back_up(
     return saved
 
 
+def _policy(topic: calls.StoredTopic) -> str:
+    return str(topic.request.get("config", {}).get("cleanup_policy", "delete"))
+
+
 def _choice(topics: Iterable[str]) -> tuple[str, ...]:
     return tuple(sorted({*topics}))
 
@@ -293,7 +297,7 @@ class _Run:
                 has_begun = True
                 self._progress.begin(new_records)
             new_records -= await self._copy_all(wanted, cut)
-            if not cut.is_spoilt:
+            if not await self._take_new_policies() and not cut.is_spoilt:
                 break
             if rounds >= ROUNDS_MAX:
                 await self._save_progress()
@@ -416,6 +420,19 @@ class _Run:
         self._copies = {key: copy for key, copy in self._copies.items() if key.topic not in new}
         self._topics = {**self._topics, **new}
         return now
+
+    async def _take_new_policies(self) -> bool:
+        """Adopt the settings of topics that have become compacted meanwhile, because their copies may have
+        gaps. Return whether there are any.
+        """
+        now = await calls.read_metadata(self._connection, self._connection.deadline(None))
+        changed = {
+            name: topic._replace(request={**topic.request, "config": later.request["config"]})
+            for name, topic in self._topics.items()
+            if (later := now.topics.get(name)) and later.id == topic.id and _policy(later) != _policy(topic)
+        }
+        self._topics = {**self._topics, **changed}
+        return bool(changed)
 
     def _leave_out_deleted(self) -> bool:
         """Leave out the topics that were deleted since this run began. Return whether there are any."""
