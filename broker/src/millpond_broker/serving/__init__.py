@@ -1,1 +1,1 @@
-"""What clients use of a broker: produce, fetch, and administration."""
+"""The services for clients: produce, fetch, and administration."""

@@ -137,8 +137,8 @@ class Replicas:
         return _changed_leaders(before, after, led), remaining, after.version
 
     async def set_leaving(self, broker_ids: Sequence[int]) -> int:
-        """Give these brokers no new replicas, and all others again. Return the metadata version. Raises
-        InvalidRequest; UnsupportedFormat before all brokers were upgraded.
+        """Mark exactly these brokers as leaving, so that they get no new replicas. Return the metadata
+        version. Raises InvalidRequest; UnsupportedFormat before all brokers were upgraded.
         """
         await self._reach_leaving_level()
         await self._metadata.propose(SetLeaving(tuple(broker_ids)))
@@ -158,7 +158,9 @@ class Replicas:
         return self._metadata.image.version
 
     async def _reach_leaving_level(self, gone: Sequence[BrokerImage] = ()) -> None:
-        """Old brokers that are gone would hold back the level that it takes to forget them."""
+        """Raise the feature level to LEAVING_LEVEL. Old brokers that are `gone` count as supporting it;
+        otherwise they would block the level that is needed to forget them.
+        """
         supporters = tuple(BrokerStart(each.broker_id, each.epoch) for each in gone)
         while (level := self._metadata.image.feature_level) < LEAVING_LEVEL:
             command = RaiseFeatureLevel(level + 1, supporters)

@@ -44,7 +44,7 @@ C = TypeVar("C", bound=Command)
 Placed = TypeVar("Placed", CreateTopic, AddPartitions)
 
 Admit = Callable[[MetadataImage, int, int], None]
-"""Raises QuotaExceeded if there may not be this many more topics and partitions."""
+"""Raises QuotaExceeded if this many more topics and partitions are not allowed."""
 
 PLANS_MAX: Final = 3
 """How often new partitions are placed. Each further attempt means that the chosen brokers had failed."""
@@ -77,7 +77,7 @@ class Topics:
         self._record_bytes_max = record_bytes_max
         # The limit for all topics together: each partition costs this broker files, memory and startup time.
         self._partitions_max = partitions_max
-        # The limit for each broker, from the limit of open files of this one.
+        # The replica limit for each broker, derived from this broker's limit of open files.
         self._replicas_max = replicas_max
         # Held from counting the partitions until the new ones are in the image; otherwise, concurrent
         # requests could exceed the limit together.
@@ -95,8 +95,8 @@ class Topics:
         admit: Admit | None = None,
     ) -> tuple[TopicImage, int]:
         """Create a topic. Return it once it accepts records, with the metadata version that contains it. A
-        companion of another topic has what that one has; of the other arguments, `partitions` counts for dead
-        letters. `admit` raises QuotaExceeded.
+        companion inherits the settings of the topic `companion_of`; of the other arguments only `partitions`
+        applies, and only to a dead-letter topic. `admit` raises QuotaExceeded.
 
         Raises InvalidTopicName, TopicExists, NotEnoughBrokers, InvalidConfig, InvalidRequest; UnknownTopic if
         the topic was deleted before the request was answered, or `companion_of` does not exist.
@@ -137,7 +137,7 @@ class Topics:
         await self._delete_companions(topic)
         with _naming_topic(name):
             await self._metadata.propose(DeleteTopic(topic_id=topic.topic_id))
-        await self._delete_companions(topic)  # a producer may have sent to one, and so made it again
+        await self._delete_companions(topic)  # a producer may have recreated a companion by sending to it
         version = self._metadata.image.version
         await self._local.reached(version)
         return version
@@ -159,7 +159,8 @@ class Topics:
         replicas: int | None = None,
     ) -> tuple[TopicImage, int]:
         """Change the settings of a topic, then add partitions. Each of the two steps succeeds or fails as a
-        whole, and its companions follow. If that is interrupted, the same call does the rest.
+        whole, and is applied to the topic's companions too. If that is interrupted, repeating the call does
+        the rest.
 
         Raises UnknownTopic, InvalidConfig (also for `flush`, which cannot be changed), InvalidRequest.
         """
@@ -173,7 +174,7 @@ class Topics:
             config = TopicConfig.parse(set_config, topic.config)
             self._check(config, set_config)
             self._check_level(set_config)
-            check_no_queue(self._metadata.image, topic, config)  # beside older brokers, `apply` does not
+            check_no_queue(self._metadata.image, topic, config)  # `apply` skips this while older brokers run
             changed = SetTopicConfig(
                 topic_id=topic.topic_id,
                 set=tuple(sorted(set_config.items())),
@@ -250,16 +251,18 @@ class Topics:
         return starts
 
     def replica_ends(self, topic_id: bytes, number: int) -> dict[int, int]:
-        """How far each replica of a partition is that this broker leads, by broker id."""
+        """Return each replica's end offset by broker id, for a partition that this broker leads."""
         return self._local.find(topic_id, number).leading()[1].replica_ends()
 
     async def compact(
         self, topic_id: bytes, numbers: Sequence[int], stable_ends: Mapping[int, int], *, is_dry: bool
     ) -> dict[int, tuple[PassResult, int]]:
-        """Compact partitions one after the other, or tell what that would remove. Each result comes with the
-        last stable offset. They have to be led here, unless `stable_ends` has that of their leader.
+        """Compact partitions one after the other, or with `is_dry` report what that would remove. Each result
+        comes with the last stable offset. This broker must lead each partition, unless `stable_ends` has its
+        leader's last stable offset.
 
-        Raises the errors of `Partition.leading` and `Cleaner.clean`, and BrokerNotReady if it is behind.
+        Raises the errors of `Partition.leading` and `Cleaner.clean`, and BrokerNotReady if the replica is
+        behind.
         """
         results = {}
         for number in numbers:
@@ -275,7 +278,7 @@ class Topics:
         return results
 
     def _check_level(self, config: Mapping[str, str]) -> None:
-        """Refuse settings that brokers of an earlier version do not know, while there are any."""
+        """Refuse settings that older brokers do not support, while the cluster has any such broker."""
         level = self._metadata.image.feature_level
         if (needed := needs_level(config)) > level:
             raise BrokerNotReady(
@@ -284,8 +287,8 @@ class Topics:
             )
 
     def _check(self, config: TopicConfig, named: Mapping[str, str]) -> None:
-        """Refuse a record_bytes_max that this broker cannot keep. A default above its limit is accepted: the
-        lower value then applies, and clients are told that one.
+        """Refuse a record_bytes_max that this broker cannot honour. A default above its limit is accepted:
+        the lower value then applies, and clients see that value.
         """
         if "record_bytes_max" in named and config.record_bytes_max > self._record_bytes_max:
             raise InvalidConfig(
@@ -305,7 +308,9 @@ class Topics:
             )
 
     def _check_files(self, command: Placed) -> Placed:
-        """Refuse replicas for which a broker would lack descriptors if all were written to."""
+        """Refuse replicas if a broker would run out of file descriptors once all of its logs are written
+        to.
+        """
         image = self._metadata.image
         if tally(image).partitions + len(command.assignments) <= self._replicas_max:
             return command
@@ -336,7 +341,7 @@ class Topics:
             image = await self._feed.newer_than(image)
 
     def _find(self, name: str) -> TopicImage:
-        """A topic that may be changed. Raises UnknownTopic, and InvalidRequest for an internal one."""
+        """Return a topic that may be changed. Raises UnknownTopic, and InvalidRequest for an internal one."""
         image = self._metadata.image
         topic_id = topic_id_of(image, name)
         if topic_id is None:
@@ -348,8 +353,8 @@ class Topics:
 def _accept_losses(
     topic_id: bytes, found: Mapping[int, Partition], before: Mapping[int, int]
 ) -> dict[int, int]:
-    """Take note of what partitions of an internal topic have lost: their coordinators then go on without it.
-    Raises InvalidRequest if a record would be deleted.
+    """Accept the record losses of an internal topic's partitions, so that their coordinators continue without
+    those records. Raises InvalidRequest if the trim would delete a record.
     """
     starts = {number: partition.bounds().log_start for number, partition in found.items()}
     if any(before[number] > start for number, start in starts.items()):

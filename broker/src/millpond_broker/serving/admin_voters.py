@@ -26,7 +26,7 @@ from millpond_broker.peers.requests import Target, Unanswered, ask_once
 _log: Final = logging.getLogger(__name__)
 
 REGAIN_SECONDS: Final = 1.0
-"""The pause after a failed attempt to take a vote back."""
+"""The pause after a failed attempt to become a voter again."""
 READY_SECONDS_MAX: Final = 10.0
 """How long a broker may take to create a voter's log and to connect to the other voters."""
 HAND_OVER_SECONDS_MAX: Final = 3.0
@@ -102,8 +102,8 @@ class Voters:
         return self._metadata.image
 
     async def regain(self) -> None:
-        """If this broker's lost directory was a voter, remove that one and add this one (rule 46). Both steps
-        are repeated until they succeed, also after a restart.
+        """If this broker's lost directory was a voter, remove that voter and add the new directory (rule 46).
+        Both steps are repeated until they succeed, also after a restart.
         """
         told, me = "", self._broker_id
         while (broker := self._metadata.image.brokers.get(me)) is not None and broker.regains_vote:
@@ -130,7 +130,9 @@ class Voters:
             ) from None
 
     async def _ask(self, broker_id: int, question: Question, seconds: float) -> Reply:
-        """Raises BrokerNotReady if the broker cannot be reached, InvalidRequest if this broker runs alone."""
+        """Send a request to a broker and return its reply. Raises BrokerNotReady if the broker cannot be
+        reached, InvalidRequest if this broker runs alone.
+        """
         if self._role is None or self._streams is None:
             raise InvalidRequest(reason="this broker has no cluster.secret_file: it cannot have other voters")
         if broker_id == self._broker_id:
@@ -159,7 +161,7 @@ def running_voters(image: MetadataImage) -> set[int]:
 
 
 def check_majority(voters: Iterable[int], there: set[int], how: str) -> None:
-    """Raises InvalidRequest unless `there` contains a majority of the voters."""
+    """Raise InvalidRequest unless `there` contains a majority of the voters."""
     all_of_them = set(voters)
     needed, found = len(all_of_them) // 2 + 1, len(all_of_them & there)
     if found < needed:

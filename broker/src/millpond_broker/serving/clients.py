@@ -22,7 +22,7 @@ OTHERS: Final = "(others)"
 
 
 class Clients:
-    """See the module. Used only on the event loop's thread."""
+    """Counts connected clients for logs and metrics. Used only on the event loop's thread."""
 
     def __init__(self) -> None:
         # Bounded by the broker's limit of streams.

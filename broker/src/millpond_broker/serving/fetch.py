@@ -52,7 +52,7 @@ class Fetched(NamedTuple):
     compacted_to: int = 0
     """A reader that stops before this offset may lack keys (rule 24)."""
     hidden_offsets: int = 0
-    """Of the offsets between the subscription and a later log start, those that were no records."""
+    """How many of the offsets between the subscription and a later log start held no records."""
 
 
 class FetchMessage(NamedTuple):
@@ -91,7 +91,9 @@ class Subscription:
         is_uncommitted: bool = False,
         follows: int | None = None,
     ) -> None:
-        """`follows`: the epoch of the leader that this replica has to follow. None: it has to lead."""
+        """`follows`: for reads from a follower, the leader epoch that it must follow. None: this replica must
+        be the leader.
+        """
         self.follows = follows
         self.session = session
         self.handle = handle
@@ -114,7 +116,7 @@ class FetchSession:
         self._limits = limits
         self._metrics = metrics
         self.admit: Callable[[bytes], None] | None = None
-        """Raises Forbidden unless the caller may read the topic. None: it may read all."""
+        """Raises Forbidden unless the caller may read the topic. None allows all topics."""
         self._subscriptions: dict[int, Subscription] = {}
         # Subscriptions that may have records to send, each once, in the order of their turns.
         self._ready: deque[Subscription] = deque()
@@ -151,9 +153,10 @@ class FetchSession:
         follows: int | None = None,
     ) -> None:
         """Subscribe to a partition from the given offset on. An invalid request ends only this subscription.
-        `leader_epoch`: of the latest record that the consumer has read, if that is known. `is_uncommitted`:
-        it also wants records of transactions that are open or were aborted (rule 21). `follows`: see
-        `Subscription`.
+        `leader_epoch`: the epoch of the latest record that the consumer has read, if that is known.
+        `is_uncommitted`: the consumer also wants records of transactions that are open or were aborted (rule
+        21).
+        `follows`: see `Subscription`.
 
         Raises InvalidRequest if the handle is not greater than all previous ones, since two subscriptions
         could then share a handle.
@@ -325,7 +328,9 @@ class FetchSession:
 
 
 def _compacted_to(partition: Partition) -> int:
-    """What a leader has copied as a follower may have been compacted elsewhere."""
+    """Return the offset below which the log may be compacted. That includes all that a leader copied as a
+    follower, which may have been compacted elsewhere.
+    """
     log, leader = partition.log, partition.leader
     if log is None or log.options.compaction is None:
         return 0

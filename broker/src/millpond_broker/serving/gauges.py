@@ -67,7 +67,7 @@ def of_partitions(partitions: Iterable[Partition], image: MetadataImage) -> Iter
 
 
 def of_traffic(metrics: BrokerMetrics, image: MetadataImage, files: WatchedFiles) -> Iterator[Gauge]:
-    """Yield how much each topic takes in and gives out here, and the room that is left for it."""
+    """Yield each topic's traffic on this broker, and the free disk space."""
     yield from metrics.traffic(image.topic_ids)
     if files.free is not None:
         yield "disk_free_bytes", {}, files.free

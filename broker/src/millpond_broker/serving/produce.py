@@ -43,7 +43,7 @@ class Result(NamedTuple):
     base_offset: int
     error: MillpondError | None
     append_time: int | None = None
-    """The time that the records have got, if it is not that of the client."""
+    """The timestamp that the broker gave the records, if it replaced the client's."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -100,7 +100,7 @@ class Backlog:
 
 
 class _Waiting:
-    """Implements `Answer` for a batch that was appended, until its result is sent."""
+    """Implements `AckReceiver` for a batch that was appended, until its result is sent."""
 
     __slots__ = (
         "append_time",
@@ -140,18 +140,18 @@ class ProduceSession:
         metrics: BrokerMetrics,
         check_room: Callable[[Partition, bytes], None] = lambda _partition, _batch: None,
     ) -> None:
-        """`check_room`: raises QueueFull if workers of the topic have too much to do (rule Q13)."""
+        """`check_room`: raises QueueFull if a work queue of the topic has too large a backlog (rule Q13)."""
         self._partitions = partitions
         self._backlog = backlog
         self._clock = clock
         self._metrics = metrics
         self._check_room = check_room
         self.admit: Callable[[bytes], None] | None = None
-        """Raises Forbidden unless the caller may write to the topic. None: it may write to all."""
+        """Raises Forbidden unless the caller may write to the topic. None allows all topics."""
         self.checks: RecordChecks | None = None
-        """Checks values for topics that ask for it."""
+        """Checks values against schemas, for topics that require it."""
         self._unchecked: list[tuple[Batch, Acks, float]] = []
-        """Of the last message, with the times when they came."""
+        """The batches of the last message that await a schema check, with their arrival times."""
         # Results that were not sent yet. Bounded by RESULTS_UNREAD_MAX, plus the results of one message and
         # of the batches that were in progress when the limit was reached.
         self._results: list[Result] = []
@@ -164,7 +164,7 @@ class ProduceSession:
         self._closed = False
 
     async def room(self) -> None:
-        """Check what came with the last message, and wait until the next one may be read."""
+        """Check the batches of the last message, and wait until the next message may be read."""
         await self._check()
         while (
             self._unanswered_bytes >= self._backlog.limits.stream_bytes_max
@@ -184,13 +184,15 @@ class ProduceSession:
             self._append(batch, acks, received_at)
 
     async def _check(self) -> None:
-        """Batches stay in order, because the next message is only read afterwards (rule C2)."""
+        """Check the waiting batches against their schemas, and append them. They stay in order, because the
+        next message is read only afterwards (rule C2).
+        """
         while self._unchecked:
             batch, acks, received_at = self._unchecked[0]
             reason: MillpondError | None = None
             try:
                 log, _ = self._partition_of(batch).leading()
-                # What is in the log already was checked then, perhaps with another schema.
+                # A duplicate was checked when it was first written, perhaps against another schema.
                 if log.producers.check(parse_batch(batch.data).header) is None:
                     assert self.checks is not None, "it was, when they came"
                     await self.checks.check(batch.topic_id, batch.data)
@@ -256,7 +258,7 @@ class ProduceSession:
             self._add(Result(waiting.batch_id, waiting.base_offset, error, waiting.append_time))
 
     def _measure(self, waiting: _Waiting, error: MillpondError | None) -> None:
-        """Note how long a batch took that was answered."""
+        """Record the latency of a batch that was answered."""
         seconds = self._clock.monotonic() - waiting.received_at
         self._metrics.produce_seconds.observe(seconds)
         if error is not None or waiting.next_offset == waiting.base_offset:

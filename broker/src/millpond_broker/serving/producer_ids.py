@@ -14,7 +14,7 @@ used."""
 
 
 class ProducerIds:
-    """Those of one start of a broker."""
+    """Hands out producer ids during one run of a broker."""
 
     def __init__(self, metadata: Proposing, broker_id: int) -> None:
         self._metadata = metadata
