@@ -177,7 +177,7 @@ class AdminService:
 
 
 def _queue(topic: TopicImage, group: str) -> admin_pb2.Queue:
-    settings = dict(shown_pairs(topic.queues.get(group, DEFAULTS)))  # it may have been deleted again
+    settings = dict(shown_pairs(topic.queues.get(group, DEFAULTS)))  # the queue may have been deleted again
     if not sees_group(group, Operation.ADMINISTER):
         settings.pop("webhook", None)  # the addresses of many services are secrets
     return admin_pb2.Queue(topic=topic.name, group=group, settings=settings)

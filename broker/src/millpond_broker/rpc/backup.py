@@ -23,7 +23,7 @@ from millpond_broker.rpc.calls import MESSAGE_BYTES_MAX, unary
 
 
 class BackupService:
-    """What a backup needs beside records, and the way back."""
+    """Reads what a backup needs besides records, and restores from a backup."""
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker

@@ -156,7 +156,7 @@ class Exchange:
         self._reading: asyncio.Timeout | None = None
 
     def fail(self, error: MillpondError) -> None:
-        """End the stream with this error, once the request in hand is answered."""
+        """End the stream with this error, once the request in progress is answered."""
         self._error = self._error or error
         reading, self._reading = self._reading, None
         if reading is not None:
@@ -181,7 +181,7 @@ class Exchange:
                     try:
                         data: object = await context.read()
                     finally:
-                        self._reading = None  # one that is over cannot be changed
+                        self._reading = None  # a timeout that has ended cannot be rescheduled
                 return data if isinstance(data, bytes) else None
         assert self._error is not None, "nothing else ends the wait"
         raise self._error

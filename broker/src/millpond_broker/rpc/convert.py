@@ -26,8 +26,9 @@ detail, and in base64), which must stay below the 8 KiB of metadata beyond which
 code."""
 _CUT: Final = "…".encode()
 BOTH_POLICIES: Final = "compact,delete"
-"""What clients are told for `cleanup_policy=both`. Older ones look for `compact` in it, by which they know
-that offsets may be missing."""
+"""The value that clients see for `cleanup_policy=both`. Older clients search it for `compact`, which tells
+them that offsets may be missing.
+"""
 
 _STATES: Final = {
     BrokerState.RUNNING: metadata_pb2.BROKER_STATE_RUNNING,
@@ -49,7 +50,7 @@ def error_detail(error: MillpondError) -> errors_pb2.ErrorDetail:
 
 
 def _told(text: str, prefix: str) -> str:
-    """A text as the caller's tenant knows the names in it."""
+    """Remove the tenant's prefix from the names in a text."""
     return re.sub(rf"(?<![\w.-]){re.escape(prefix)}", "", text) if prefix else text
 
 

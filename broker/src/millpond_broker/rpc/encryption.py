@@ -26,7 +26,8 @@ _ACCEPTED: Final = "it needs keys of RSA, or of ECDSA with P-256 or P-384, and a
 class Encryption:
     """TLS with these certificates, or none.
 
-    If it `is_optional`, both kinds of connections are accepted, and other brokers are reached as they can.
+    With `is_optional`, both kinds of connections are accepted, and each other broker is reached with TLS if
+    it supports TLS.
     """
 
     def __init__(self, certificates: CertificateFiles | None = None, *, is_optional: bool = False) -> None:
@@ -75,7 +76,7 @@ def _server_credentials(files: CertificateFiles) -> grpc.ServerCredentials:
     served = files.current
 
     def newer() -> Any:
-        """Return the certificate if it is another than before, else None. Called on threads of gRPC."""
+        """Return the certificate if it has changed, else None. Called on threads of gRPC."""
         nonlocal served
         now = files.current
         if now is served:
@@ -98,8 +99,8 @@ def try_handshake(certificate: Certificate, is_mutual: bool) -> str | None:
     """Connect gRPC's client to gRPC's server with this certificate, and return why that fails, or None.
 
     gRPC's TLS refuses certificates that other libraries accept, and a server that adopts one accepts no
-    connection any more. `is_mutual`: the client shows the certificate as well, as brokers do to each other.
-    This blocks for some milliseconds. Raises TimeoutError.
+    connection any more. `is_mutual`: the client presents the certificate as well, as brokers do to each
+    other. This blocks for some milliseconds. Raises TimeoutError.
     """
     pair, address = (certificate.key, certificate.chain), f"unix-abstract:millpond-trial-{uuid.uuid4().hex}"
     if is_mutual:
@@ -132,7 +133,7 @@ def try_handshake(certificate: Certificate, is_mutual: bool) -> str | None:
 
 
 def _uses_tls(target: str) -> bool:
-    """Whether the broker at a gRPC target uses TLS. If it cannot be reached, it is taken to."""
+    """Whether the broker at a gRPC target uses TLS. If it cannot be reached, assume that it does."""
     host, _, port = target.rpartition("/")[2].rpartition(":")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False

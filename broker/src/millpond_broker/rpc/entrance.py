@@ -1,6 +1,4 @@
-"""The one place through which every call comes in, of whatever kind: its caller is identified, and it gets
-its context.
-"""
+"""The entry point of every call: identifies the caller, and creates the call's context."""
 
 from __future__ import annotations
 
@@ -35,7 +33,9 @@ Handler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"
 
 
 def guarded(method: str, handler: Handler, broker: Broker) -> Handler:
-    """Return the handler for known callers only. `method` is its name, such as `AdminService/AddVoter`."""
+    """Wrap a handler so that it serves only identified callers. `method` is its name, such as
+    `AdminService/AddVoter`.
+    """
     kind = "unary_stream" if handler.response_streaming else "unary_unary"
     if handler.request_streaming:
         kind = "stream_stream"
@@ -74,7 +74,7 @@ async def _while_welcome(
     request: Any,
     context: Context,
 ) -> Any:
-    """Serve the call, and end it if its credential does."""
+    """Serve the call, and end it if its credential becomes invalid."""
     clock, limit = asyncio.get_running_loop().time, asyncio.timeout(None)
     try:
         async with limit:

@@ -1,6 +1,6 @@
-"""Where rights are applied to calls: every message of every call comes through the gate of its call.
+"""Applies rights to calls: every message of a call passes through that call's `Gate`.
 
-A call without a gate may do everything: that is each one of a cluster that does not require security.
+A call without a gate may do everything. In a cluster that does not require security, no call has one.
 """
 
 from __future__ import annotations
@@ -40,14 +40,14 @@ _log: Final = logging.getLogger(__name__)
 M = TypeVar("M", bound=Message)
 
 PATTERN_END: Final = "\0"
-"""In the patterns of groups, between what members call them and whose they are."""
+"""In a group's stored topic pattern, separates the member's pattern from the principal's name."""
 NO_TOPIC: Final = "."
 """A client that asks for this topic wants to know about brokers only. No topic has the name."""
 READ_RATE: Final = "read_rate"
 WRITE_RATE: Final = "write_rate"
-"""The limits for those who read and write records."""
+"""The names of the quota limits on reading and on writing records."""
 TEXT_CHARACTERS_MAX: Final = 1000
-"""Of what the log says about a request."""
+"""The longest description of a request in the log."""
 
 
 class HasRights(Protocol):
@@ -55,10 +55,10 @@ class HasRights(Protocol):
 
     @property
     def access(self) -> AccessControl:
-        """What callers may do there."""
+        """The broker's access control."""
 
     def metadata(self) -> MetadataImage:
-        """The current metadata. Raises BrokerNotReady."""
+        """Return the current metadata. Raises BrokerNotReady."""
 
 
 class Gate:
@@ -80,7 +80,7 @@ class Gate:
         return self._caller
 
     def admit(self, request: Message) -> None:
-        """Raise Forbidden unless the caller may send this. Names of a tenant become those of the cluster."""
+        """Raise Forbidden unless the caller may send this request. Add the tenant's prefix to its names."""
         if not self._row.needs and not names.are_in(request):  # most messages: batches, and credit for them
             return
         caller, method, asked = self.caller, self._context.method, dict[tuple[Operation, Resource], None]()
@@ -107,7 +107,9 @@ class Gate:
             )
 
     def admit_topic(self, topic_id: bytes) -> None:
-        """Raise Forbidden unless the caller may do with this topic what the method does with each."""
+        """Raise Forbidden unless the caller has the right that the method needs for each topic
+        (`Row.each`).
+        """
         assert self._row.each is not None, "the row says so"
         caller = self.caller
         caller.check_topic(self._row.each, topic_id, self._broker.metadata, self._context.method)
@@ -115,8 +117,8 @@ class Gate:
             caller.meter.check_stored(self._broker.metadata())
 
     def may_bury(self, topic_id: bytes, is_needed: bool) -> bool:
-        """Whether the caller may make dead letters of a topic: it may write to the topic, or to its dead
-        letters. A refusal is logged if the right `is_needed` now.
+        """Whether the caller may dead-letter messages of a topic, which needs the right to write to the topic
+        or to its dead-letter topic. A refusal is logged if the right `is_needed` now.
         """
         caller, image = self.caller, self._broker.metadata()
         if (topic := image.topics.get(topic_id)) is None:
@@ -132,7 +134,7 @@ class Gate:
 
     def check_scheduled(self, message: Scheduled) -> None:
         """Raise Forbidden unless the caller may cancel or replace a scheduled message, or schedule it for its
-        owner. That of another principal needs `administer` for the topic.
+        owner. Another principal's message needs `administer` for the topic.
         """
         caller = self.caller
         if message.owner not in ("", caller.name):
@@ -141,7 +143,7 @@ class Gate:
 
     @property
     def prefix(self) -> str:
-        """Of the caller's tenant, as last seen."""
+        """The name prefix of the caller's tenant, as last seen."""
         return self._caller.prefix
 
     def check_visible(self, name: str) -> None:
@@ -156,7 +158,7 @@ class Gate:
         return self.caller.decide(*asked).allowed
 
     def shown(self, response: Message) -> None:
-        """Names of the cluster become those of the tenant again."""
+        """Remove the tenant's prefix from the names in a response."""
         if self.caller.prefix:
             names.leave(response, self.caller.prefix)
 
@@ -166,7 +168,7 @@ class Gate:
 
 
 def parties_of(broker: HasRights, principal: Principal) -> tuple[tuple[str, ...], str]:
-    """The roles and the tenant of a caller; none without security. Raises BrokerNotReady."""
+    """Return the roles and the tenant of a caller; none without security. Raises BrokerNotReady."""
     if not broker.access.is_required:
         return (), ""
     caller = broker.access.caller(principal, broker.metadata().access.rights)
@@ -177,7 +179,7 @@ _gate: Final[ContextVar[Gate | None]] = ContextVar("millpond_gate", default=None
 
 
 def gate() -> Gate | None:
-    """The gate of the call that is being served; None: it may do everything."""
+    """Return the gate of the call that is being served; None if the call may do everything."""
     return _gate.get()
 
 
@@ -201,7 +203,7 @@ def watched(stream: Stream) -> AbstractContextManager[None]:
 
 
 def visible(image: MetadataImage) -> MetadataImage:
-    """The metadata that the caller may see."""
+    """Return the metadata that the caller may see."""
     its = gate()
     return image if its is None else its.caller.view(image)
 
@@ -214,61 +216,67 @@ def check_visible(topics: Iterable[str]) -> None:
 
 
 def prefix_of_caller() -> str:
-    """What names lose that the caller is told; mostly nothing. This raises nothing, for use with errors."""
+    """Return the tenant prefix to remove from names sent to the caller; usually empty. This never raises, so
+    it can be used in reporting errors.
+    """
     its = gate()
     return "" if its is None else its.prefix
 
 
 def shown(response: M) -> M:
-    """The same message, with names as the caller knows them."""
+    """Remove the tenant's prefix from the names in a response, and return the response."""
     if (its := gate()) is not None:
         its.shown(response)
     return response
 
 
 def topics_admitted() -> Callable[[bytes], None] | None:
-    """What raises Forbidden for the topics that the caller may not use in this call; None: it may use all."""
+    """Return a function that raises Forbidden for topics that the caller may not use in this call; None if it
+    may use all.
+    """
     its = gate()
     return None if its is None else its.admit_topic
 
 
 def may_bury(topic_id: bytes, is_needed: bool) -> bool:
-    """Whether the caller may make dead letters of a topic. A refusal is logged if the right `is_needed`."""
+    """Whether the caller may dead-letter messages of a topic. A refusal is logged if the right
+    `is_needed`.
+    """
     its = gate()
     return its is None or its.may_bury(topic_id, is_needed)
 
 
 def meter() -> Meter | None:
-    """What the caller uses of its quota; None: it has none."""
+    """Return the meter of the caller's quota; None if it has no quota."""
     its = gate()
     return None if its is None else its.caller.meter
 
 
 def read_wait_seconds() -> float:
-    """How long to wait before the caller gets more records."""
+    """Return how long to wait before the caller gets more records."""
     its = meter()
     return 0.0 if its is None else its.wait_seconds(READ_RATE)
 
 
 def has_read(parts: Iterable[Any]) -> None:
-    """The caller has got the `batches` of these."""
+    """Charge the `batches` of these parts to the caller's read quota."""
     if (its := meter()) is not None:
         its.take(READ_RATE, sum(len(part.batches) for part in parts))
 
 
 def reading_paced() -> Callable[[], float] | None:
-    """What makes a stream of records wait; None: nothing can."""
+    """Return the function that throttles a stream of records; None if no quota can apply."""
     return None if gate() is None else read_wait_seconds
 
 
 def sees_cluster() -> bool:
-    """Whether the caller may see what is there for administrators."""
+    """Whether the caller may read the cluster's administrative information."""
     its = gate()
     return its is None or its.caller.decide(Operation.READ, CLUSTER).allowed
 
 
 def sees_group(group: str, operation: Operation = Operation.DESCRIBE) -> bool:
-    """Whether the caller may see this group, or do something with it."""
+    """Whether the caller may see this group, or perform another `operation` on it."""
     its = gate()
     return its is None or its.caller.decide(operation, Resource(Kind.GROUP, group)).allowed
 
@@ -280,9 +288,10 @@ def sees_topic(name: str) -> bool:
 
 
 def own_pattern(pattern: str) -> str:
-    """The pattern of a member, as its coordinator knows it. Members with the same one share the topics that
-    the newest of them has found: with the name of the principal in it, they are those that all of them may
-    read.
+    """Return a member's topic pattern in the form that its coordinator stores.
+
+    Members with the same pattern share the topics that the newest of them has found. With the principal's
+    name in the pattern, those are topics that all of them may read.
     """
     its = gate()
     return pattern if its is None or not pattern else f"{pattern}{PATTERN_END}{its.caller.name}"
@@ -307,8 +316,8 @@ def _asked(image: MetadataImage, need: Need, request: Message) -> Iterator[tuple
 
 
 def _told(message: Any) -> Iterator[str]:
-    """The texts in a request, with the names of their fields. Secrets, and what they are known by, are bytes
-    or settings.
+    """Yield the strings in a request as `field=text`, for the log. Secrets and their hashes are bytes or map
+    entries, so they are never included.
     """
     for field, value in message.ListFields():
         if field.message_type is None:

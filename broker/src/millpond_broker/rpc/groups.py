@@ -1,4 +1,4 @@
-"""GroupService."""
+"""Implements GroupService."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ from millpond_broker.rpc.convert import error_detail
 from millpond_broker.rpc.gate import PATTERN_END, meter, own_pattern, sees_group, sees_topic
 
 SESSION_MS: Final = 10_000
-"""Of a member that asks for none."""
+"""The session timeout of a member that specifies none."""
 
 
 class GroupService:
-    """Members of consumer groups, and their administrators."""
+    """Serves the members and the administrators of consumer groups."""
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
 
     def handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
-        """Its methods by name."""
+        """Return the methods by name."""
         return {
             "Join": bidi(self._join),
             "CommitInTransaction": unary(pb.CommitInTransactionRequest, self._stage),
@@ -135,7 +135,7 @@ def _join_request(join: pb.JoinGroup, client_id: str, address: str) -> r.Join:
 
 
 def _ask(stream: MemberStream, request: pb.MemberRequest) -> None:
-    """Any request but `join`. Raises InvalidRequest."""
+    """Pass any request other than `join` to the stream. Raises InvalidRequest."""
     request_id, (group, member) = request.request_id, stream.name
     match request.WhichOneof("request"):
         case "heartbeat":

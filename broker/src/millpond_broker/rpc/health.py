@@ -1,7 +1,7 @@
-"""The standard health service, which is open to everybody: load balancers and orchestrators ask it.
+"""The standard health service, which is open to everybody: load balancers and orchestrators query it.
 
-It is our own because that of the library writes to a watcher while it holds a lock that every change of the
-status needs: one client that reads nothing would stop all reports, and keep the broker from ending.
+gRPC's own implementation is not used, because it writes to a watcher while it holds a lock that every change
+of the status needs: one client that reads nothing would stop all reports, and keep the broker from ending.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from grpc_health.v1 import health_pb2 as pb
 
 SERVICE: Final = "grpc.health.v1.Health"
 WATCHERS_MAX: Final = 500
-"""Each has a task. Others are sent away, and can ask with `Check`."""
+"""The most `Watch` calls, since each takes a task. Further ones are refused, and can use `Check`."""
 
 _Context = grpc.aio.ServicerContext[pb.HealthCheckRequest, pb.HealthCheckResponse]
 
 
 class Health:
-    """The status of the server, and of its services, which all have the same."""
+    """The health status, which is the same for the server and all its services."""
 
     def __init__(self, services: Iterable[str]) -> None:
         self._services = frozenset(("", *services))

@@ -38,7 +38,7 @@ shows that a broker hangs, long before the connection is closed."""
 IDLE_SECONDS_MAX: Final = 10.0
 
 TURNS: Final = 4
-"""Watches take turns with these updates, so that not all of them write at the same moment."""
+"""Watches are split into this many groups for empty updates, so that not all write at the same moment."""
 
 POLL_SECONDS: Final = IDLE_SECONDS / TURNS
 """How often it is checked whether this broker is still in contact with the controller."""
@@ -82,7 +82,9 @@ class _Watches:
 
     @contextmanager
     def open(self, feed: Feed) -> Iterator[asyncio.Event]:
-        """The event that wakes one more watch, also when the feed changes."""
+        """Register a watch until the block ends. Yield the event that wakes it, also when the feed
+        changes.
+        """
         wake = asyncio.Event()
         self._opened += 1
         self._turns[wake] = self._opened % TURNS
@@ -144,7 +146,7 @@ class MetadataService:
         return cluster
 
     def _contact(self) -> metadata_pb2.ClusterMetadata:
-        """How old these metadata may be."""
+        """Return a message that says how outdated this broker's metadata may be."""
         unheard_seconds = self._broker.unheard_seconds()
         return metadata_pb2.ClusterMetadata(
             unheard_ms=int(unheard_seconds * 1000), out_of_touch=unheard_seconds > CURRENT_SECONDS_MAX
@@ -188,7 +190,7 @@ class MetadataService:
             told_at = clock()
 
     def _first(self, image: MetadataImage, idle_seconds: float) -> bytes:
-        """The first update of a watch, in two parts that are merged when the client parses them."""
+        """Return the first update of a watch, in two parts that are merged when the client parses them."""
         keeper = self if (its := gate()) is None else its.caller
         if keeper.encoded is None or keeper.encoded[0] is not image:
             whole = metadata_pb2.MetadataUpdate(changed=self._image(image, image.topics.values()))

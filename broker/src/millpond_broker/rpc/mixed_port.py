@@ -1,8 +1,8 @@
-"""A port that accepts connections with and without encryption, for clusters that change over to it.
+"""A port that accepts connections with and without encryption, for clusters that are migrating to TLS.
 
-gRPC has no such port. So this one looks at the first byte of a connection, and passes all of it on to one of
-two ports of the server that only this machine has. It runs on a thread of its own, and costs a copy of all
-bytes: it is not meant to stay.
+gRPC has no such port. So this one inspects the first byte of a connection, and forwards the connection to one
+of two local ports of the server. It runs on a thread of its own, and copies all bytes, so it is meant for
+temporary use.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from millpond_broker.observe.logs import event
 _log: Final = logging.getLogger(__name__)
 
 TLS_HANDSHAKE: Final = b"\x16"
-"""The first byte of every TLS connection. One of gRPC without TLS begins with a letter."""
+"""The first byte of every TLS connection. A gRPC connection without TLS begins with a letter."""
 SILENT_SECONDS_MAX: Final = 5.0
 """How long a connection may take for its first byte."""
 COPIED_BYTES_MAX: Final = 256 << 10
@@ -29,9 +29,9 @@ COPIED_BYTES_MAX: Final = 256 << 10
 CONNECTIONS_MAX: Final = 5000
 """Further connections are closed at once."""
 TELL_SECONDS: Final = 60.0
-"""How often the log says from where connections without encryption come."""
+"""How often the addresses of unencrypted connections are logged."""
 TOLD_MAX: Final = 20
-"""How many addresses it names."""
+"""How many of those addresses are logged."""
 BACKLOG: Final = 4096
 STOP_SECONDS_MAX: Final = 3.0
 
@@ -50,7 +50,7 @@ class MixedPort:
         self._servers: list[asyncio.Server] = []
         self._serving: set[asyncio.Task[None]] = set()
         self._plain_hosts: dict[asyncio.Task[None], str] = {}
-        """From where the open connections without encryption come."""
+        """The remote hosts of the open unencrypted connections."""
         self._is_telling = False
         self._thread: threading.Thread | None = None
 
@@ -134,7 +134,7 @@ class MixedPort:
             asyncio.get_running_loop().call_later(TELL_SECONDS, self._tell)
 
     def _tell(self) -> None:
-        """Log who still has to change over, as long as anybody does."""
+        """Log the hosts that still connect without encryption, as long as there are any."""
         self._is_telling = False
         if hosts := sorted(set(self._plain_hosts.values())):
             event(_log, logging.INFO, "without_encryption", count=len(hosts), addresses=hosts[:TOLD_MAX])
@@ -152,7 +152,7 @@ async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
 def listener(target: str) -> socket.socket:
     """Return a socket that listens on an IP address and port. Raises OSError."""
     listening = _bound(target)
-    # Connections inherit it. asyncio sets it for its own sockets only, and small messages would wait.
+    # Connections inherit TCP_NODELAY. asyncio sets it only for its own sockets; small messages would wait.
     listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return listening
 

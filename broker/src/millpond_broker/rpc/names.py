@@ -1,4 +1,4 @@
-"""The names of tenants: their principals call `orders` what the cluster calls `acme.orders`.
+"""Name prefixes for tenants: a tenant's principals call `orders` what the cluster calls `acme.orders`.
 
 Requests get the prefix where they arrive, and responses lose it where they leave, so that nothing in between
 knows of tenants. The fields that have names are listed here, and a test compares them with all messages.
@@ -65,12 +65,12 @@ NAMES: Final[Mapping[str, tuple[str, ...]]] = MappingProxyType(
 """The fields with names of topics and groups, and transactional ids, by message."""
 
 INTERNAL: Final = "__"
-"""What the names of topics begin with that brokers keep for themselves. They belong to no tenant."""
+"""The prefix of internal topics, which belong to no tenant."""
 
 _Plan = tuple[tuple[FieldDescriptor, Any], ...]
 _plans: Final[dict[str, _Plan]] = {}
-"""By message: the fields with names, and those with messages that have some. As many as there are
-messages.
+"""By message type: the fields that hold names, directly or in nested messages. Bounded by the number of
+message types.
 """
 
 
@@ -80,7 +80,7 @@ def are_in(message: Message) -> bool:
 
 
 def enter(message: Message, prefix: str) -> None:
-    """Add the prefix to every name in a request. An empty name is none."""
+    """Add the prefix to every name in a request. Empty and internal names stay unchanged."""
     _change(message, lambda name: f"{prefix}{name}" if name and not name.startswith(INTERNAL) else name)
 
 
@@ -107,7 +107,7 @@ def _change(message: Message, to: Callable[[str], str]) -> None:
 def _plan(descriptor: Any) -> _Plan:
     if (known := _plans.get(descriptor.full_name)) is not None:
         return known
-    _plans[descriptor.full_name] = ()  # messages that have themselves end here
+    _plans[descriptor.full_name] = ()  # ends the recursion for messages that contain themselves
     names = NAMES.get(descriptor.name, ())
     found: list[tuple[FieldDescriptor, Any]] = []
     for field in descriptor.fields:

@@ -19,7 +19,7 @@ QUERIES_MAX: Final = 20_000
 
 
 WRITTEN_MAX: Final = 200
-"""Offsets in one request whose times are looked up. For more of them, there is no answer."""
+"""How many offsets in one request have their write times looked up. Further ones get no answer."""
 
 
 class OffsetService:

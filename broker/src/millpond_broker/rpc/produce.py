@@ -25,14 +25,12 @@ _ACKS: Final = {
 }
 
 DELAY_SECONDS_MAX: Final = 2.0
-"""How long answers are held back. Who has to wait longer is refused until then, without anything written, and
-clients repeat that by themselves. Otherwise a caller with little time would give up on what is written
-already, and write it again.
+"""The longest delay of a response for a quota. A caller that would have to wait longer is refused with
+nothing written, and clients retry by themselves. Otherwise a caller with a short timeout would give up on a
+batch that is already written, and write it again.
 """
 NOTICE_SECONDS: Final = 0.25
-"""How often a client hears that its answers are held back, so that it does not take the broker for one that
-hangs.
-"""
+"""How often a throttled client is notified, so that it does not conclude that the broker hangs."""
 
 
 class ProduceService:
@@ -96,8 +94,8 @@ async def _write(context: Context, session: ProduceSession) -> None:
 
 
 async def _held_back(context: Context, its: Meter) -> int:
-    """Hold back an answer to a caller who has written too fast. Return for how long, in ms, beyond what it
-    has been told meanwhile.
+    """Delay a response to a caller that has written too fast. Return the delay in ms, beyond what the notices
+    have reported meanwhile.
     """
     left = DELAY_SECONDS_MAX
     while (seconds := min(left, its.wait_seconds(WRITE_RATE))) > NOTICE_SECONDS:

@@ -1,4 +1,4 @@
-"""QueueService."""
+"""Implements QueueService."""
 
 from __future__ import annotations
 
@@ -69,22 +69,22 @@ _STATES: Final = {
 
 
 RECEIVED_MAX: Final = 10_000
-"""Messages in one response."""
+"""The most messages in one response."""
 WAIT_SECONDS_MAX: Final = 30.0
-"""For the first message: less than the limit of all calls."""
+"""The longest wait for the first message. It is below the time limit of all calls."""
 GATED_WAIT_SECONDS_MAX: Final = 2.0
-"""The same for callers who may lose the right to it meanwhile. Clients ask again."""
+"""The same limit for callers whose rights may be revoked meanwhile. Clients call again."""
 LEASE_SECONDS_MAX: Final = 7 * 24 * 3600.0
 
 
 class QueueService:
-    """Workers of work queues."""
+    """Serves the workers and the administrators of work queues."""
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
 
     def handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
-        """Its methods by name."""
+        """Return the methods by name."""
         return {
             "Work": bidi(self._work),
             "Describe": unary(pb.DescribeWorkRequest, self._describe),

@@ -31,9 +31,11 @@ class Row(NamedTuple):
     needs: tuple[Need, ...] = ()
     """Every request needs all of these. If empty, any known caller may call the method."""
     each: Operation | None = None
-    """Needed for each topic that the request has in a list. The others are served if one is refused."""
+    """The operation needed for each topic in the request's list. If one topic is refused, the others are
+    still served.
+    """
     unless: tuple[Callable[[Any], bool], tuple[Need, ...]] | None = None
-    """Requests that need something else."""
+    """A predicate on the request, and the needs that replace `needs` if it holds."""
     note: str = ""
     """For the table in the manual."""
 
@@ -141,7 +143,7 @@ ROWS: Final[Mapping[str, Row]] = MappingProxyType(
         ),
         "SchemaService/ChangeSettings": Row(
             (_topic(_ADMINISTER, "subject"),),
-            # Ids are those of the whole cluster.
+            # Schema ids are shared by the whole cluster.
             unless=(
                 lambda request: not request.subject or request.mode.upper() == "IMPORT",
                 (Need(_ADMINISTER, Kind.CLUSTER),),
@@ -155,11 +157,11 @@ ROWS: Final[Mapping[str, Row]] = MappingProxyType(
         "TransactionService/Abort": _ADMINISTRATOR,
     }
 )
-"""By service and method. A test compares them with the services."""
+"""The rows by service and method. A test compares them with the services."""
 
 
 def needs_of(row: Row, request: Message) -> tuple[Need, ...]:
-    """What this request needs."""
+    """Return the rights that this request needs."""
     if row.unless is not None and row.unless[0](request):
         return row.unless[1]
     return row.needs

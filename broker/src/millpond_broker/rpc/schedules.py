@@ -1,4 +1,4 @@
-"""ScheduleService."""
+"""Implements ScheduleService."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ SEQUENCE_MAX: Final = (1 << 31) - 1
 
 
 class ScheduleService:
-    """Messages that enter their topic later."""
+    """Schedules, cancels and lists messages that enter their topic later."""
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
 
     def handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
-        """Its methods by name."""
+        """Return the methods by name."""
         return {
             "Schedule": unary(pb.ScheduleRequest, self._schedule, MESSAGE_BYTES_MAX),
             "ScheduleInTransaction": unary(pb.ScheduleRequest, self._stage, MESSAGE_BYTES_MAX),
@@ -91,7 +91,9 @@ class ScheduleService:
 
 
 def _refused(request: pb.ScheduleRequest) -> pb.ScheduleResponse | None:
-    """The answer if the caller may not write to the topic of a message: the client leaves it out then."""
+    """Return a refusal if the caller may not write to a message's topic, else None. The client then omits
+    that message.
+    """
     if (admit := topics_admitted()) is None:
         return None
     for position, message in enumerate(request.messages):
@@ -110,7 +112,7 @@ def _guard() -> Guard:
 def _new_message(message: pb.MessageToSchedule, *, is_staged: bool) -> NewMessage:
     caller = "" if (its := gate()) is None else its.caller.name
     when = message.WhichOneof("when")
-    times = message.expiring_cron.times if when == "expiring_cron" else message.cron  # empty if it has none
+    times = message.expiring_cron.times if when == "expiring_cron" else message.cron  # empty if unset
     return NewMessage(
         message.topic_id,
         message.value if message.HasField("value") else None,

@@ -18,11 +18,11 @@ from millpond_broker.rpc.gate import meter, sees_topic
 from millpond_broker.schemas.registry import SchemaRegistry
 
 REQUEST_BYTES_MAX: Final = 8 << 20
-"""The largest schema, written with the longest characters."""
+"""Enough for the largest schema, written with the widest characters."""
 
 
 class SchemaService:
-    """Schemas, and the subjects that have them."""
+    """Registers, finds and deletes the schemas of subjects."""
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
@@ -149,7 +149,7 @@ def _version(found: Found) -> pb.SchemaVersion:
 
 
 def _listed(versions: Iterable[Found], *, is_visible: bool = False) -> list[pb.SchemaVersion]:
-    """Those that the caller may see, without their schemas."""
+    """Return the versions that the caller may see, without their schemas."""
     return [
         pb.SchemaVersion(subject=each.subject, version=each.version, id=each.id, deleted=each.deleted)
         for each in versions

@@ -58,8 +58,9 @@ PING_ANSWER_MS_MAX: Final = 20_000
 """The time-out for the answer, after which the connection is closed and its streams end. gRPC answers pings
 on its own threads, so a client stays connected while its event loop is busy or it has nothing to send."""
 HANDSHAKE_MS_MAX: Final = 10_000
-"""The time-out for a new connection to begin to speak. gRPC's own is two minutes, in which strangers who say
-nothing could use up the descriptors."""
+"""The timeout for a new connection's handshake. gRPC's default is two minutes, in which silent connections
+could use up the file descriptors.
+"""
 IDLE_MS_MAX: Final = 10 * 60_000
 """A connection without any call is closed after this long. Our own clients always have a call open, and other
 clients reconnect automatically.

@@ -1,4 +1,4 @@
-"""SignInService, which is open to everybody, as health checks are: who calls is not known yet."""
+"""Implements SignInService. Like health checks, it is open to everybody: the caller is not yet known."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ SERVICE: Final = pb.DESCRIPTOR.services_by_name["SignInService"].full_name
 SIGN_IN_SECONDS: Final = 10.0
 """How long a client may take for its two messages."""
 SIGN_IN_MAX: Final = 1000
-"""How many may sign in at the same time."""
+"""How many clients may sign in at the same time."""
 MESSAGE_BYTES_MAX: Final = 8192
 
 
 class SignInService:
-    """Lets gateways check passwords that they do not get."""
+    """Lets gateways verify SCRAM logins, in which they never see the password."""
 
     def __init__(self, identity: Identity) -> None:
         self._identity = identity

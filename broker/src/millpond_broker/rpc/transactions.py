@@ -1,4 +1,4 @@
-"""TransactionService."""
+"""Implements TransactionService."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ INSTANCE_CHARACTERS_MAX = 64
 
 
 class TransactionService:
-    """Producers with a transactional id, and administrators who look after them."""
+    """Serves producers with a transactional id, and administrators of transactions."""
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
 
     def handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
-        """Its methods by name."""
+        """Return the methods by name."""
         return {
             "Take": unary(pb.TakeTransactionalIdRequest, self._take),
             "End": unary(pb.EndTransactionRequest, self._end),
@@ -77,10 +77,10 @@ class TransactionService:
                 continue
             check_not_internal(topic.topic_id)
             if admit is not None:
-                with suppress(UnknownTopic):  # it was deleted meanwhile, with what was written there
+                with suppress(UnknownTopic):  # the topic was deleted meanwhile, with its records
                     admit(topic.topic_id)
         if request.metadata_version > self._broker.metadata().version:
-            # It would take a topic that was made a moment ago for one that is gone, and never mark it.
+            # This broker would mistake a new topic for a deleted one, and never write its markers.
             raise BrokerNotReady(reason="this broker does not know the latest topics yet")
         transactions, name = self._transactions, request.transactional_id
         transaction = Transaction(request.transaction.producer_id, request.transaction.producer_epoch)
@@ -141,7 +141,7 @@ class TransactionService:
 
 
 def _principal() -> str:
-    """Whom the id belongs to. Without security that is nobody."""
+    """Return the principal that owns the caller's transactional ids; empty without security."""
     principal = current().principal
     return "" if principal is ANONYMOUS else principal.name
 
