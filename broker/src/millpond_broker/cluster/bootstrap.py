@@ -3,7 +3,7 @@
 Every voter without metadata asks all other configured voters, again and again. Once all of them have answered
 that they have no metadata either, the voter with the lowest id creates the cluster: it picks the cluster's
 id, and its first command binds each voter to the data directory that answered. It stores this command durably
-before it sends it to the others, which take it over when they ask again.
+before it sends it to the others, which adopt it when they ask again.
 
 - Only the voter with the lowest id creates the cluster. One that has metadata says so when it is asked.
 - If that voter crashes before it has stored the command, nothing has happened. Afterwards it sends it again.
@@ -249,7 +249,7 @@ class Bootstrap:
         event(_log, logging.INFO, "cluster_founded", cluster=cluster_id.hex(), voters=len(voters))
 
     async def _adopt(self, directory: DataDirectory, peer: Peer, first: bytes) -> bool:
-        """Take over the command that another voter has sent. Return whether it concerns this voter. Raises
+        """Adopt the command that another voter has sent. Return whether it concerns this voter. Raises
         NotADataDirectory if the id of this broker belongs to another data directory.
         """
         command = decode(first).command

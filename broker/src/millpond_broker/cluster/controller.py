@@ -46,8 +46,9 @@ PLAN_SHARE: Final = 4
 """Planning pauses for three times as long as it took, so it takes at most a quarter of the event loop's
 time."""
 DRAIN_TURNS: Final = 3
-"""How many turns of the event loop to wait before a session expires. Heartbeats that have already arrived
-need them to get from the socket to the message, to the stream, and to the controller."""
+"""How many iterations of the event loop to wait before a session expires. Heartbeats that have already
+arrived need them to get from the socket to the message, to the stream, and to the controller.
+"""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -45,9 +45,10 @@ follow. If the stream were closed instead, the controller would probe the broker
 the probe."""
 
 GAP_SECONDS_MAX: Final = 0.8
-"""The longest gap between two turns of the task that sends a heartbeat every half second. After a longer one,
-another broker may have taken over: a silent controller is replaced within a second, and the new one finds out
-at once which brokers do not answer."""
+"""The longest gap between two iterations of the task that sends a heartbeat every half second. After a longer
+one, another broker may have taken over: a silent controller is replaced within a second, and the new one
+finds out at once which brokers do not answer.
+"""
 UNHEARD_SECONDS_MAX: Final = 1.25
 """How long the leader of the voters may take to notice that it has lost the majority. Another leader may be
 elected in that time, so an answer that this broker gives itself as the controller may be outdated by as
@@ -162,8 +163,9 @@ class Heartbeats:
         self._answered_at = self._clock.monotonic()
         self._looks_again_at = float("-inf")
         self._is_proven = True
-        """Whether this broker's own answers as the controller count, because it has been one without a
-        gap."""
+        """Whether this broker's own answers as the controller count: it has not been paused since it was last
+        confirmed in that role.
+        """
         self._epoch = 0
         self._reported: object = None
         self._wake = asyncio.Event()
@@ -259,7 +261,7 @@ class Heartbeats:
         if answer is not None and answer.heard is not None:
             by_itself |= bool(self._metadata.log.term)
             self._take(answer, image)
-            if self._clock.boottime() - sent_at < SESSION_SECONDS:  # else this process was held up
+            if self._clock.boottime() - sent_at < SESSION_SECONDS:  # else this process was paused
                 self._clock.told(answer.time)
             in_session = answer.heard is HeartbeatResult.EXTENDED
             self.readiness.heard(_known_at(sent_at, by_itself=by_itself), in_session=in_session)

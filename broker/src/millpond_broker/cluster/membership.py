@@ -114,7 +114,7 @@ class Membership:
                 return
 
     async def _latest(self) -> MetadataImage:
-        """The metadata as they are now: those of a voter that has just started may be as old as its last
+        """Return up-to-date metadata. Those of a voter that has just started may be as old as its last
         snapshot. Raises BrokerNotReady, OperationTimeout.
         """
         await self.metadata.propose(Barrier(), REGISTER_SECONDS_MAX)
@@ -155,7 +155,7 @@ class Membership:
 
     async def leave(self, seconds: float) -> bool:
         """Hand leadership over to other brokers, and wait until all of them know, for at most `seconds`.
-        Return whether there are any. The last running broker keeps its partitions, and nothing is
+        Return whether there are other brokers. The last running broker keeps its partitions, and nothing is
         acknowledged any more.
         """
         broker = self.registered()

@@ -1,9 +1,9 @@
 """Lets a broker whose disk was lost come back with an empty data directory, under its own id (rule 46).
 
 The empty broker asks the voters whether there is a cluster, as every new one does (`bootstrap`). The broker
-that answers finds the id bound to another directory, checks that the asker now runs at the lost broker's
-address, and has the old directory forgotten. The asker then joins as a broker that does not vote, and takes
-its vote back by two ordinary changes of voters (`Voters.regain`).
+that answers finds the id bound to another directory, checks that the new broker runs at the lost broker's
+address, and proposes to forget the old directory. The new broker then joins as a non-voter, and becomes a
+voter again by two ordinary changes of voters (`Voters.regain`).
 """
 
 from __future__ import annotations
@@ -23,7 +23,9 @@ from millpond_broker.peers.requests import Target, Unanswered, ask_once
 _log: Final = logging.getLogger(__name__)
 
 STEP_SECONDS_MAX: Final = 0.8
-"""For the ping, and for the proposal: together less than the asker waits. It asks again."""
+"""The timeout of the ping, and of the proposal. Together they are shorter than the timeout of the new broker,
+which retries.
+"""
 _MAY_FOLLOW: Final = BootstrapReply(None, without_you=True)
 
 
@@ -42,7 +44,8 @@ async def answer_new_disk(metadata: Metadata, streams: PeerStreams, peer: Peer) 
     broker = metadata.image.brokers[peer.broker_id]
     if broker.directory_id == peer.directory_id:
         return _MAY_FOLLOW
-    if broker.directory_id:  # otherwise an administrator has forgotten it, and any address will do
+    # Otherwise an administrator has had the directory forgotten, and any address will do.
+    if broker.directory_id:
         target = Target(broker.broker_id, broker.peer_address)
         try:
             there = await ask_once(streams, target, Ping(), STEP_SECONDS_MAX)

@@ -1,4 +1,4 @@
-"""`millpond broker --alone`: the last broker of a cluster goes on as a cluster of its own (rule 47)."""
+"""`millpond broker --alone`: the last broker of a cluster continues as a cluster of its own (rule 47)."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from millpond_broker.system import Blocking
 _log: Final = logging.getLogger(__name__)
 
 ANSWER_SECONDS_MAX: Final = 3.0
-"""How long another voter may take to show that it is not lost."""
+"""How long another voter may take to answer before it counts as lost."""
 GAPS_SHOWN: Final = 100
 
 Logs = dict[tuple[bytes, int], TopicPartition]
@@ -48,7 +48,7 @@ Logs = dict[tuple[bytes, int], TopicPartition]
 
 @dataclass(frozen=True, slots=True)
 class Alone:
-    """What the administrator has asked for. `say` shows a line to that person."""
+    """The options of `--alone`. `say` prints a line for the administrator."""
 
     say: Callable[[str], None]
     loses_records: bool = False
@@ -56,7 +56,7 @@ class Alone:
 
 
 class DryRunEnded(Exception):
-    """Everything was said, and nothing was changed."""
+    """The dry run has printed its report, and changed nothing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +70,7 @@ class Takeover:
     me: Voter
 
     async def run(self, alone: Alone, random_id: bytes) -> None:
-        """Say what may be missing, and make this broker the only member of a new cluster.
+        """Report what may be missing, and make this broker the only member of a new cluster.
 
         Raises InvalidRequest if another voter runs, or if records would be lost without consent; DryRunEnded;
         NotADataDirectory, StorageFailed, StorageFull.
@@ -114,7 +114,9 @@ class Takeover:
         return image, [*gaps(image, self.me.broker_id, logs), *unknown], logs
 
     async def _check_others_are_lost(self, image: MetadataImage) -> None:
-        """A voter that answers without metadata has lost its disk, and does not count."""
+        """Raise InvalidRequest if another voter is running. A voter that answers without metadata has lost
+        its disk, and does not count.
+        """
 
         async def has_metadata(broker_id: int, address: str) -> bool:
             with suppress(PeerUnreachable):
@@ -152,7 +154,7 @@ class Takeover:
             )
 
     def _rewrite(self, random_id: bytes) -> None:
-        """After a crash, the same command does it again."""
+        """Rewrite the metadata for the new cluster. After a crash, the same command repeats this."""
         with closing((store := Store.open(self.files, self.directory.path)).journal):
             image = take_over(store, replayed(store), self.me, random_id)
         assert image.cluster_id is not None, "it has a new one"
@@ -191,7 +193,7 @@ def take_over(store: Store, old: MetadataImage, me: Voter, random_id: bytes) -> 
 
 
 def end_takeover(files: Files, directory: DataDirectory) -> None:
-    """A start without `--alone` makes the option count again, for the next disaster. Raises OSError."""
+    """Re-arm `--alone` for the next disaster, at a start without that option. Raises OSError."""
     record = read_cluster_record(files, directory.path)
     if record is not None and record.started_alone:
         write_cluster_record(files, directory.path, replace(record, started_alone=False))
