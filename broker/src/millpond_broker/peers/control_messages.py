@@ -138,14 +138,14 @@ class SchemaQuery:
 
 @dataclass(frozen=True, slots=True)
 class Transact:
-    """Asks or tells another broker about transactions (`core/transactions/messages.py`)."""
+    """A request to another broker about transactions (`core/transactions/messages.py`)."""
 
     request: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Borrow:
-    """Asks another replica for its sound batches from an offset on (`core/storage/mending.py`)."""
+    """Asks another replica for its undamaged batches from an offset on (`core/storage/mending.py`)."""
 
     topic_id: bytes
     partition: int
@@ -154,8 +154,8 @@ class Borrow:
 
 @dataclass(frozen=True, slots=True)
 class Coordinated:
-    """Answers `Coordinate`, `PostBatch`, `SchemaQuery`, `Transact` and `Borrow`: what came of it, or why it
-    was refused.
+    """Answers `Coordinate`, `PostBatch`, `SchemaQuery`, `Transact` and `Borrow`: the result, or the
+    refusal.
     """
 
     reply: bytes
@@ -171,7 +171,7 @@ class LagQuery:
 
 @dataclass(frozen=True, slots=True)
 class LagReply:
-    """Answers a `LagQuery` with one lag for each position. None where the broker cannot tell it."""
+    """Answers a `LagQuery` with one lag for each position. None where the broker does not know it."""
 
     lags: tuple[Lag | None, ...]
 

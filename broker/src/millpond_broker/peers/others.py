@@ -1,4 +1,4 @@
-"""Requests to any other broker, by its id: one control stream to each that was asked."""
+"""Requests to any other broker, by its id: over one control stream for each broker."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from millpond_broker.peers.port import PeerStreams, Purpose
 from millpond_broker.peers.requests import ControlClient, Target, Unanswered
 
 ASK_SECONDS_MAX: Final = 3.0
-"""For one attempt, since the other broker may hang."""
+"""The timeout of one attempt, since the other broker may hang."""
 
 
 class OtherBrokers:
-    """See the module."""
+    """Sends requests to other brokers, and opens a control stream to each on first use."""
 
     def __init__(self, streams: PeerStreams | None, address_of: Callable[[int], str | None]) -> None:
         """`streams` is None if there are no others."""
@@ -24,8 +24,8 @@ class OtherBrokers:
         self._clients: dict[int, ControlClient] = {}
 
     async def ask(self, broker_id: int, question: Question) -> bytes:
-        """The reply to a request that is answered with `Coordinated`. Raises what the other broker refuses it
-        with, and BrokerNotReady if there is no answer, after which the outcome is unknown.
+        """Send a request that is answered with `Coordinated`, and return the reply. Raises the other broker's
+        error, and BrokerNotReady if there is no answer, after which the outcome is unknown.
         """
         try:
             answer = await self._client(broker_id).ask(question, ASK_SECONDS_MAX)

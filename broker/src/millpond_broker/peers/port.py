@@ -14,7 +14,9 @@ from dataclasses import dataclass
 from typing import Any, Final, NoReturn, Protocol, runtime_checkable
 
 ROUND_TRIPS_TO_ASK: Final = 7
-"""Until a new stream has its first answer: TCP, TLS, the handshake, a direct connection, the request."""
+"""The round trips until a new stream has its first answer: TCP, TLS, the handshake, a direct connection, the
+request.
+"""
 
 
 class Purpose(enum.Enum):
@@ -23,8 +25,7 @@ class Purpose(enum.Enum):
     CONTROL = "control"
     """Requests and replies: heartbeats, proposals, and the bootstrap of a cluster."""
     QUESTIONS = "questions"
-    """The same, for brokers that ask each other all the time. Served like CONTROL; older brokers take it for
-    that."""
+    """Like CONTROL, for frequent requests between brokers. Older brokers treat it as CONTROL."""
     REPLICATION = "replication"
     """Opened by a follower broker to a leader, for all partitions between the two."""
     SUBSCRIPTION = "subscription"
@@ -87,7 +88,7 @@ class PromptStream(Protocol):
     """A `PeerStream` that hands over messages as they arrive, without waking a task for them."""
 
     async def deliver(self, take: Callable[[list[Any]], None]) -> NoReturn:
-        """Implements `deliver`, below."""
+        """Implement the function `deliver` below for this stream."""
 
 
 async def deliver(stream: PeerStream, take: Callable[[list[Any]], None]) -> NoReturn:
@@ -120,8 +121,8 @@ class PeerStreams(Protocol):
         """
 
     def allowance(self, broker_id: int) -> float:
-        """Return the seconds that time limits grow by for this broker's distance: ROUND_TRIPS_TO_ASK round
-        trips. Limits themselves are chosen for brokers that are next to each other.
+        """Return the seconds to add to timeouts for this broker's distance: ROUND_TRIPS_TO_ASK round trips.
+        The timeouts themselves are chosen for brokers that are next to each other.
         """
 
     async def close(self) -> None:
