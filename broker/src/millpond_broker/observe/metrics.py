@@ -34,7 +34,7 @@ SECONDS: Final = (
 previous one."""
 
 REASSIGNMENT_SECONDS: Final = (*SECONDS[6:], 30.0, 60.0, 120.0)
-"""Likewise, for reassignments in consumer groups: members have a minute to give partitions up."""
+"""The bucket bounds for reassignments in consumer groups: members have a minute to give partitions up."""
 
 Gauge = tuple[str, Mapping[str, str], float]
 """The name without the prefix, the labels, and the value. The labels must not be changed afterwards."""
@@ -68,7 +68,7 @@ class Histogram:
 
 
 TOPICS_MAX: Final = 1000
-"""Topics that are counted one by one. Those that come later count together."""
+"""How many topics have metrics of their own. Further topics are counted together."""
 OTHER_TOPICS: Final = "(others)"
 """No topic can have this name."""
 
@@ -139,7 +139,7 @@ class BrokerMetrics:
         self.recent: Final = RecentBatches()
 
     def appended(self, topic: str, records: int, size_bytes: int) -> None:
-        """A producer's batch was appended."""
+        """Count a producer's batch that was appended."""
         self.batches_in += 1
         self.records_in += records
         self.bytes_in += size_bytes
@@ -148,7 +148,7 @@ class BrokerMetrics:
         traffic.bytes_in += size_bytes
 
     def fetched(self, topic: str, batches: int, size_bytes: int) -> None:
-        """Batches were read for a consumer."""
+        """Count batches that were read for a consumer."""
         self.batches_out += batches
         self.bytes_out += size_bytes
         (self.topics.get(topic) or self._traffic(topic)).bytes_out += size_bytes

@@ -7,9 +7,9 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 BATCHES_MAX: Final = 10_000
-"""A megabyte of memory, and the last seconds of a busy broker."""
+"""How many batches are remembered: a megabyte of memory, and the last seconds of a busy broker."""
 LOOKED_AT_MAX: Final = 1000
-"""Of one partition: some 50 µs' work."""
+"""How many batches of one partition a query searches: about 50 µs of work."""
 
 
 class WrittenBatch(NamedTuple):
@@ -28,7 +28,7 @@ class WrittenBatch(NamedTuple):
 
 
 class RecentBatches:
-    """See the module."""
+    """A bounded history of acknowledged batches, searchable by partition and offset."""
 
     def __init__(self) -> None:
         self._new: deque[WrittenBatch] = deque(maxlen=BATCHES_MAX)
@@ -36,7 +36,7 @@ class RecentBatches:
         self._known: deque[WrittenBatch] = deque()
         self._by_partition: dict[tuple[bytes, int], deque[WrittenBatch]] = {}
         self.add = self._new.append
-        """Called for each batch that was acknowledged, so it is as cheap as it can be."""
+        """Adds an acknowledged batch. It is called for every batch, so it is a bare `deque.append`."""
 
     def find(self, partition: tuple[bytes, int], offset: int) -> WrittenBatch | None:
         """Return the batch with this offset; None: it is not known, or was lost in a fail-over."""
