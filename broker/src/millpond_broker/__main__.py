@@ -6,7 +6,7 @@ import gc
 import sys
 
 if __name__ == "__main__":
-    # Modules stay to the end. Searching them for garbage while they load would take a quarter of the start.
+    # Modules live until the end. Garbage collection while they load would take a quarter of the start.
     gc.disable()
     from millpond_broker.app import main
 

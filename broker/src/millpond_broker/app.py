@@ -60,13 +60,13 @@ USAGE_ERROR: Final = 2
 READINESS_SECONDS: Final = 0.5
 """The interval at which readiness is checked, for the log and for gRPC health checks."""
 GARBAGE_OBJECTS: Final = 10_000
-"""New objects between two searches for garbage. With Python's default of 700, a broker with hundreds of
-clients searches a hundred times a second.
+"""The number of new objects between two garbage collections. With Python's default of 700, a broker with
+hundreds of clients collects a hundred times a second.
 """
 DESCRIPTORS_MAX: Final = 1 << 20
-"""What counts as the limit of open files where there is none."""
+"""The assumed limit of open files where there is no limit."""
 FEW_CONNECTIONS: Final = 4000
-"""With fewer, the limit of open files should be raised (`ulimit -n`), and the log says so."""
+"""If fewer connections are possible, the log advises raising the limit of open files (`ulimit -n`)."""
 FILES_OF_PARTITION: Final = 4
 """How many files a partition has open, rounded up."""
 PARENT_SECONDS: Final = 0.5
@@ -140,8 +140,8 @@ def _descriptors_max() -> int:
 
 
 def _connections_max(partitions_max: int) -> int:
-    """Return how many clients may be connected. Logs need descriptors as well, and strangers must not take
-    all.
+    """Return how many clients may be connected. Logs need descriptors as well, and clients must not take all
+    of them.
     """
     descriptors = _descriptors_max()
     connections = max(descriptors * 3 // 4, descriptors - FILES_OF_PARTITION * partitions_max)
@@ -203,7 +203,8 @@ async def serve(config: Config, *, parent: int | None = None, alone: Alone | Non
                 helpers.append(tasks.create_task(_stop_with_parent(parent, stopping), name="parent"))
 
             def ready() -> None:
-                # What exists now stays. To search it for garbage again and again took 50 ms each time.
+                # The objects that exist now are permanent. Scanning them took 50 ms in each garbage
+                # collection.
                 gc.collect()
                 gc.freeze()
                 gc.set_threshold(GARBAGE_OBJECTS)
@@ -227,8 +228,8 @@ def assemble(
     original: MetadataImage | None = None,
     **ports: Any,
 ) -> Broker:
-    """Put together the broker of this configuration. `ports` are what it has of its machine and cluster, as
-    `Broker` takes them: the simulator passes its own. `original`: see `BrokerOptions`.
+    """Build the broker for this configuration. `ports` are its interfaces to the machine and the cluster, as
+    `Broker` takes them; the simulator passes its own. `original`: see `BrokerOptions`.
     """
     broker = Broker(replace(_broker_options(config), original=original), files, metrics=metrics, **ports)
     metrics.gauges = broker.gauges

@@ -101,7 +101,9 @@ S = TypeVar("S", bound=Stream)
 
 
 class Broker:
-    """See the module. Must be created on the event loop on which it runs; `run` can be called once."""
+    """One broker, with all its parts. Must be created on the event loop on which it runs; `run` can be called
+    once.
+    """
 
     def __init__(
         self,
@@ -268,7 +270,7 @@ class Broker:
                 if not await member.leave(self.options.stop_seconds_max):
                     partitions.end_waits()
             await self._drain()
-            parts.peer_requests.leave()  # first: the controller asks about a heartbeat stream that closes
+            parts.peer_requests.leave()  # first: the controller probes a broker whose heartbeat stream closes
             for task in owned:
                 task.cancel()
         registered = member.registered()
@@ -435,11 +437,11 @@ class Broker:
             self._end(session)
 
     def member_stream(self) -> AbstractAsyncContextManager[MemberStream]:
-        """A new stream of a member of a consumer group. Raises BrokerNotReady."""
+        """Open a new stream for a member of a consumer group. Raises BrokerNotReady."""
         return self.stream(lambda: self.groups().stream())
 
     def work_stream(self) -> AbstractAsyncContextManager[WorkSession]:
-        """A new stream of a worker. Raises BrokerNotReady."""
+        """Open a new stream for a worker. Raises BrokerNotReady."""
         return self.stream(lambda: self.queues().session())
 
     @asynccontextmanager
@@ -524,7 +526,7 @@ class Broker:
         return self._running(self._features).schemas
 
     def record_checks(self) -> RecordChecks:
-        """Return what checks records against their schemas. Raises BrokerNotReady."""
+        """Return the checker of records against schemas. Raises BrokerNotReady."""
         return self._running(self._features).record_checks
 
     def transactions(self) -> Transactions:
@@ -555,7 +557,7 @@ class Broker:
         return self._serving().find(topic_id, number).offsets(timestamp, is_committed=is_committed)
 
     def counter(self, topic_id: bytes, number: int) -> Counter:
-        """Return what counts the records of a partition. Raises as `ReplicaManager.find`, and NotLeader."""
+        """Return a record counter for a partition. Raises as `ReplicaManager.find`, and NotLeader."""
         return Counter(self._serving().find(topic_id, number), self._clock.now_ms())
 
     async def new_producer_id(self) -> int:

@@ -143,8 +143,10 @@ class _Admission:
         self.on_message = voter.on_message
 
     def admit(self, peer: PeerIdentity) -> str | None:
-        """A voter whose log is behind still has a lost directory as that of its peer, who may be the leader
-        (rule 46). A peer that has taken the cluster over ends this broker (rule 47).
+        """Return the reason to refuse a peer, or None.
+
+        A voter whose log is behind may still know its peer, possibly the leader, by a lost directory; such a
+        peer is admitted (rule 46). A peer that has taken the cluster over ends this broker (rule 47).
         """
         refusal, log = self._voter.admit(peer), self._log()
         if refusal is None or log is None or (cluster_id := log.image.cluster_id) is None:

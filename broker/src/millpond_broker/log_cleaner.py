@@ -27,15 +27,15 @@ SET_ATTRIBUTES: Final = {"x86_64": 314, "aarch64": 274}
 
 
 def _step_back() -> None:
-    """Work with the lowest priority, and in short turns. The class for idle machines would disturb others
-    still less, but on a busy one the process would hardly get on.
+    """Switch to the lowest priority and to short time slices. SCHED_IDLE would disturb others even less, but
+    on a busy machine the process would make almost no progress.
     """
     os.setpriority(os.PRIO_PROCESS, 0, NICENESS)
     number = SET_ATTRIBUTES.get(platform.machine())
     if sys.platform == "linux" and number is not None:
         # struct sched_attr: size, policy, flags, nice, priority, runtime, deadline, period
         attributes = struct.pack("=IIQiIQQQ", 48, os.SCHED_OTHER, 0, NICENESS, 0, SLICE_NS, 0, 0)
-        # Where it fails, on older systems, the turns stay as long as they are.
+        # If the call fails, as on older systems, the time slices keep their length.
         ctypes.CDLL(None).syscall(ctypes.c_long(number), 0, attributes, 0)
 
 
@@ -48,7 +48,7 @@ def _end_with_broker() -> None:
 def main() -> None:
     """Do one job."""
     _step_back()
-    # Importing takes a tenth of a second of a core, which must not be at the cost of others either.
+    # Importing takes a tenth of a second of CPU time, so it too runs at the low priority.
     from millpond_broker.storage.gentle_cleaning import clean_gently  # noqa: PLC0415 - see above
 
     job = sys.stdin.buffer.readline()

@@ -36,12 +36,12 @@ class BrokerOptions:
     stop_seconds_max: float
     """How long a stopping broker waits for running requests."""
     scrub: ScrubOptions = field(default_factory=ScrubOptions)
-    """How logs are read in the background."""
+    """The options for verifying logs in the background."""
     security_required: bool = False
-    """Whether callers have to show who they are."""
+    """Whether callers have to authenticate."""
     administrators: tuple[str, ...] = ()
     """The principals who may always do everything."""
     webhook_networks: tuple[Network, ...] = ()
-    """Where webhooks of queues may be, besides public addresses."""
+    """The networks that webhooks of queues may be in, besides public addresses."""
     original: MetadataImage | None = None
-    """If the data directory is a copy with rewritten metadata: those that it had, which backups get."""
+    """If the data directory is a copy with rewritten metadata: the original metadata, which backups get."""

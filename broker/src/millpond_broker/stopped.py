@@ -64,9 +64,9 @@ class ServedCopy:
     address: str
     token: str
     absent: list[TopicPartition]
-    """Partitions of users' topics that it does not have."""
+    """Partitions of users' topics that the directory does not have."""
     doubts: list[tuple[str, str]]
-    """What else may be missing: the topic, or nothing if it concerns all of them, and a sentence."""
+    """What else may be missing, as pairs of a topic (empty for all topics) and a sentence."""
 
 
 @contextmanager
@@ -89,7 +89,7 @@ async def served_copy(
     `seconds_max` limits each wait for the broker.
 
     Raises DirectoryInUse, NotADataDirectory, InvalidRequest if there is no room, OperationTimeout, OSError,
-    and what keeps a broker from starting.
+    and the errors that keep a broker from starting.
     """
     raise_descriptor_limit()
     if not is_formatted(OsFiles(), path):
@@ -176,7 +176,7 @@ def _contents(root: Path, below: Path) -> Iterator[tuple[Path, int | None]]:
 
 
 def _take_over(path: Path, copy: Path) -> tuple[MetadataImage, int, Logs, DataDirectory]:
-    """Rewrite the metadata of the copy. Return those that it had, the id of its broker, its logs, and the
+    """Rewrite the metadata of the copy. Return its original metadata, the id of its broker, its logs, and the
     closed directory.
     """
     files = OsFiles()
@@ -268,7 +268,7 @@ async def _finish_transactions(broker: Broker, seconds_max: float) -> bool:
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds_max):
             while True:
-                with suppress(MillpondError):  # its coordinators are still loading
+                with suppress(MillpondError):  # the coordinators are still loading
                     if not any(each.untold for each in await broker.transactions().list()):
                         return True
                 await asyncio.sleep(POLL_SECONDS)

@@ -45,17 +45,17 @@ class SystemClock:
 
 
 class IdleClock(SystemClock):
-    """The clocks of a broker that is only read: it tells the time, but no `chore` is ever done."""
+    """The clocks of a read-only broker. They run as usual, but no `chore` is ever done."""
 
 
 def is_idle(clock: Clock) -> bool:
-    """Whether the broker with this clock is only read, so that it has no producers, consumers or workers."""
+    """Whether the broker with this clock is read-only, so that it has no producers, consumers or workers."""
     return isinstance(clock.machine if isinstance(clock, ClusterClock) else clock, IdleClock)
 
 
 async def chore(clock: Clock, work: Callable[[], Awaitable[None]]) -> None:
-    """Run a task that deletes, posts or sends something although nobody has asked for it. An idle broker runs
-    none of them.
+    """Run a background task that deletes, posts or sends something without a request. A broker with an
+    `IdleClock` runs no such task.
     """
     if not is_idle(clock):
         await work()
@@ -80,8 +80,8 @@ class ClusterClock:
         return self._correction.read(self.own_ms(), int(self.boottime() * 1000))
 
     def retention_ms(self) -> int:
-        """Return the time by which records are deleted for their age: the earlier of the two, and 0 while the
-        cluster's time is in doubt.
+        """Return the time to use for deleting records by age: the earlier of the cluster's and the machine's
+        time, and 0 while the cluster's time is in doubt.
         """
         now_ms = min(self.now_ms(), self.own_ms())
         return 0 if self.is_in_doubt() else now_ms
@@ -92,11 +92,11 @@ class ClusterClock:
         return not self._correction.is_confirmed or self.held_ms() > 0
 
     def held_ms(self) -> int:
-        """Return for how long a jump of the cluster's time still holds deletions up."""
+        """Return how much longer deletions are suspended after a jump of the cluster's time."""
         return self._correction.held_ms(self._steady_ms())
 
     def report(self) -> ClockReport:
-        """Return what a heartbeat says of this clock."""
+        """Return the report on this clock that goes into a heartbeat."""
         report = self._correction.report(self.own_ms(), self._steady_ms())
         if report.correction_ms > 0:
             first, last = self._behind or (report.own_ms, report.own_ms)
@@ -104,8 +104,8 @@ class ClusterClock:
         return report
 
     def take_behind(self) -> range | None:
-        """Return what the machine's clock has shown while it was behind, since the last call. Files that were
-        written then seem older than they are.
+        """Return the range of times that the machine's clock has shown while it was behind, since the last
+        call. Files that were written then seem older than they are.
         """
         behind, self._behind = self._behind, None
         self.report()
@@ -169,15 +169,15 @@ class DiskThread:
     def _work(self) -> None:
         while (call := self._calls.get()) is not None:
             call.carry_out()
-            del call  # what it holds is not kept until the next one
+            del call  # do not keep its objects alive until the next call
 
 
 async def run_then(blocking: Blocking, call: Callable[[], T], then: Callable[[T], None]) -> None:
-    """Run `call` off the event loop, and `then` on it with the result, also if the caller is cancelled
-    meanwhile. Raises what either raises.
+    """Run `call` off the event loop, and then run `then` on the event loop with the result, also if the
+    caller is cancelled meanwhile. Raises what either raises.
     """
     if isinstance(blocking, DiskThread):
-        await blocking.run(call, then)  # a turn of the event loop earlier than below
+        await blocking.run(call, then)  # one event loop iteration earlier than the code below
         return
     results: list[T] = []
     try:
@@ -207,7 +207,7 @@ class _Call:
         self.error: BaseException | None = None
 
     def carry_out(self) -> None:
-        """On the thread."""
+        """Run the call, on the disk thread."""
         try:
             self.result = self._call()
         except BaseException as error:  # raised where the call was made
@@ -226,7 +226,7 @@ class _Call:
             self._waiter.set_result(None)
 
     async def over(self) -> None:
-        """Wait for the end of the call, also if this is cancelled meanwhile."""
+        """Wait for the end of the call, even if the waiting task is cancelled meanwhile."""
         cancelled: asyncio.CancelledError | None = None
         while not self._is_over:
             self._waiter = self._loop.create_future()

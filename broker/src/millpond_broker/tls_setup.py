@@ -1,4 +1,4 @@
-"""The encryption of a broker's ports, as its settings say.
+"""The encryption of a broker's ports, built from its settings.
 
 `app` imports this module only if the broker has a certificate, because the library for certificates takes
 time to load.
@@ -43,7 +43,7 @@ class TlsSetup:
             self.peers = Encryption(for_peers, is_optional=tls.optional)
 
     async def watch(self, troubles: Troubles) -> None:
-        """Keep the certificates fresh, and report what is wrong with them, until cancelled."""
+        """Reload the certificates when they change, and report their problems, until cancelled."""
 
         def tell(problem: str | None) -> None:
             if problem is None:
