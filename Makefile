@@ -25,33 +25,13 @@ PORT ?= 7070
 CLUSTER = --project '$(PROJECT)' --compose '$(COMPOSE)' --port $(PORT)
 
 # Most of the integration tests wait: four workers keep two cores busy. tests/conftest.py says which tests stay
-# together, and which begin first.
+# together, and which begin first. pyproject.toml describes the marks by which the targets select tests.
 WORKERS ?= 4
 PYTEST = $(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadgroup --no-loadscope-reorder
 
 BIN := $(VENV)/bin
 # --no-compile, because few of the installed modules are ever imported.
 PIP_INSTALL := -m pip install --quiet --disable-pip-version-check --no-compile
-
-# Proofs take longer than all other tests. Simulated ones search through many cases (clusters in virtual time, planted
-# bugs, each flipped bit, each instant of a crash), and only compute.
-SIMULATED := tests/property $(addprefix tests/unit/,sim _core/producer/test_produce_world.py embedded/test_crash_points.py \
-	storage/test_flipped_bits.py storage/test_restarting.py storage/test_truncation.py)
-# Real proofs subject processes to faults or floods of bad input, or run the programs of the manual.
-REAL := $(addprefix tests/integration/,broker/test_abuse.py broker/test_large_groups.py broker/test_mutated.py cli/test_up.py \
-	client/test_transaction_faults.py cluster consensus followers gateway/test_clients.py gateway/test_mqtt_loss.py \
-	gateway/test_mqtt_queue_reports.py identity/test_three_brokers.py kafka/test_faults.py kafka/test_groups.py \
-	kafka/test_transactions.py manual monitoring/test_group_lag.py peers/test_strangers.py producer/test_trouble.py \
-	streams/test_strangers.py testing/test_several_brokers.py voters)
-PROOFS := $(SIMULATED) $(REAL)
-
-# What another Python can change: event loops, threads, forks, how a program ends, TLS, and the standard library beneath
-# the rest. Decisions are the same on each, and so is what a log does with bytes, and what a broker does with a queue.
-DECISIONS := $(addprefix tests/unit/,core _core storage chaos deploy config/test_reference_page.py)
-TESTS_OF_PYTHON := tests/unit $(addprefix tests/integration/,cli/test_manners.py embedded sync testing/test_plugin.py \
-	encryption/test_clients.py producer/test_ending.py broker/test_fetch.py broker/test_lifecycle.py broker/test_process.py \
-	broker/test_produce.py client/test_connection.py client/test_consumer.py client/test_interrupt.py client/test_scripted.py \
-	client/test_worker_limits.py client/test_workers.py)
 
 # The stubs are made by a generator of its own, pinned, because older generators make stubs that load on a
 # wider range of protobuf releases. PROTOBUF_OLDEST is the lower bound in pyproject.toml.
@@ -87,19 +67,19 @@ test: check-style ## all that check does, and all tests but the proofs
 	@$(MAKE) --no-print-directory --jobs=2 check-types check-tests
 
 proofs: $(VENV)/.installed-dev ## simulated clusters, planted bugs, crashes at every step, real clusters under faults, the manual's programs
-	$(PYTEST) $(PROOFS) $(PYTEST_ARGS)
+	$(PYTEST) -m 'simulated or real' $(PYTEST_ARGS)
 
 proofs-simulated: $(VENV)/.installed-dev ## only the proofs that need no real brokers
-	$(PYTEST) $(SIMULATED) $(PYTEST_ARGS)
+	$(PYTEST) -m simulated $(PYTEST_ARGS)
 
 proofs-real: $(VENV)/.installed-dev ## only the others
-	$(PYTEST) $(REAL) $(PYTEST_ARGS)
+	$(PYTEST) -m real $(PYTEST_ARGS)
 
 pytest: $(VENV)/.installed-dev ## all tests and nothing else, for a second interpreter
 	$(PYTEST) $(PYTEST_ARGS)
 
 test-python: $(VENV)/.installed-test ## what another Python can change: PYTHON=python3.13 VENV=.venv-3.13
-	$(PYTEST) $(TESTS_OF_PYTHON) $(patsubst %,--ignore=%,$(PROOFS) $(DECISIONS)) $(PYTEST_ARGS)
+	$(PYTEST) -m 'interpreter and not portable and not simulated and not real' $(PYTEST_ARGS)
 
 check: check-style ## lint, types, architecture: within a minute
 	@$(MAKE) --no-print-directory --jobs=2 check-types check-architecture
@@ -115,7 +95,7 @@ check-architecture: $(VENV)/.installed-dev
 	$(BIN)/python -m pytest --quiet tests/architecture
 
 check-tests: $(VENV)/.installed-dev
-	$(PYTEST) $(PROOFS:%=--ignore=%) $(PYTEST_ARGS)
+	$(PYTEST) -m 'not simulated and not real' $(PYTEST_ARGS)
 
 storage-fuzz: $(VENV)/.installed-dev ## EXAMPLES=n runs of the log on the simulated disk
 	@if EXAMPLES=$(EXAMPLES) $(BIN)/python -m pytest --quiet --timeout=0 tests/property/test_log.py; \

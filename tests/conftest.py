@@ -4,9 +4,12 @@ import gc
 import os
 import signal
 from collections.abc import Generator
+from pathlib import Path
 
 import hypothesis
 import pytest
+
+from tests.support.marks import kinds_of, may_select
 
 # As `millpond._transport` has it; tests import grpc by themselves, some before it. See there.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
@@ -61,6 +64,17 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.freeze()
         gc.set_threshold(10_000)  # as in a broker
         gc.enable()
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Do not import a file or folder from which `-m` selects nothing."""
+    return None if may_select(config.option.markexpr, collection_path) else True
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Give a test the marks of the folders above it."""
+    for kind in kinds_of(item.path.parent):
+        item.add_marker(kind)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

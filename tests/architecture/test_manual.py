@@ -49,15 +49,6 @@ def test_every_source_file_that_a_page_names_is_there(page: Path) -> None:
     assert not [name for name in missing if not name.endswith(PLACEHOLDER)]
 
 
-def test_every_test_that_the_makefile_names_is_there():
-    """A path to ignore that does not exist is no error: what lies elsewhere by now would be run."""
-    makefile = (ROOT / "Makefile").read_text()
-    groups = re.findall(r"\$\(addprefix (?:--ignore=)?(tests/\S*),([^)]*)\)", makefile)
-    named = [prefix + path for prefix, paths in groups for path in paths.replace("\\\n", " ").split()]
-    assert named
-    assert [path for path in named if not (ROOT / path).exists()] == []
-
-
 def test_operators_find_what_the_log_of_a_broker_has_to_report():
     """Every event of the level `error` is in the manual, and none that brokers do not log."""
     sources = "".join(path.read_text() for path in BROKER.rglob("*.py"))

@@ -26,6 +26,9 @@ from tests.integration.broker.conftest import NewTopic
 from tests.integration.broker.raw import RawClient, batch, code_of, detail_of
 from tests.integration.broker.serving import Served
 
+pytestmark = pytest.mark.real
+
+
 STREAMS = 2000
 AT_ONCE = 100
 LEFT_BYTES_MAX = 32 << 20

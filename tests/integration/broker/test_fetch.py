@@ -16,6 +16,9 @@ from tests.integration.broker.conftest import NewTopic
 from tests.integration.broker.raw import Bidi, RawClient, batch, code_of, detail_of, drain, values_of
 from tests.integration.broker.serving import OPTIONS, Served, serving
 
+pytestmark = pytest.mark.interpreter
+
+
 MIB = 1 << 20
 
 

@@ -7,6 +7,8 @@ from dataclasses import replace
 from pathlib import Path
 from random import Random
 
+import pytest
+
 from millpond.v1 import groups_pb2
 from millpond.wire.errors import BrokerNotReady, CoordinatorLoading
 from millpond_broker.core.groups.requests import Commit, FetchPositions, Join
@@ -15,6 +17,9 @@ from tests.integration.broker.members import Member, partitions
 from tests.integration.broker.raw import RawClient
 from tests.integration.broker.serving import OPTIONS, serving
 from tests.sim.disk import SimFiles
+
+pytestmark = pytest.mark.real
+
 
 GROUPS = 1000
 MEMBERS = 200

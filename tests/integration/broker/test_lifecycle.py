@@ -16,6 +16,8 @@ from tests.integration.broker.raw import RawClient, batch, code_of, detail_of, d
 from tests.integration.broker.serving import DiskOnThread, serving
 from tests.sim.disk import SimFiles
 
+pytestmark = pytest.mark.interpreter
+
 
 def image_of(cluster: metadata_pb2.ClusterMetadata) -> tuple[int, int]:
     """(broker epoch, leader epoch of the first partition of the first topic)."""

@@ -25,6 +25,9 @@ from tests.integration.broker.raw import RawClient, code_of, now_ms
 from tests.integration.broker.serving import Served
 from tests.integration.broker.turns import cost, longest_turn
 
+pytestmark = pytest.mark.real
+
+
 CRC_AT = CRC_START - 4
 GOOD = [
     encode_batch([b"value-1", b"value-2"], now_ms()),

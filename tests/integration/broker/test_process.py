@@ -17,6 +17,9 @@ import pytest
 
 from millpond._local.ports import free_ports
 
+pytestmark = pytest.mark.interpreter
+
+
 SECONDS_MAX = 30
 
 

@@ -16,6 +16,8 @@ from tests.integration.broker.conftest import NewTopic
 from tests.integration.broker.raw import RawClient, batch, code_of, detail_of, drain
 from tests.integration.broker.serving import Served
 
+pytestmark = pytest.mark.interpreter
+
 
 async def test_each_batch_gets_the_offset_of_its_first_record(client: RawClient, new_topic: NewTopic) -> None:
     topic = await new_topic()

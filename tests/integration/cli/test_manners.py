@@ -16,6 +16,8 @@ import pytest
 from millpond.testing import LocalCluster
 from tests.integration.cli.conftest import DEADLINE_SECONDS, Cli
 
+pytestmark = pytest.mark.interpreter
+
 
 def fill(cli: Cli, topic: str, count: int) -> None:
     cli.run("produce", topic, stdin=b"".join(b"%d\n" % n for n in range(count)))

@@ -27,6 +27,8 @@ from millpond._transport.default_address import default_bootstrap
 from tests.integration.cli.conftest import COMMAND, DEADLINE_SECONDS, Cli
 from tests.integration.gateway.mqtt_client import MqttClient
 
+pytestmark = pytest.mark.real
+
 
 class Up:
     """A running `millpond up -o json`."""

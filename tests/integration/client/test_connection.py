@@ -13,6 +13,8 @@ from millpond._transport.tasks import Tasks
 from millpond.errors import ClientClosed, ClusterUnavailable, OperationTimeout
 from tests.integration.client.scripted import ScriptedBroker
 
+pytestmark = pytest.mark.interpreter
+
 
 @pytest_asyncio.fixture
 async def broker() -> AsyncIterator[ScriptedBroker]:

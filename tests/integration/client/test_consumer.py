@@ -19,6 +19,8 @@ from millpond.errors import MillpondError, OffsetOutOfRange
 from millpond.testing import LocalCluster
 from tests.integration.client.writing import KEPT, write
 
+pytestmark = pytest.mark.interpreter
+
 
 @pytest_asyncio.fixture
 async def client(millpond_cluster: LocalCluster) -> AsyncIterator[Client]:

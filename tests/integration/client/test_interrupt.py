@@ -11,6 +11,9 @@ import pytest
 
 from millpond.testing import LocalCluster
 
+pytestmark = pytest.mark.interpreter
+
+
 SCRIPT = Path(__file__).with_name("interrupted.py")
 
 

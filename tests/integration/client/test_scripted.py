@@ -30,6 +30,8 @@ from millpond.errors import (
 from tests.integration.client.scripted import ScriptedBroker
 from tests.support.awake import awake
 
+pytestmark = pytest.mark.interpreter
+
 
 @pytest_asyncio.fixture
 async def broker() -> AsyncIterator[ScriptedBroker]:

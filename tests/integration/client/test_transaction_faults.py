@@ -16,6 +16,9 @@ from millpond.errors import TransactionAborted
 from millpond.gateways import transaction_delegate
 from millpond.testing import LocalCluster
 
+pytestmark = pytest.mark.real
+
+
 PARTITIONS = 500
 
 

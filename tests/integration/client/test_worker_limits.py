@@ -16,6 +16,9 @@ from millpond.client import Client
 from millpond.testing import LocalCluster
 from tests.support.awake import awake
 
+pytestmark = pytest.mark.interpreter
+
+
 WAIT_SECONDS = 60
 
 

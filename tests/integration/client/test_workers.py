@@ -17,6 +17,9 @@ from millpond.errors import InvalidConfig, InvalidGroupName, UnknownTopic
 from millpond.testing import LocalCluster
 from tests.support.awake import awake
 
+pytestmark = pytest.mark.interpreter
+
+
 WAIT_SECONDS = 60
 
 

@@ -13,6 +13,9 @@ from millpond.client import Client
 from millpond.errors import InvalidRequest
 from millpond.testing import LocalCluster
 
+pytestmark = pytest.mark.real
+
+
 HEALED_SECONDS = 40.0
 """From whatever was done to the cluster until every replica is in sync again, on a busy machine."""
 

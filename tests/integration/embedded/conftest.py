@@ -9,6 +9,8 @@ import pytest
 
 from tests.unit.embedded import leaks
 
+pytestmark = pytest.mark.interpreter
+
 
 @pytest.fixture(autouse=True)
 def nothing_left_behind() -> Iterator[None]:

@@ -17,6 +17,9 @@ from millpond.errors import ClusterUnavailable
 from millpond.testing import LocalCluster
 from tests.support.awake import awake
 
+pytestmark = pytest.mark.interpreter
+
+
 AT_ONCE_SECONDS = 10.0
 """A refusal takes milliseconds; a client that waits does so for its timeout."""
 TIMEOUT_SECONDS = 60.0

@@ -14,6 +14,9 @@ from millpond.errors import InvalidRequest
 from millpond.testing import LocalCluster
 from tests.integration.cluster.conftest import healed
 
+pytestmark = pytest.mark.real
+
+
 BROKERS = 5
 VOTERS = 3
 

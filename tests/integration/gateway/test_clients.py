@@ -12,6 +12,9 @@ import pytest
 
 from tests.integration.gateway.conftest import Gateway
 
+pytestmark = pytest.mark.real
+
+
 EXAMPLES = Path(__file__).parents[3] / "docs" / "examples"
 STEPS = {
     "http-go": ("go generate", "go mod tidy", "go vet .", "go run ."),

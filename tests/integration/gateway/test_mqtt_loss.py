@@ -8,9 +8,14 @@ import time
 from collections import Counter
 from contextlib import ExitStack, closing
 
+import pytest
+
 from millpond.testing import LocalCluster
 from tests.integration.gateway.mqtt_devices import Device, gateway, properties, told
 from tests.support.awake import awake
+
+pytestmark = pytest.mark.real
+
 
 JOBS = 150
 """Of each sender, and as many readings."""

@@ -19,6 +19,8 @@ from bench.mqtt import PAYLOAD, close, line, publish
 from millpond.testing import LocalCluster
 from tests.integration.gateway.mqtt_devices import Device, Gateway, gateway
 
+pytestmark = pytest.mark.real
+
 
 @pytest.fixture(scope="module")
 def mqtt(cluster: LocalCluster) -> Iterator[Gateway]:

@@ -18,6 +18,9 @@ from millpond.testing import LocalCluster
 from millpond.v1 import metadata_pb2
 from tests.support.awake import awake
 
+pytestmark = pytest.mark.real
+
+
 REVOKED_SECONDS_MAX = 3.0
 MESSAGES = 60
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import ExitStack
 from pathlib import Path
 
+import pytest
 from confluent_kafka import KafkaError, Message, Producer
 from kio.schema.errors import ErrorCode
 
@@ -14,6 +15,9 @@ from tests.integration.gateway.conftest import running
 from tests.integration.kafka.conftest import WAIT_SECONDS
 from tests.integration.kafka.raw import RawClient, part
 from tests.integration.kafka.test_requests import batch, begin_to_read, write
+
+pytestmark = pytest.mark.real
+
 
 RECORDS = 12_000
 PARTITIONS = 3

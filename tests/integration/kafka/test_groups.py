@@ -14,6 +14,9 @@ from millpond.testing import LocalCluster
 from tests.integration.gateway.conftest import running
 from tests.integration.kafka.processes import WITHIN_SECONDS, Client, until
 
+pytestmark = pytest.mark.real
+
+
 PARTITIONS = 6
 
 

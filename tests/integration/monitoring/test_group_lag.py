@@ -6,10 +6,14 @@ import time
 import urllib.request
 from typing import Any
 
+import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from millpond.testing import LocalCluster
 from tests.support.awake import awake
+
+pytestmark = pytest.mark.real
+
 
 SEEN_SECONDS_MAX = 60.0
 """Looks are 5 seconds apart, longer on a busy machine."""

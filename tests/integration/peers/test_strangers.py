@@ -21,6 +21,9 @@ from tests.integration.peers.raw import RawPeer
 from tests.integration.peers.voters import Recorder, Voter, link_all, sockets, until
 from tests.support.awake import awake
 
+pytestmark = pytest.mark.real
+
+
 TLS_HELLO = bytes.fromhex("16030100c5010000c10303") + bytes(186)
 HTTP_GET = b"GET /metrics HTTP/1.1\r\nHost: broker\r\n\r\n"
 HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"

@@ -15,6 +15,8 @@ from millpond.testing import LocalCluster
 from tests.integration.broker.serving import OPTIONS, Served, serving
 from tests.support.awake import awake
 
+pytestmark = pytest.mark.interpreter
+
 
 async def test_a_send_that_was_told_of_its_timeout_is_not_told_again(topic: str, served: Served) -> None:
     async with millpond.connect(served.address) as client:

@@ -25,6 +25,8 @@ from millpond.testing import LocalCluster
 from tests.integration.broker.serving import Served, serving
 from tests.integration.producer.test_sending import records_of
 
+pytestmark = pytest.mark.real
+
 
 async def test_a_record_that_is_not_acknowledged_in_time_has_an_unknown_outcome(
     client: millpond.Client, served: Served, topic: str

@@ -27,6 +27,9 @@ from tests.integration.streams.brokers import Broker, answer, question, receive,
 from tests.integration.streams.conftest import MakeBroker
 from tests.support.awake import awake
 
+pytestmark = pytest.mark.real
+
+
 CONTROL = f"/{SERVICE.full_name}/Control"
 REPLICATION = f"/{SERVICE.full_name}/Replication"
 

@@ -12,6 +12,9 @@ import pytest
 from millpond.testing.plugin import _NAME_CHARACTERS_MAX
 from millpond.wire.names import check_topic_name
 
+pytestmark = pytest.mark.interpreter
+
+
 pytest_plugins = ["pytester"]
 
 ROOT = Path(__file__).parents[3]

@@ -18,6 +18,9 @@ from millpond.errors import BrokerNotReady, InvalidConfig, OperationTimeout
 from millpond.testing import LocalCluster
 from tests.unit.embedded.leaks import nothing_left_behind
 
+pytestmark = pytest.mark.real
+
+
 READY_SECONDS_MAX = 60.0
 
 

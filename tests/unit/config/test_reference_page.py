@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from docs.configuration import PAGE, page
 from docs.reference import DIRECTORY, Reference
+
+pytestmark = pytest.mark.portable
 
 
 def test_the_reference_page_is_up_to_date() -> None:

@@ -16,6 +16,9 @@ from millpond.embedded import worker as worker_module
 from millpond.errors import MillpondError, PartialDelivery
 from tests.sim.disk import SimFiles, SimulatedCrash
 
+pytestmark = pytest.mark.simulated
+
+
 HOME = Path("/queue")
 Place = tuple[int, int]
 Pair = tuple[bytes, bytes]

@@ -31,6 +31,9 @@ from tests.unit.storage.builders import (
     tiny,
 )
 
+pytestmark = pytest.mark.simulated
+
+
 OPTIONS = tiny(segment_bytes=200)
 TIMES = (5, 9, 7, 9, 12)
 DURABLE = len(TIMES)

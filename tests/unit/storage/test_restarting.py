@@ -34,6 +34,9 @@ from tests.unit.storage.builders import (
 )
 from tests.unit.storage.tap import Countdown, TapFiles, broken, full
 
+pytestmark = pytest.mark.simulated
+
+
 OPTIONS = per_segment(3, VALUE_BYTES)
 START, RECORDS = 2, 11
 """Trimmed at 2; in segments 0, 3, 6 and 9, the last of them not full."""

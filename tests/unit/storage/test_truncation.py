@@ -30,6 +30,9 @@ from tests.unit.storage.builders import (
 )
 from tests.unit.storage.tap import Countdown, TapFiles, broken, full
 
+pytestmark = pytest.mark.simulated
+
+
 OPTIONS = per_segment(3, VALUE_BYTES)
 RECORDS = 11
 """In segments 0, 3, 6 and 9, the last of them not full."""

@@ -14,6 +14,8 @@ from millpond._core.producer.sender import Answer
 from millpond.wire.errors import NotEnoughReplicas
 from tests.unit._core.producer.produce_world import World
 
+pytestmark = pytest.mark.simulated
+
 
 def run(seed: int, faults: float, steps: int = 400) -> World:
     world = World(seed, faults=faults)

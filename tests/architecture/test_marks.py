@@ -1,0 +1,36 @@
+"""The targets of the Makefile select tests by marks, and import only the files that they need."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.support.marks import KINDS, kinds_of, may_select
+
+TESTS = Path(__file__).parents[1]
+
+
+def test_only_files_and_folders_have_a_kind():
+    """A mark on a single test would not be seen before its file is imported, and no target would run it."""
+    for path in TESTS.rglob("test_*.py"):
+        named = KINDS.intersection(re.findall(r"mark\.(\w+)", path.read_text(encoding="utf-8")))
+        assert path == Path(__file__) or named <= kinds_of(path), path
+
+
+@pytest.mark.parametrize(
+    ("expression", "is_imported"),
+    [
+        ("", True),
+        ("real", True),
+        ("simulated or real", True),
+        ("real and interpreter and not timeout", True),
+        ("not (simulated and real)", True),
+        ("simulated", False),
+        ("not simulated and not real", False),
+        ("interpreter and not real", False),
+    ],
+)
+def test_a_file_is_imported_unless_its_marks_rule_it_out(tmp_path, expression, is_imported):
+    (tmp_path / "conftest.py").write_text("pytestmark = pytest.mark.interpreter\n")
+    (tmp_path / "test_it.py").write_text("pytestmark = [\n    pytest.mark.real,\n]\n")
+    assert may_select(expression, tmp_path / "test_it.py") == may_select(expression, tmp_path) == is_imported

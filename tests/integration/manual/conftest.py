@@ -1,0 +1,5 @@
+"""The tests of this folder run the programs of the manual."""
+
+import pytest
+
+pytestmark = pytest.mark.real

@@ -1,0 +1,5 @@
+"""Another version of Python can change what the tests of this folder check."""
+
+import pytest
+
+pytestmark = pytest.mark.interpreter

@@ -1,0 +1,5 @@
+"""The tests of this folder search through many simulated cases."""
+
+import pytest
+
+pytestmark = pytest.mark.simulated
