@@ -1,7 +1,7 @@
-"""What the metadata have about access: who there is, and what they may do.
+"""The part of the metadata about access: tokens, users and their rights.
 
-It is empty by default, and snapshots of a cluster without it are those of before feature level 5, because
-brokers compare digests. A part that is empty is left out in the same way.
+It is empty by default. Empty parts are left out of snapshots, which thus equal those from before feature
+level 5. This matters because brokers compare digests of their snapshots.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from millpond_broker.core.access.rules import NO_RIGHTS, Rights
 
 @dataclass(frozen=True, slots=True)
 class AccessImage:
-    """All mappings are read-only, and sorted by key."""
+    """Tokens, users and rights. All mappings are read-only, and sorted by key."""
 
     tokens: Mapping[str, Token] = field(default_factory=lambda: MappingProxyType({}))
-    """By id."""
+    """The tokens, by id."""
     users: Mapping[str, User] = field(default_factory=lambda: MappingProxyType({}))
-    """By name."""
+    """The users, by name."""
     rights: Rights = NO_RIGHTS
-    """The same object as long as no command changes it."""
+    """Stays the same object until a command changes the rights."""
     has_withdrawals: bool = False
     """Whether a token, user, rule or member was ever removed."""
 
@@ -35,7 +35,7 @@ NO_ACCESS: Final = AccessImage()
 
 
 def to_values(access: AccessImage) -> dict[str, Any]:
-    """Convert it to plain values, as `to_snapshot` does with the rest of an image: nothing if it is empty."""
+    """Convert `access` to plain values for `to_snapshot`. The result is empty if `access` is."""
     parts = {
         "tokens": {key: _token(token) for key, token in access.tokens.items()},
         "users": {name: _user(user) for name, user in access.users.items()},
@@ -47,7 +47,7 @@ def to_values(access: AccessImage) -> dict[str, Any]:
 
 
 def from_values(values: Mapping[str, Any]) -> AccessImage:
-    """Convert the plain values of an image back."""
+    """Read the access part from the plain values of an image."""
     access = values.get("access", {})
     tokens, users = access.get("tokens", {}), access.get("users", {})
     return AccessImage(

@@ -100,16 +100,17 @@ __all__ = [
 ]
 
 PROPOSERS_MAX: Final = 64
-"""The number of proposers whose results are remembered. Each start of a broker is a proposer, and a second
-one if its log proposes barriers, so a cluster of twenty brokers can restart completely. Retries come within
-seconds."""
+"""The number of proposers whose results are remembered. Each incarnation of a broker is a proposer, and a
+second one if its log proposes barriers, so a cluster of twenty brokers can restart completely. Retries come
+within seconds.
+"""
 RESULTS_REMEMBERED: Final = 256
 """The number of results remembered for each proposer: as many as it has in progress at once, so that each of
 them can be retried."""
 PROPOSAL_TOO_OLD: Final = "this proposal is too old for its outcome to be known"
 
 _FREE_OF_EPOCH: Final = (InitCluster, ClaimController, Barrier, AddVoter, RemoveVoter)
-"""Commands that need no controller."""
+"""Commands that need no controller, and whose controller epoch is not checked."""
 
 LEVEL_OF: Final[dict[type, int]] = {
     FenceBroker: REPLICATION_LEVEL,
@@ -134,7 +135,7 @@ LEVEL_OF: Final[dict[type, int]] = {
     ForgetBroker: LEAVING_LEVEL,
     SetAgreedTime: CLOCKS_LEVEL,
 }
-"""The feature level from which a command has an effect, unless that is the first."""
+"""The feature level that each command needs. Commands of the first level are not listed."""
 
 _Handler = Callable[[MetadataImage, int, Any], tuple[MetadataImage, Applied]]
 
@@ -204,7 +205,7 @@ def apply(image: MetadataImage, index: int, envelope: Envelope) -> tuple[Metadat
 
 
 def _as_its_level_reads_it(image: MetadataImage, envelope: Envelope) -> Envelope:
-    """Treat a command of a higher feature level as versions do that do not know it: as undecodable."""
+    """Treat a command above the cluster's feature level as undecodable, as older versions would."""
     command = envelope.command
     if image.feature_level >= level_of(command):
         return envelope

@@ -43,12 +43,12 @@ from millpond_broker.core.metadata.topic_changes import with_topics
 BROKER_ID_MAX: Final = (1 << 31) - 1
 """Ids start at 1, because 0 means "none" in messages."""
 BROKERS_MAX: Final = 1000
-"""The limit for all brokers that were ever registered, because the image keeps each of them."""
+"""The most brokers ever registered, because the image keeps each of them."""
 VOTERS_MAX: Final = 9
 TEXT_CHARACTERS_MAX: Final = 512
-"""The limit for addresses, racks, versions and directory ids."""
+"""The maximum length of addresses, racks, versions and directory ids."""
 PRODUCER_IDS_MAX: Final = 1 << 20
-"""The limit for one block."""
+"""The most producer ids in one block."""
 _PRODUCER_ID_END: Final = 1 << 62
 """A limit that is never reached, within the 64 bits of a batch header."""
 _TERM_END: Final = 1 << 62
@@ -105,7 +105,7 @@ def why_not_change_voters(image: MetadataImage, command: AddVoter | RemoveVoter)
 
 
 def add_voter(image: MetadataImage, _index: int, command: AddVoter) -> tuple[MetadataImage, Applied]:
-    """Record the new voter. The voters themselves use it from the entry in the log on."""
+    """Record the new voter. The voters themselves have counted it since the entry was appended."""
     voters = {**image.voters, command.voter.broker_id: command.voter}
     if (broker := image.brokers.get(command.voter.broker_id)) is not None and broker.regains_vote:
         image = with_broker(image, replace(broker, regains_vote=False))
@@ -113,7 +113,7 @@ def add_voter(image: MetadataImage, _index: int, command: AddVoter) -> tuple[Met
 
 
 def remove_voter(image: MetadataImage, _index: int, command: RemoveVoter) -> tuple[MetadataImage, Applied]:
-    """Record the removal, as above."""
+    """Record a voter's removal. The voters themselves have applied it since the entry was appended."""
     voters = {key: voter for key, voter in image.voters.items() if key != command.broker_id}
     return replace(image, voters=frozen(voters)), Applied()
 
@@ -171,7 +171,7 @@ def register_broker(
 
 
 def _check_start(image: MetadataImage, command: RegisterBroker, before: BrokerImage | None) -> None:
-    """`before` is the previous start of the broker, which the new one replaces."""
+    """Check that a new incarnation may register. `before` is the one that it replaces."""
     if command.feature_level < image.feature_level:
         raise UnsupportedFormat(
             what=f"broker {command.broker_id} knows feature level {command.feature_level}; this cluster is at"
@@ -182,7 +182,7 @@ def _check_start(image: MetadataImage, command: RegisterBroker, before: BrokerIm
 
 
 def _with_losses(image: MetadataImage, command: RegisterBroker, before: BrokerImage) -> MetadataImage:
-    """Apply rule 15 to all partitions in whose ISR or ELR the newly registered broker is."""
+    """Apply rule 15 to all partitions that have the newly registered broker in their ISR or ELR."""
     reports = {(cut.topic_id, cut.partition): cut for cut in command.cuts}
     was_clean = command.previous_epoch == before.epoch
     broker_id, topics = command.broker_id, {}
@@ -266,7 +266,7 @@ def raise_feature_level(
     if command.level != image.feature_level + 1 or command.level > FEATURE_LEVEL:
         raise UnsupportedFormat(what=f"feature level {command.level} after {image.feature_level}")
     if why := why_not_raise(image, command):
-        if command.level > REPLICATION_LEVEL:  # as versions refuse it that do not know the level
+        if command.level > REPLICATION_LEVEL:  # the same refusal as from versions that do not know the level
             raise UnsupportedFormat(what=f"feature level {command.level} after {image.feature_level}")
         raise InvalidRequest(reason=why)
     brokers = {
@@ -277,7 +277,7 @@ def raise_feature_level(
 
 
 def why_not_raise(image: MetadataImage, command: RaiseFeatureLevel) -> str | None:
-    """Return a text with a broker that has not reported support for the level, or None."""
+    """Return a reason that names a broker which has not reported support for the level, or None."""
     reported = {start.broker_id: start.broker_epoch for start in command.supporters}
     for broker_id in sorted({*image.brokers, *image.voters}):
         broker = image.brokers.get(broker_id)

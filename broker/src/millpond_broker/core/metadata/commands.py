@@ -13,16 +13,21 @@ from typing import Final
 ID_BYTES: Final = 16
 """Length of the ids of clusters, topics, incarnations and proposers."""
 FEATURE_LEVEL: Final = 8
-"""The latest feature level whose commands this version supports. Commands of a higher level than the
-replicated one are refused; it is raised once all brokers support the next. Level 2: brokers are fenced, and
-partitions replicated. Level 3: the number of replicas of a topic can be changed, and
-brokers ask each other about work queues and the lag of consumer groups. Level 4: work queues have settings,
-which topics keep, receipts, and messages that are opened again, and messages can be scheduled. Level 5: the
-metadata have users, tokens and rights, queues have webhooks, and topics can be compacted
-and have the settings that were reserved before. Level 6: there are schemas and transactions, and topics can
-be restored from a backup. Level 7: compaction has guards, and transactions can schedule messages. Level 8:
-brokers can be leaving, be forgotten, and come back with an empty disk; they compare clocks and lend
-each other batches; scheduled messages have owners, and rights end with the membership of a tenant."""
+"""The latest feature level whose commands this version supports.
+
+Commands above the cluster's replicated level are refused. That level is raised once all brokers support the
+next one. What each level adds:
+
+- 2: brokers are fenced, and partitions are replicated.
+- 3: a topic's number of replicas can change; brokers ask each other about work queues and consumer lag.
+- 4: work queues have settings (stored with their topics), receipts and reopened messages; messages can be
+  scheduled.
+- 5: users, tokens and rights; webhooks for queues; compaction, and the topic settings that were reserved.
+- 6: schemas and transactions; topics can be restored from a backup.
+- 7: guards for compaction; transactions can schedule messages.
+- 8: brokers can leave, be forgotten, and return with an empty disk; they compare clocks and lend each other
+  batches; scheduled messages have owners; a principal's rights end when it leaves its tenant.
+"""
 FEATURE_LEVEL_FIRST: Final = 1
 """The level of a new cluster until it is raised."""
 REPLICATION_LEVEL: Final = 2
@@ -31,17 +36,17 @@ REPLICATION_LEVEL: Final = 2
 REPLICAS_LEVEL: Final = 3
 """The level from which `SetTopicConfig` may have `replicas`."""
 QUEUES_LEVEL: Final = 3
-"""The level from which brokers understand what others ask about work queues."""
+"""The level from which brokers understand each other's requests about work queues."""
 RECEIPTS_LEVEL: Final = 4
-"""The level from which the state of work queues has counts, receipts, and messages that were opened again."""
+"""The level from which the state of work queues has counts, receipts and reopened messages."""
 LAG_LEVEL: Final = 3
-"""From this level on, brokers tell each other the lag of consumer groups."""
+"""The level from which brokers report the lag of consumer groups to each other."""
 SCHEDULES_LEVEL: Final = 4
 """The level from which messages can be scheduled: older brokers do not know the topic that holds them."""
 QUEUE_SETTINGS_LEVEL: Final = 4
 """The level from which the metadata have the queue groups of a topic, with their settings."""
 LETTERS_LEVEL: Final = 5
-"""The level from which several dead letters go as one batch, and queues have webhooks."""
+"""The level from which dead letters are written in batches, and queues have webhooks."""
 ACCESS_LEVEL: Final = 5
 """The level from which the metadata have users, tokens and rights."""
 SCHEMAS_LEVEL: Final = 6
@@ -50,22 +55,23 @@ TOPIC_SETTINGS_LEVEL: Final = 5
 """The level from which topics can be compacted: older brokers neither know these settings, nor what
 compaction asks of a replica (rule 43)."""
 TRANSACTIONS_LEVEL: Final = 6
-"""The level from which there are transactions: older brokers would show what was aborted."""
+"""The level from which there are transactions: older brokers would expose aborted records."""
 REBALANCE_LEVEL: Final = 6
-"""The level from which topics say how fast new replicas are filled."""
+"""The level from which topics can limit the rate at which new replicas catch up."""
 RESTORING_LEVEL: Final = 6
 """The level from which topics can be restored: older brokers would let others write to them meanwhile."""
 COMPACTION_GUARDS_LEVEL: Final = 7
-"""The level from which `apply` keeps compaction apart from work queues and from growth, topics remember that
-they have grown, and the time until a record is compacted can be bounded (rule 34)."""
+"""The level from which `apply` refuses work queues and new partitions for compacted topics, topics remember
+that they have grown, and the time until a record is compacted can be bounded (rule 34).
+"""
 STAGED_SCHEDULES_LEVEL: Final = 7
-"""The level from which transactions can schedule messages: older brokers would post what was aborted."""
+"""The level from which transactions can schedule messages: older brokers would post aborted ones."""
 INTERVALS_LEVEL: Final = 7
 """The level from which schedules can have intervals, a time to live for each run, and dates as ids."""
 GROUP_BEGINNINGS_LEVEL: Final = 7
 """The level from which groups remember how many partitions their topics have (rule G10)."""
 CLOCKS_LEVEL: Final = 8
-"""The level from which brokers compare their clocks, and one whose clock is wrong is relieved (rule 45)."""
+"""The level from which brokers compare clocks, and one with a wrong clock stops leading (rule 45)."""
 LEAVING_LEVEL: Final = 8
 """The level from which brokers can be leaving and forgotten, and can come back with an empty disk."""
 OWN_RIGHTS_LEVEL: Final = 8
@@ -89,7 +95,7 @@ class Voter:
     broker_id: int
     directory_id: str
     address: str = ""
-    """The host:port at which other voters reach it; empty while it is the only one."""
+    """The host:port at which other voters reach this one; empty while it is the only voter."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -256,7 +262,7 @@ class RemoveVoter:
 
 @dataclass(frozen=True, slots=True)
 class BrokerStart:
-    """One start of a broker, identified by the epoch of its registration (rule 12)."""
+    """One incarnation (start) of a broker, identified by the epoch of its registration (rule 12)."""
 
     broker_id: int
     broker_epoch: int
@@ -264,8 +270,8 @@ class BrokerStart:
 
 @dataclass(frozen=True, slots=True)
 class RaiseFeatureLevel:
-    """Raises the feature level by one. `supporters` are the broker starts and the voters that have reported
-    support for it (with epoch 0 for voters that have never registered).
+    """Raises the feature level by one. `supporters` are the broker incarnations and the voters that have
+    reported support for it (with epoch 0 for voters that have never registered).
     """
 
     level: int
@@ -274,9 +280,7 @@ class RaiseFeatureLevel:
 
 @dataclass(frozen=True, slots=True)
 class FenceBroker:
-    """The session of this start has ended: the broker leaves all ISRs and leads nothing, at once (rule
-    12).
-    """
+    """This incarnation's session has ended: in one step, it leaves all ISRs and stops leading (rule 12)."""
 
     broker_id: int
     broker_epoch: int
@@ -284,8 +288,8 @@ class FenceBroker:
 
 @dataclass(frozen=True, slots=True)
 class UnfenceBroker:
-    """This start is alive and has caught up: it may lead and join ISRs. Partitions that wait for it get a
-    leader at once.
+    """This incarnation is alive and has caught up: it may lead and join ISRs. Partitions that wait for it get
+    a leader at once.
     """
 
     broker_id: int
@@ -302,9 +306,10 @@ class StopBroker:
 
 @dataclass(frozen=True, slots=True)
 class InSyncMember:
-    """A replica that has caught up, with the broker epoch of its start, and the partition epoch that it knew
-    when it stated its position. The latter shows whether the statement is older than a deletion of its log,
-    or than its assignment to the partition.
+    """A replica that has caught up, and that its leader wants in the ISR.
+
+    `stated_in` is the partition epoch that the replica knew when it reported its position. It shows whether
+    the report predates a deletion of the replica's log, or its assignment to the partition.
     """
 
     broker_id: int
@@ -369,7 +374,9 @@ class ElectionKind(enum.IntEnum):
     UNCLEAN = 4
     """Any running replica, because the topic allows it or an administrator has requested it."""
     RELIEVING = 5
-    """There is a leader that should not lead, and this replica is in sync (rule 45)."""
+    """The current leader should not lead, because its clock is wrong, and this replica is in sync
+    (rule 45).
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -392,9 +399,7 @@ class ElectLeaders:
 
 @dataclass(frozen=True, slots=True)
 class Reassignment:
-    """The target replicas of a partition. The current replicas as the target cancel a reassignment in
-    progress.
-    """
+    """The target replicas of a partition. Naming the original replicas cancels a reassignment in progress."""
 
     topic_id: bytes
     partition: int
@@ -503,7 +508,7 @@ RuleTexts = tuple[str, str, str, str]
 
 @dataclass(frozen=True, slots=True)
 class ChangeRules:
-    """Adds and removes rules that allow something, all or none."""
+    """Adds and removes allow rules, atomically."""
 
     added: tuple[RuleTexts, ...] = ()
     removed: tuple[RuleTexts, ...] = ()
@@ -543,7 +548,7 @@ class ForgetBroker:
 
     `successor` is an empty directory that takes its place under the same id. Without one, a broker that has
     neither replicas nor a vote is removed from the metadata. `loses_records` accepts that the directory may
-    have had the only copy of some.
+    have held the only copy of some records.
     """
 
     broker_id: int

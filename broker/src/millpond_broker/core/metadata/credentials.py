@@ -1,4 +1,4 @@
-"""The effects of commands about tokens and users. Called only by `apply`, as those in `topics`."""
+"""The effects of commands about tokens and users. Called only by `apply`; handlers work as in `topics`."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.metadata.results import Applied
 
 TOKENS_MAX: Final = 10_000
-"""Of tokens, and of users. Each has a place in every image."""
+"""The most tokens, and the most users. Every image holds all of them."""
 FORGOTTEN_MS: Final = 30 * 24 * 3_600_000
 """Creating a token removes the tokens that expired at least this long ago."""
 
@@ -46,7 +46,7 @@ def set_token(image: MetadataImage, _index: int, command: SetToken) -> tuple[Met
     tokens[command.token_id] = Token(command.name, command.token_hash, command.created_ms, command.expires_ms)
     ended = [(its.expires_ms, key) for key, its in tokens.items() if _ended_by(its, command.created_ms)]
     for _, key in sorted(ended)[: max(0, len(tokens) - TOKENS_MAX)]:
-        del tokens[key]  # there is no room to remember it
+        del tokens[key]  # no room to keep this expired token
     _check(len(tokens) <= TOKENS_MAX, f"the cluster has {TOKENS_MAX} tokens, the most allowed")
     return _with(image, tokens=tokens), Applied()
 

@@ -24,9 +24,9 @@ class BrokerState(enum.Enum):
 
     RUNNING = "running"
     FENCED = "fenced"
-    """It has just registered, or its session has ended: it leads nothing and is in no ISR."""
+    """The broker has just registered, or its session has ended: it leads nothing and is in no ISR."""
     STOPPING = "stopping"
-    """It leads, and is in sync, only where no other replica is in sync."""
+    """The broker leads, and stays in the ISR, only where no other replica is in sync."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,9 +52,9 @@ class BrokerImage:
     since: int = 0
     """The index of the command that has set its state: its registration, or the latest change."""
     is_leaving: bool = False
-    """It gets no replicas of new partitions."""
+    """Whether the broker is leaving the cluster, and so gets no replicas of new partitions."""
     regains_vote: bool = False
-    """Its previous data directory was a voter, and this one is to become one (rule 46)."""
+    """Whether the broker's previous data directory was a voter, and this one is to become one (rule 46)."""
 
     @property
     def is_lost(self) -> bool:
@@ -105,11 +105,14 @@ class PartitionImage:
     removing: tuple[int, ...] = ()
     """Replicas that will be removed once the new ones are in sync."""
     cuts: tuple[Truncation, ...] = ()
-    """Members of the ELR with losses that wait for one without, or for the reports of all; by broker id."""
+    """The losses that ELR members have reported, sorted by broker id. They stay until a member without losses
+    appears, or all members have reported.
+    """
     floors: tuple[tuple[int, int], ...] = ()
     """Pairs of (broker, partition epoch). A replica that has deleted its log, or is new, may join the ISR
-    only with a position that it stated after it knew this epoch. Earlier statements describe a log that no
-    longer exists."""
+    only with a position that it reported after it knew this epoch. Earlier reports describe a log that no
+    longer exists.
+    """
     is_offline: bool = False
     """The last member of ISR and ELR has damaged records, and keeps its log (rule 15)."""
 
@@ -196,11 +199,13 @@ class Tally:
 
     partitions: int
     unsettled: int
-    """Those that are being moved, or are not led by their first replica."""
+    """The number of partitions that are being moved, or are not led by their first replica."""
     preferred: Mapping[int, int]
-    """How many prefer each broker as their leader. Brokers with none are left out, also of `held`."""
+    """By broker, how many partitions prefer it as leader. Brokers with none are left out, here and
+    in `held`.
+    """
     held: Mapping[int, int]
-    """How many have a replica on each broker."""
+    """By broker, how many partitions have a replica on it."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -210,14 +215,17 @@ class TopicSummary:
     topics: Mapping[bytes, TopicImage]
     tally: Tally
     mark: object
-    """Stands for this summary in later ones, which so keep no old topics in memory."""
+    """Identifies this summary in later ones, without keeping its old topics in memory."""
     steps: tuple[tuple[object, tuple[bytes, ...]], ...]
     """The latest changes, oldest first: the mark before each, and the ids of the topics that it changed."""
 
 
 @dataclass(frozen=True, slots=True)
 class MetadataImage:
-    """See the module. `version` is the index of the last applied command, including refused ones."""
+    """The cluster's metadata after one command, immutable.
+
+    `version` is the index of the last applied command, including refused ones.
+    """
 
     version: int = 0
     cluster_id: bytes | None = None

@@ -28,7 +28,7 @@ def set_leaving(image: MetadataImage, _index: int, command: SetLeaving) -> tuple
 
 
 def forget_broker(image: MetadataImage, _index: int, command: ForgetBroker) -> tuple[MetadataImage, Applied]:
-    """Give up a data directory. It is refused from then on, because another may have taken its place."""
+    """Give up a data directory. It is refused from then on, because another may have replaced it."""
     broker_id, successor = command.broker_id, command.successor
     broker = image.brokers.get(broker_id)
     if broker is not None and successor and broker.directory_id == successor:

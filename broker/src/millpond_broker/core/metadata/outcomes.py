@@ -24,9 +24,7 @@ class NotApplied:
 
 @dataclass(frozen=True, slots=True)
 class Unknown:
-    """The command may have been applied, or still be. A retry with the same `sequence` is applied only
-    once.
-    """
+    """The command may have been applied, or may yet be. A retry with the same `sequence` is applied once."""
 
     reason: str
     sequence: int = 0

@@ -183,7 +183,7 @@ def without(
 
 
 def _with_floors(old: PartitionImage, members: Members) -> tuple[tuple[int, int], ...]:
-    """Invalidate what these members have stated before the next partition epoch."""
+    """Invalidate the positions that these members reported before the next partition epoch."""
     floors = dict(old.floors) | dict.fromkeys(members, old.partition_epoch + 1)
     return tuple(sorted(floors.items()))
 
@@ -284,14 +284,14 @@ def registered(
         removing=old.removing,
         floors=old.floors,
         cuts=cuts,
-        is_offline=False,  # it has just recovered, and reports it again if it is still offline
+        is_offline=False,  # the broker has just recovered, and reports again if its log is still damaged
     )
 
 
 def _is_anybody_uncut(
     old: PartitionImage, cuts: tuple[Truncation, ...], brokers: Mapping[int, BrokerImage]
 ) -> bool:
-    """Whether there is a member without losses that has registered and was not fenced since."""
+    """Whether an ELR member without losses has registered, and was not fenced since."""
     cut = [entry.broker_id for entry in cuts]
     for member in old.elr:
         if member not in cut and (broker := brokers.get(member)) is not None and not broker.is_lost:
@@ -300,9 +300,7 @@ def _is_anybody_uncut(
 
 
 def settled(old: PartitionImage, brokers: Mapping[int, BrokerImage]) -> PartitionImage:
-    """Remove the members with losses from the ELR once there is one without that has registered and was not
-    fenced since.
-    """
+    """Remove members with losses from the ELR, once one without losses has registered and is not lost."""
     if old.cuts and _is_anybody_uncut(old, old.cuts, brokers):
         return _unseated(old, [cut.broker_id for cut in old.cuts])
     return old
@@ -312,7 +310,7 @@ def settled(old: PartitionImage, brokers: Mapping[int, BrokerImage]) -> Partitio
 
 
 def _is_waited_for(old: PartitionImage, broker_id: int) -> bool:
-    """Whether the partition has no leader, and would take this fenced broker for one that has its records."""
+    """Whether the partition has no leader, and is waiting for this fenced broker to bring its records."""
     if old.isr or broker_id not in old.replicas or Truncation(broker_id, None, 0) in old.cuts:
         return False
     return broker_id in old.elr if old.elr else old.last_leader == broker_id

@@ -1,4 +1,6 @@
-"""The effects of commands about the queue groups of topics. Called only by `apply`, as those in `topics`."""
+"""The effects of commands about topics' queue groups. Called only by `apply`; handlers work as in
+`topics`.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,7 @@ from millpond_broker.core.queues.settings import (
 )
 
 QUEUES_MAX: Final = 1000
-"""The limit for one topic, and for patterns. Each has a place in every image."""
+"""The most queue groups of one topic, and the most patterns. Every image holds all of them."""
 
 
 def set_queue(image: MetadataImage, index: int, command: SetQueue) -> tuple[MetadataImage, Applied]:
@@ -50,7 +52,7 @@ def set_queue(image: MetadataImage, index: int, command: SetQueue) -> tuple[Meta
 
 
 def check_not_compacted(image: MetadataImage, topic: TopicImage, group: str) -> None:
-    """Raise InvalidRequest if a new queue would read a topic that drops messages which no worker has had."""
+    """Raise InvalidRequest if a new queue would read a compacted topic, which may drop unhandled messages."""
     named = (image.topic_ids.get(f"{topic.name}.{priority}") for priority in PRIORITIES)
     others = (image.topics[each] for each in named if each and queue_topic(image, each, group) is topic)
     for read in (topic, *others):
@@ -76,7 +78,7 @@ def check_no_queue(image: MetadataImage, topic: TopicImage, config: TopicConfig)
 
 
 def delete_queue(image: MetadataImage, _index: int, command: DeleteQueue) -> tuple[MetadataImage, Applied]:
-    """Remove a queue group. It is registered again when a worker comes."""
+    """Remove a queue group. It is registered again when a worker connects."""
     topic = _topic(image, command.topic_id)
     if command.group not in topic.queues:
         raise UnknownGroup(group=command.group)
@@ -87,7 +89,7 @@ def delete_queue(image: MetadataImage, _index: int, command: DeleteQueue) -> tup
 def set_queue_defaults(
     image: MetadataImage, _index: int, command: SetQueueDefaults
 ) -> tuple[MetadataImage, Applied]:
-    """Set what new queues begin with. Those that are registered stay as they are."""
+    """Set the initial settings of new queues. Queues that are already registered do not change."""
     pattern = command.pattern
     if not 1 <= len(pattern) <= PATTERN_CHARACTERS_MAX:
         raise InvalidConfig(key="pattern", reason=f"has 1 to {PATTERN_CHARACTERS_MAX} characters")

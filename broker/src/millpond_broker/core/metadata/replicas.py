@@ -259,7 +259,7 @@ def leaving(image: MetadataImage) -> frozenset[int]:
 
 
 def start_of(image: MetadataImage, broker_id: int, broker_epoch: int) -> BrokerImage:
-    """Return the broker if this is its latest start (rule 12). Raises InvalidRequest, FencedEpoch."""
+    """Return the broker if `broker_epoch` is its latest (rule 12). Raises InvalidRequest, FencedEpoch."""
     broker = image.brokers.get(broker_id)
     if broker is None:
         raise InvalidRequest(reason=f"broker {broker_id} has not registered")
@@ -285,9 +285,7 @@ def _is_not(one: object, other: object) -> bool:
 
 
 def _check_eligible(image: MetadataImage, broker_id: int, broker_epoch: int | None) -> None:
-    """Check that this start of a broker may lead and join ISRs (rule 11). `broker_epoch` None accepts any
-    start.
-    """
+    """Check that this incarnation may lead and join ISRs (rule 11). `broker_epoch` None accepts any."""
     broker = image.brokers.get(broker_id)
     if broker is None:
         raise IneligibleReplica(broker=broker_id, reason="it has not registered")

@@ -1,4 +1,4 @@
-"""The effects of commands about rights. Called only by `apply`, as those in `topics`."""
+"""The effects of commands about rights. Called only by `apply`; handlers work as in `topics`."""
 
 from __future__ import annotations
 

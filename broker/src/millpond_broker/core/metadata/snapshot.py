@@ -44,7 +44,7 @@ def digest(image: MetadataImage) -> bytes:
 
 def to_snapshot(image: MetadataImage) -> dict[str, Any]:
     """Convert an image to plain values."""
-    # These are missing from the images of a cluster that never had any, as from those of older versions.
+    # Optional parts are left out when empty, so that the snapshot equals that of older versions.
     later = _queues("queue_defaults", image.queue_defaults) | access.to_values(image.access)
     later |= {"agreed_at_ms": image.agreed_at_ms} if image.agreed_at_ms else {}
     return later | {
@@ -129,7 +129,7 @@ def _to_broker(broker_id: int, values: Mapping[str, Any]) -> BrokerImage:
 
 
 def _queues(key: str, queues: Mapping[str, QueueSettings]) -> dict[str, Any]:
-    """Return them under this key, or nothing if there are none, as before level 4."""
+    """Return the queues under `key`, or an empty dict if there are none, as before level 4."""
     return {key: {name: dict(to_pairs(settings)) for name, settings in queues.items()}} if queues else {}
 
 

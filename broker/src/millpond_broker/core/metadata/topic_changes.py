@@ -1,7 +1,7 @@
 """Changes the topics of an image, and answers questions about all of them without looking at each.
 
-`with_topics` carries a `TopicSummary` from image to image. An image whose topics were made in another way,
-as from a snapshot, has none that fits; the answers are then the same, and found by a scan.
+`with_topics` carries a `TopicSummary` from image to image. An image whose topics were built another way, such
+as from a snapshot, has no matching summary; the same answers are then found by a scan.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The settings of a topic: the keys of `--config k=v`, their bounds, and the feature level that each needs.
 
-What is refused is part of the replicated metadata: below a level, its keys are refused with the very words of
-the versions that did not know them.
+Refusals are part of the replicated metadata. Below a key's feature level, the key is therefore refused with
+exactly the text that versions without the key use.
 """
 
 from __future__ import annotations
@@ -173,7 +173,7 @@ def needs_level(settings: Mapping[str, str | int]) -> int:
 
 
 def _level(key: str, value: str | int) -> int:
-    # This key was known before some of its words were.
+    # `cleanup_policy` existed before its values other than "delete" did.
     is_known = key == "cleanup_policy" and value == "delete"
     return 0 if is_known else int(_FIELDS[key].metadata["level"])
 
