@@ -1,8 +1,7 @@
-"""What a leader does to a producer's batch where the topic's settings ask for it: other topics store what was
-sent.
+"""Changes that a leader makes to a producer's batch if the topic's settings require them.
 
-Only the header is needed to tell whether a batch has records without a key: it says which columns the body
-has, and whether there are gaps in that of the keys.
+Other topics store batches as they were sent. The header alone tells whether a batch has records without a
+key: it says which columns the body has, and whether the key column has nulls.
 """
 
 from __future__ import annotations
@@ -24,13 +23,13 @@ class BatchSettings(NamedTuple):
     needs_keys: bool = False
     """Whether the topic is compacted, so that every record needs a key."""
     codec: Codec | None = None
-    """How bodies are compressed, or None: as the producer did it."""
+    """The codec for bodies, or None to keep the producer's."""
     has_append_time: bool = False
     """Whether records get the time at which they are appended."""
 
     @classmethod
     def of(cls, config: TopicConfig) -> BatchSettings:
-        """Take them from the settings of a topic."""
+        """Extract the batch settings from a topic's settings."""
         settings = cls(
             config.cleanup_policy != "delete",
             None if config.compression == "producer" else codec_named(config.compression),
@@ -40,11 +39,11 @@ class BatchSettings(NamedTuple):
 
 
 AS_SENT: Final = BatchSettings()
-"""Batches stay as they are. There is one such object, by which that is recognized."""
+"""The settings that leave batches unchanged. There is only one such object, so callers can use `is`."""
 
 
 def lacks_key(topic: str) -> InvalidRecord:
-    """The error for a record without a key in a compacted topic."""
+    """Return the error for a record without a key in a compacted topic."""
     reason = f"topic {topic!r} is compacted, so every record needs a key, and this one has none"
     return InvalidRecord(reason=reason, keyless_in=topic)
 
@@ -67,8 +66,9 @@ def changed(batch: Batch, settings: BatchSettings, *, topic: str, now_ms: int, b
 
 
 def _compressed(batch: Batch, codec: Codec, batch_bytes_max: int) -> Batch:
-    """Compress a batch in another way, unless that would make it larger than one may be, or than it would be
-    without compression.
+    """Recompress a batch with `codec`, or store it uncompressed if compression saves nothing.
+
+    A batch that would exceed `batch_bytes_max` by being decompressed stays as it is.
     """
     if codec is Codec.NONE and declared_body_bytes(batch) + HEADER_BYTES + BODY_SIZE.size > batch_bytes_max:
         return batch

@@ -1,17 +1,17 @@
 """Decides what compaction leaves of a log: the latest record of each key, at its offset (rule 34).
 
-`Compaction` takes the batches of a log one after the other and yields those that take their place. What it
-does to a batch depends on whether all replicas have it, which `settled_below` says (rule 43):
+`Compaction` takes the batches of a log in order, and yields their replacements. What it does to a batch
+depends on whether all replicas have the batch, which is the case below `settled_below` (rule 43):
 
-- Above it, batches keep their bounds, since a replica that is behind may ask for any of them. Those without
-  records are left out, which leaves a gap. The last batch of a leader epoch stays in any case, so that a new
-  replica learns of every epoch, and where it ends (rule 3).
-- Below it, nothing asks for the old bounds any more. Small batches are joined, no gaps are left, and
-  tombstones are removed once their time has come.
+- Above that offset, batches keep their bounds, since a replica that is behind may ask for any of them.
+  Batches without records are left out, which leaves a gap. The last batch of a leader epoch always stays, so
+  that a new replica learns of every epoch, and where it ends (rule 3).
+- Below that offset, nobody asks for the old bounds any more. Small batches are joined, no gaps are left, and
+  tombstones are removed once they expire.
 
-Transactions have ended there, so that what was aborted goes, and other batches of transactions become like
-all others. A marker stays until every replica has it: one that has the batches before it, and never gets the
-marker, would take the transaction for an open one (rule 20).
+All transactions in the compacted range have ended. Aborted batches are therefore removed, and committed ones
+become ordinary batches. A marker stays until every replica has it: a replica that had the batches but never
+got the marker would consider the transaction open (rule 20).
 """
 
 from __future__ import annotations
@@ -31,16 +31,17 @@ from millpond_broker.core.storage.key_map import KeyMap
 T = TypeVar("T")
 
 JOINED_BYTES_MAX: Final = 256 << 10
-"""The size up to which small batches are joined, as large as those of a busy producer. Each batch costs its
-readers as much as twenty records, and 73 bytes."""
+"""The size up to which small batches are joined, as large as those of a busy producer. Each batch takes 73
+bytes, and as long to read as twenty records.
+"""
 SMALL_BYTES_MAX: Final = JOINED_BYTES_MAX // 4
-"""Larger batches stay as they are if nothing of them goes."""
+"""Larger batches stay as they are, unless records are removed from them."""
 SPAN_MAX: Final = (1 << 31) - 1
-"""The offsets of one batch, whose last one has 32 bits in the header."""
+"""The most offsets that one batch can cover: its last offset delta has 32 bits in the header."""
 _OVERDUE_MS: Final = 3_600_000
-"""After this time it is tried again to remove tombstones that a replica still lacks."""
+"""When to retry removing expired tombstones that some replica still lacks."""
 DIRTY_BYTES_MIN: Final = 1 << 20
-"""Less than this is not worth a pass."""
+"""Fewer new bytes than this are not worth a compaction pass."""
 
 
 def is_due(clean_bytes: int, dirty_bytes: int, dirty_percent: int) -> bool:
@@ -49,8 +50,10 @@ def is_due(clean_bytes: int, dirty_bytes: int, dirty_percent: int) -> bool:
 
 
 def is_sweep_due(swept_ms: int | None, now_ms: int, lag_ms_min: int, lag_ms_max: int | None) -> bool:
-    """Whether all that is in a log now has to be cleaned, however little is new. That was last so at
-    `swept_ms`; None means not since the log was opened. Half of the time allowed is left for the work.
+    """Whether the whole log must be compacted now to honour `lag_ms_max`, however little is new.
+
+    `swept_ms` is when that last happened, or None if not since the log was opened. Half of the allowed time
+    is reserved for the work.
     """
     if lag_ms_max is None:
         return False
@@ -59,19 +62,23 @@ def is_sweep_due(swept_ms: int | None, now_ms: int, lag_ms_min: int, lag_ms_max:
 
 @dataclass(frozen=True, kw_only=True)
 class Rules:
-    """What may go. All offsets are exclusive ends; times are in ms since 1970."""
+    """What compaction may remove. All offsets are exclusive ends; times are in ms since 1970."""
 
     clean_end: int
-    """Records from here on are left alone: they were not compared, are too new, or not committed."""
+    """Records from this offset on are left alone: they were not compared, are too new, or are not
+    committed.
+    """
     settled_below: int
     """Every replica has everything below this offset."""
     now_ms: int
     delete_retention_ms: int | None
-    """How long a tombstone stays after it was cleaned for the first time, for readers to see it. With None
-    it stays, since older values of its key may stay, too."""
+    """How long a tombstone stays after its first compaction, so that readers see it. None keeps it for ever,
+    since older values of its key may also remain.
+    """
     remembered: Collection[int] = frozenset()
-    """Where the batches begin by which a producer's retries are recognized (rule 16). They stay, if need be
-    without records."""
+    """The base offsets of the batches by which producers' retries are recognized (rule 16). These batches
+    stay, even if no records are left in them.
+    """
     aborted: Sequence[tuple[int, int]] = ()
     """The offsets of aborted batches, as ranges."""
 
@@ -84,17 +91,17 @@ class _Left(NamedTuple):
 
 
 class Compaction:
-    """See the module. Feed the batches of one or more segments that follow each other, then call `finish`."""
+    """One compaction pass. Pass the batches of consecutive segments to `take`, then call `finish`."""
 
     def __init__(self, latest: KeyMap, rules: Rules, start: int) -> None:
         """`start` is the offset at which the first of these segments begins."""
         self.next_deletion_ms: int | None = None
-        """When the first of the remaining tombstones may go."""
+        """When the first of the remaining tombstones may be removed."""
         self.records_removed = 0
         self._latest = latest
         self._rules = rules
         self._aborted = OffsetSet(rules.aborted)
-        # Up to where the log is written, or covered by `_joining`.
+        # The offset up to which batches were yielded, or are covered by `_joining`.
         self._end = start
         # The batches that are being joined, and what is left of them.
         self._joining: list[Batch] = []
@@ -102,12 +109,13 @@ class Compaction:
         self._joined_start = start
         self._joined_bytes = self._joined_records = 0
         self._joined_delete_at: int | None = None
-        # The last batch that was left out, if nothing has been written behind it.
+        # The last batch that was left out, if nothing has been written after it.
         self._left_out: Batch | None = None
 
     def take(self, batch: Batch) -> Iterator[Batch]:
-        """Take the next batch of the log, and yield what can be written now. A batch that has not changed is
-        yielded itself.
+        """Take the next batch of the log, and yield what can be written now.
+
+        An unchanged batch is yielded as the same object.
         """
         header, rules = batch.header, self._rules
         if self._left_out is not None and self._left_out.header.leader_epoch != header.leader_epoch:
@@ -129,7 +137,7 @@ class Compaction:
                 yield from self._unchanged(batch)
                 return
             records = _records(batch, left.kept)
-        except (CorruptBatch, UnsupportedFormat):  # its producer made it so: its readers are told
+        except (CorruptBatch, UnsupportedFormat):  # the producer sent it so; readers get the error
             yield from self._unchanged(batch)
             return
         self.records_removed += header.record_count - len(records.values)
@@ -158,7 +166,7 @@ class Compaction:
     # --- which records are left -----------------------------------------------------------------------
 
     def _decided(self, batch: Batch) -> Batch:
-        """Return a batch of a transaction as it counts: empty if it was aborted, else like any other."""
+        """Resolve a transactional batch: empty it if it was aborted, else make it an ordinary batch."""
         header = batch.header
         if header.attributes & (Attributes.TRANSACTIONAL | Attributes.CONTROL) != Attributes.TRANSACTIONAL:
             return batch
@@ -169,7 +177,7 @@ class Compaction:
         return seal(header, memoryview(batch.data)[HEADER_BYTES:])
 
     def _left(self, batch: Batch) -> _Left:
-        """Raises CorruptBatch and UnsupportedFormat if the keys cannot be read."""
+        """Decide what is left of a batch. Raises CorruptBatch and UnsupportedFormat for unreadable keys."""
         header = batch.header
         if not header.record_count:
             return _Left(None, None)
@@ -183,7 +191,7 @@ class Compaction:
             rules, delete_at = self._rules, delete_at_ms(header)
             is_settled = header.next_offset <= rules.settled_below
             if rules.delete_retention_ms is None:
-                pass  # they stay as they are
+                pass  # the tombstones stay as they are
             elif delete_at is None:
                 delete_at = rules.now_ms + rules.delete_retention_ms
             elif delete_at <= rules.now_ms and is_settled:
@@ -223,7 +231,7 @@ class Compaction:
         yield self._written(batch)
 
     def _fill(self, following: BatchHeader) -> Iterator[Batch]:
-        """Yield a batch without records for the offsets before `following`, where no gap is left."""
+        """Yield an empty batch to fill a gap before `following`, if the gap is below `settled_below`."""
         if self._end < following.base_offset <= self._rules.settled_below:
             header = _covering(following, self._end, following.base_offset)
             yield self._written(_rewritten(header, _NOTHING, None))

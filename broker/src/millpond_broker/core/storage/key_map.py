@@ -1,11 +1,11 @@
-"""Which record of a key is the latest: an open hash table in two arrays, 12 bytes for each slot.
+"""Maps each key to its latest record: an open-addressing hash table in two arrays, 12 bytes a slot.
 
-Ten million keys take 160 to 200 MB, however long they are. Keys themselves are not kept. Two of them are
-taken for one if all 64 bits of their hashes are the same and their slots, which depend on a second hash, are
+Ten million keys take 160 to 200 MB, however long they are. Keys themselves are not kept. Two keys are
+confused only if all 64 bits of their hashes are the same and their slots, which depend on a second hash, are
 next to each other. Among ten million keys that happens once in 10^12 times.
 
 The first hash is Python's own, whose secret differs in each process: nobody can choose keys that collide, or
-crowd into one part of the table. So a map is used up in the process in which it was filled.
+crowd into one part of the table. So a map is valid only in the process that filled it.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ _LOAD_PERCENT: Final = 75
 """How full the table may be. Above that, the search for a free slot gets long."""
 _SLOTS_MIN: Final = 64
 _DISTANCE_MAX: Final = (1 << 32) - 1
-"""From the first offset of a map to the last one that it can hold."""
+"""The greatest distance from a map's first offset to an offset that it can hold."""
 
 
 class KeyMap:
     """The offset of the latest record of each key. Records are noted in the order of their offsets."""
 
     def __init__(self, first_offset: int, keys: int, slots_max: int = SLOTS_MAX) -> None:
-        """`keys`: as many as there can be at most. If that is too much, `note` says when the map is full."""
+        """`keys` is an upper bound on the number of keys. If they do not all fit, `note` returns False."""
         slots = min(slots_max, max(_SLOTS_MIN, keys * 100 // _LOAD_PERCENT + 1))
         self._first_offset = first_offset
         self._hashes = array("q", [0]) * slots  # 0 marks a free slot
@@ -74,8 +74,8 @@ class KeyMap:
 
 
 def _places(keys: Sequence[bytes], slots: int) -> tuple[list[int], list[int]]:
-    """Return for each key what stands in its slot, and where the search for that begins."""
+    """Return the hash to store for each key, and the slot at which the search for it begins."""
     hashes = list(map(hash, keys))
-    if 0 in hashes:  # the hash of an empty key, for one; 0 marks a free slot
+    if 0 in hashes:  # for example the hash of an empty key; 0 marks a free slot
         hashes = [found or 1 for found in hashes]
     return hashes, list(map(mod, map(add, hashes, map(crc32c, keys)), repeat(slots)))

@@ -59,8 +59,9 @@ class LeaderEpochs:
         return self._epochs[at - 1], self._starts[at] if at < len(self._starts) else log_end
 
     def diverged_at(self, offset: int, epoch: int, log_start: int, log_end: int) -> int | None:
-        """Return from where on the log lacks records that a reader has read: it is at `offset`, and has seen
-        records of `epoch`, but none of a later epoch. None if it has them all.
+        """Return the offset from which the log lacks records that a reader has read, or None if it has all.
+
+        The reader is at `offset`, and has seen records of `epoch` but of no later epoch.
         """
         found = self.end_offset_for(epoch, log_end)
         end = self.start if found is None else found[1]

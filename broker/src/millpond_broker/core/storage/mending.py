@@ -1,10 +1,12 @@
 """Decides which batches of another replica may fill a hole in a damaged log (rule 48).
 
-Any replica may lend batches, in sync or not. A leader epoch has one leader, who gives no offset twice, so a
-batch belongs into this log if the log's own record of epochs has the batch's epoch at the batch's offsets.
+Any replica may lend batches, in sync or not. A leader epoch has one leader, which never assigns an offset
+twice. So a batch belongs in this log if the log's own epoch history has the batch's epoch at the batch's
+offsets.
 
-Compaction needs more, because every replica compacts by itself. The lender's range fits between what is left
-here only if neither side has forgotten a deletion or an abort that the other one has yet to carry out.
+Compacted logs need a further check, because every replica compacts independently. The lender's range fits
+between this log's remaining batches only if neither side has dropped a tombstone or an abort marker that the
+other side has yet to apply.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ class Marks(NamedTuple):
 
 
 class Loan(NamedTuple):
-    """What a replica lends: batches with their frames, which follow each other in its log."""
+    """What a replica lends: consecutive batches of its log, with their frames."""
 
     marks: Marks
     framed: bytes
@@ -53,21 +55,22 @@ NO_LOAN: Final = Loan(Marks(), b"")
 
 
 class Hole(NamedTuple):
-    """Offsets for which a segment has no sound batches."""
+    """A range of offsets for which a segment has no intact batches."""
 
     first_offset: int
     next_offset: int
     size_bytes: int
-    """Of the damaged bytes."""
+    """The size of the damaged bytes."""
     epoch_before: int = 0
-    """The leader epoch of the batch before it in the segment."""
+    """The leader epoch of the batch before the hole in the segment."""
     checksums: frozenset[int] = frozenset()
-    """If the bytes are one batch: the checksum that it has stored, and the one that its content has. One of
-    them is right unless both parts are damaged."""
+    """If the damaged bytes are one batch: its stored checksum, and the checksum computed from its content.
+    One of them is right unless both parts are damaged.
+    """
 
 
 class Filling(NamedTuple):
-    """Batches for a hole. Nothing else belongs below `next_offset`."""
+    """Batches that fill a hole up to `next_offset`. No other batch belongs below that offset."""
 
     batches: list[Batch]
     next_offset: int
@@ -75,7 +78,7 @@ class Filling(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Borrower:
-    """What a damaged log knows of itself."""
+    """The state of a damaged log that decides which borrowed batches fit into it."""
 
     log_start: int
     epochs: LeaderEpochs
@@ -109,7 +112,7 @@ class Borrower:
                 or ((has_gap or overlaps) and not (self.may_have_gaps or any(marks)))
             ):
                 break
-            if end < (begins := min(header.base_offset, needed_from)):  # trimmed
+            if end < (begins := min(header.base_offset, needed_from)):  # this range was trimmed
                 batches.append(without_records(end, begins, hole.epoch_before))
             if header.base_offset < hole.next_offset:
                 first, stop = max(end, header.base_offset), min(header.next_offset, hole.next_offset)
@@ -120,7 +123,7 @@ class Borrower:
         return Filling(batches, end) if end > offset else None
 
     def _is_compacted_alike(self, hole: Hole, lender: Marks) -> bool:
-        """Whether no deleted key and no aborted record can come back through the lender's batches."""
+        """Whether no deleted key and no aborted record can reappear through the lender's batches."""
         own, forgotten_to = self.marks, max(self.marks)
         brings_back = hole.first_offset < forgotten_to and lender.cleaned_to < forgotten_to
         lacks_deletions = max(hole.first_offset, own.cleaned_to) < min(hole.next_offset, lender.settled_below)
@@ -128,7 +131,7 @@ class Borrower:
 
 
 def _is_twin(hole: Hole, batch: Batch) -> bool:
-    """Whether the hole was this very batch, which fits however far the lender has compacted the rest."""
+    """Whether the hole held exactly this batch, which then fits however far the lender has compacted."""
     header = batch.header
     return (
         FRAME_BYTES + header.size_bytes == hole.size_bytes

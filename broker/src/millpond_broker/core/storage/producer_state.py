@@ -19,7 +19,8 @@ EXPIRY_MS: Final = 24 * 3600 * 1000
 """How long a producer must be silent before its state may be dropped (rule 19)."""
 PRODUCERS_KEPT: Final = 1000
 """The number of producers whose state is kept even if they are silent. State is dropped only to save memory,
-because a producer could then write a batch twice that is in progress."""
+because a batch that is being retried could then be written twice.
+"""
 PRODUCERS_MAX: Final = 50_000
 """The limit for producers whose state is kept: 20 MB of memory, and a snapshot that blocks the event loop for
 0.2 s. A batch of 77 bytes is enough to add a producer. The state that is dropped for another one belongs to a
@@ -29,7 +30,7 @@ KEYS_MAX: Final = 20_000
 displace a producer that has a batch in progress."""
 _SEQUENCE_MODULUS: Final = 1 << 31
 _OF_MARKER: Final = -1
-"""In place of the sequence of a marker, so that the next batch has to have 0."""
+"""Stands in for a marker's sequence number, so that the next batch must have sequence 0."""
 
 
 class SeenBatch(NamedTuple):
@@ -113,7 +114,7 @@ class Producers:
         return None
 
     def observe(self, header: BatchHeader) -> None:
-        """Record a batch that is in the log. Of those without a producer id only empty ones matter."""
+        """Record a batch that is in the log. Without a producer id, only empty batches matter."""
         self._latest = max(self._latest, header.max_timestamp)
         if header.producer_id == NO_PRODUCER_ID:
             if not header.record_count:
@@ -136,8 +137,9 @@ class Producers:
             del table[next(iter(table))]
 
     def _end_epoch(self, marker: BatchHeader) -> None:
-        """After the marker of a transaction nothing more of it is written (rules 18 and 20): whatever is
-        still on its way has an older epoch than the producer.
+        """Bump the producer's epoch at a transaction's marker (rules 18 and 20).
+
+        Batches of the transaction that are still in flight then have an old epoch, and are refused.
         """
         epoch = marker.producer_epoch + 1
         state = self._states.pop(marker.producer_id, None)
@@ -149,8 +151,10 @@ class Producers:
         self._drop_most_silent()
 
     def _is_writing(self, producer_id: int, state: ProducerState) -> bool:
-        """Whether a producer has a transaction open. Its state is kept, however silent it is: no marker has
-        ended its epoch yet, so a late repetition of a batch would be taken for a new one.
+        """Whether a producer has a transaction open.
+
+        Its state is then kept however long it is silent: no marker has ended its epoch yet, so a late retry
+        of a batch would be taken for a new batch.
         """
         return Transaction(producer_id, state.epoch) in self.transactions.open
 
@@ -159,7 +163,7 @@ class Producers:
             producer_id = next(iter(self._states))
             state = self._states.pop(producer_id)
             if self._is_writing(producer_id, state):
-                self._states[producer_id] = state  # in turn again after all others
+                self._states[producer_id] = state  # move it to the end of the eviction order
 
     def needs_marker(self, transaction: Transaction) -> bool:
         """Whether the log does not say yet how a transaction has ended, or could still get batches of it."""
@@ -168,8 +172,9 @@ class Producers:
         return transaction in self.transactions.open or not has_ended
 
     def expire(self, now_ms: int, keep: int = PRODUCERS_KEPT) -> None:
-        """Drop producers that were silent for EXPIRY_MS, the longest silent first, but `keep`
-        of them. Idempotency keys of that age are all dropped.
+        """Drop producers that were silent for EXPIRY_MS, the longest silent first, leaving at least `keep`.
+
+        Idempotency keys of that age are all dropped.
         """
         for key, state in list(self._keyed.items()):
             if now_ms - state.batches[-1].timestamp <= EXPIRY_MS:
@@ -187,7 +192,7 @@ class Producers:
             del self._states[producer_id]
 
     def remembered(self, below: int) -> frozenset[int]:
-        """Return the base offsets, below this one, of the batches by which retries are recognized."""
+        """Return the base offsets, below `below`, of the batches by which retries are recognized."""
         return frozenset(
             batch.base_offset
             for state in (*self._states.values(), *self._keyed.values())
@@ -206,7 +211,7 @@ class Producers:
 
     @classmethod
     def restore(cls, snapshot: list[Any], transactions: dict[str, Any] | None = None) -> Producers:
-        """Restore the state from a snapshot, and that of transactions from its own."""
+        """Restore the state from a snapshot of the producers, and one of the transactions."""
         table = cls()
         if transactions is not None:
             table.transactions = LogTransactions.restore(transactions)

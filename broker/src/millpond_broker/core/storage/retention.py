@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 IsNeeded = Callable[[int, bool], bool]
 """Whether a record before this offset has yet to be processed (rule Q12). If the second argument is True, the
-record is deleted regardless, and the queue that needs it takes note.
+record is deleted regardless, and the queue that needs it records the loss.
 """
 
 
