@@ -35,9 +35,7 @@ class _PartitionCredit:
 
 @dataclass(slots=True)
 class Credit(Generic[K]):
-    """The window of one stream, shared by its partitions in turns, so that one with much data does not delay
-    others.
-    """
+    """The window of one stream, shared round robin, so that a busy partition does not delay the others."""
 
     window_bytes: Final[int]
     """The limit for the stream, which bounds the memory that a slow follower needs."""
@@ -46,14 +44,14 @@ class Credit(Generic[K]):
     outstanding_bytes: int = 0
     # Partitions that are ready or have outstanding bytes; at most those of the stream.
     _partitions: dict[K, _PartitionCredit] = field(default_factory=dict)
-    # Partitions that are ready, each once, in the order of their turns.
+    # Partitions that are ready, each once, in round-robin order.
     _turns: deque[K] = field(default_factory=deque)
 
     def __post_init__(self) -> None:
         assert 0 < self.partition_bytes_max <= self.window_bytes, "a partition has a part of the window"
 
     def ready(self, key: K) -> None:
-        """The partition may have data to push."""
+        """Note that the partition may have data to push."""
         partition = self._partitions.setdefault(key, _PartitionCredit())
         if not partition.is_ready:
             partition.is_ready = True

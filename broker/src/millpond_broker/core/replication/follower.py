@@ -37,7 +37,7 @@ from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 
 
 class FollowerState(enum.Enum):
-    """The states of a follower. See the module."""
+    """The states of a follower. The module's docstring has a table of them."""
 
     IDLE = "idle"
     STATING = "stating"
@@ -61,7 +61,7 @@ _NEXT: Final[dict[FollowerState, frozenset[FollowerState]]] = {
     FollowerState.FOLLOWING: frozenset(
         {
             FollowerState.IDLE,
-            FollowerState.CUTTING,  # the leader's log begins later by now
+            FollowerState.CUTTING,  # the leader's log start has moved on
             FollowerState.LEAVING,
             FollowerState.STOPPED,
         }
@@ -76,11 +76,13 @@ class FollowerFault(enum.Enum):
     """The problems that a follower reports."""
 
     BAD_BYTES = "bad bytes"
-    """Its own log is damaged. The controller is asked to remove the replica from the ISR and the ELR (rule
-    15)."""
+    """The follower's log is damaged. The controller is asked to remove the replica from the ISR and the ELR
+    (rule 15).
+    """
     BEGINS_ANEW = "its log has to begin before what is committed"
-    """Its log is empty after a trim that the leader does not know, and starts where the leader has no batch
-    boundary. Handled in the same way."""
+    """The follower's log is empty after a trim that the leader does not know of, and starts where the leader
+    has no batch boundary. Handled like BAD_BYTES.
+    """
     WOULD_LOSE_COMMITTED = "would lose what was committed"
     """The leader requests a truncation below the high watermark of this replica (rule 5)."""
     CONTRADICTION = "the leader contradicts itself"
@@ -111,7 +113,10 @@ class FollowerEffects(NamedTuple):
 
 
 class Follower:
-    """See the module. `position` is that of the current log, and `high_watermark` the last known one."""
+    """The state machine of one follower in one leader epoch.
+
+    `position` is that of the current log, and `high_watermark` the last known one.
+    """
 
     def __init__(
         self,
@@ -156,22 +161,24 @@ class Follower:
     # --- the stream -----------------------------------------------------------------------------------
 
     def begin(self) -> FollowerEffects:
-        """There is a stream to the leader and the log is ready: state the position. Ignored if another
-        operation is in progress or waited for.
+        """Send the position to the leader, now that there is a stream and the log is ready.
+
+        Ignored if another operation is in progress or awaited.
         """
         if self.state is not FollowerState.IDLE:
             return FollowerEffects()
         return self._state()
 
     def interrupted(self) -> FollowerEffects:
-        """The stream was closed, or the log cannot be written for now. `begin` continues."""
+        """Note that the stream was closed, or that the log cannot be written for now. `begin` resumes."""
         if self.state in (FollowerState.STATING, FollowerState.FOLLOWING):
             self._enter(FollowerState.IDLE)
         return FollowerEffects()
 
     def withdraw(self) -> FollowerEffects:
-        """The disk hangs: leave the ISR, so that no leader waits for this replica (rule 40). `begin`
-        continues, and the replica joins again by rule 10.
+        """Leave the ISR because the disk hangs, so that no leader waits for this replica (rule 40).
+
+        `begin` resumes, and the replica rejoins by rule 10.
         """
         if self.state not in (FollowerState.STATING, FollowerState.FOLLOWING):
             return FollowerEffects()
@@ -264,7 +271,7 @@ class Follower:
         return self._cut(max(min(answer.end, own_end), position.log_start))
 
     def _out_of_range(self, answer: OutOfRange) -> FollowerEffects:
-        """Handle an answer without anything to compare (rule 4)."""
+        """Handle an answer that says the two logs have no range to compare (rule 4)."""
         position = self.position
         if position.last_epoch is None and answer.starts_at != position.log_end:
             if self._loses_committed(answer.starts_at):
@@ -309,24 +316,26 @@ class Follower:
     # --- the log --------------------------------------------------------------------------------------
 
     def appended(self, position: Position) -> FollowerEffects:
-        """The batches of `append` are in the log."""
+        """Note that the batches of an `append` effect are in the log."""
         assert self.state is FollowerState.FOLLOWING, "only a session's batches are appended"
         assert position.log_end > self.position.log_end, "it grew"
         return self._moved(position)
 
     def synced(self, position: Position) -> FollowerEffects:
-        """More of the log is durable. A sync that began before a truncation is ignored (rule 41)."""
+        """Note that more of the log is durable. A sync that began before a truncation is ignored
+        (rule 41).
+        """
         if self.state is FollowerState.CUTTING:
             return FollowerEffects()
         assert position.durable_end >= self.position.durable_end, "what is durable stays so"
         return self._moved(position)
 
     def trimmed(self, position: Position) -> FollowerEffects:
-        """The log was trimmed."""
+        """Note that the log was trimmed."""
         return self._moved(position)
 
     def cut(self, position: Position) -> FollowerEffects:
-        """The log was truncated or emptied durably. `begin` follows if there is a stream.
+        """Note that the log was durably truncated or emptied. `begin` follows if there is a stream.
 
         Also called when the log was truncated after a failed sync; `interrupted` was called before.
         """
@@ -339,8 +348,8 @@ class Follower:
         return FollowerEffects()
 
     def corrupt(self) -> FollowerEffects:
-        """The log is damaged, so nothing more is read from it or reported about it (rule 15). It is emptied
-        once the metadata show that the report was applied (`saw`).
+        """Note that the log is damaged, so nothing more is read from it or reported about it (rule 15). It is
+        emptied once the metadata show that the report was applied (`saw`).
         """
         self._enter(FollowerState.LEAVING)
         self._empties_at = None

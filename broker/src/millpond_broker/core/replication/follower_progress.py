@@ -29,8 +29,9 @@ from millpond_broker.core.replication.messages import (
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 
 _MARKS_PER_LAG: Final = 16
-"""How many times are recorded within the allowed lag of a follower. With more, a lagging follower is removed
-more precisely, but each takes an entry for every busy partition."""
+"""How many append times are recorded within a follower's allowed lag. More would time the removal of a
+lagging follower more precisely, but each costs an entry in every busy partition.
+"""
 
 
 @dataclass(slots=True)
@@ -40,15 +41,16 @@ class Follower:
     """
 
     broker_id: int
-    # The broker epoch of its last statement, or -1.
+    # The broker epoch of the follower's last statement, or -1.
     broker_epoch: int = -1
     # The last session that it has requested in that epoch; it increases (rule 37).
     session: int = -1
     has_session: bool = False
-    # The partition epoch that it knew at its latest statement.
+    # The partition epoch that the follower knew at its latest statement.
     stated_in: int = 0
-    # The end of its log that counts: the durable end with flush=commit, the log end with flush=interval. 0
-    # before its first session. Increases within a session; a new one may begin at a lower offset.
+    # The end of the follower's log that counts toward commits: the durable end with flush=commit, the log end
+    # with flush=interval. 0 before its first session. Increases within a session; a new one may begin at a
+    # lower offset.
     end: int = 0
     # The start of its log; 0 before its first session.
     log_start: int = 0
@@ -60,21 +62,22 @@ class Follower:
     is_owed: bool = False
     # The pushing task was notified that there is data, and has not sent everything yet.
     is_due: bool = False
-    # It has fewer records than it had acknowledged or than were committed, so it must leave the ISR (rule
-    # 37).
+    # The follower has fewer records than it had acknowledged or than were committed, so it must leave the ISR
+    # (rule 37).
     went_back: bool = False
-    # Its disk hangs and it has asked to leave the ISR; reset by the next session (rule 40).
+    # The follower's disk hangs and it has asked to leave the ISR; reset by the next session (rule 40).
     is_leaving: bool = False
-    # It may join the ISR, and commits wait for it from now on (rules 6 and 10).
+    # The follower may join the ISR, and commits wait for it from now on (rules 6 and 10).
     is_joining: bool = False
-    # If its log ends before this offset, it may have records whose tombstones are gone from here (rule 43).
+    # If the follower's log ends before this offset, it may hold records whose tombstones the leader has
+    # already removed (rule 43).
     whole_from: int = 0
-    # Why it could not write, according to its latest statement. That holds until `end` passes `stuck_at`.
+    # Why the follower could not write, from its latest statement. Valid until `end` passes `stuck_at`.
     write_error: str = ""
     stuck_at: int = 0
 
     def close(self) -> None:
-        """End the session. Later messages of it are ignored."""
+        """End the session. Its later messages are ignored."""
         self.has_session = False
         self.is_due = False
         self.is_owed = False
@@ -124,7 +127,7 @@ class Followers:
             self._by_id[new] = Follower(new, whole_from=self._ends.settled_below)
 
     def replicated_end(self) -> int:
-        """Every replica has everything below this offset, whether it is in sync or not."""
+        """Return the offset below which every replica has everything, whether it is in sync or not."""
         return min((follower.end for follower in self), default=self._ends.high_watermark)
 
     def write_errors(self) -> str:
@@ -133,7 +136,7 @@ class Followers:
         return "; ".join(f"broker {each.broker_id} cannot write: {each.write_error}" for each in stuck)
 
     def settle(self, settled_below: int) -> None:
-        """Compaction may remove tombstones below this offset from now on. Every replica has them."""
+        """Note that compaction may now remove tombstones below this offset, since every replica has them."""
         self._ends.settled_below = max(self._ends.settled_below, settled_below)
         for follower in self:
             follower.whole_from = max(follower.whole_from, settled_below)
@@ -200,7 +203,7 @@ class Followers:
         follower.next_offset = statement.fetch_offset
         follower.told_high_watermark, follower.told_log_start = ends.high_watermark, ends.log_start
         if statement.last_epoch is None:
-            follower.whole_from = 0  # all that it will have comes from this log
+            follower.whole_from = 0  # everything that the follower will hold comes from this log
 
     def acknowledged(self, sender: Member, acknowledgement: Acknowledgement) -> None:
         """Handle the acknowledgement of a follower."""
@@ -218,7 +221,7 @@ class Followers:
             follower.is_leaving = True
 
     def lost(self, sender: Member, session: int) -> None:
-        """The stream of a session was closed. The known progress still counts."""
+        """Note that the stream of a session was closed. The known progress still counts."""
         follower = self._current(sender, self._leader_epoch, session)
         if follower is not None:
             follower.close()
@@ -237,8 +240,10 @@ class Followers:
     # --- pushing --------------------------------------------------------------------------------------
 
     def newly_due(self) -> list[int]:
-        """Return the followers that have something to receive and were not returned since `due` last had
-        nothing for them. A new high watermark alone does not count before it is owed.
+        """Return the followers that newly have something to receive.
+
+        A follower is returned again only after `due` has found nothing for it. A new high watermark alone
+        does not count until `owe` is called.
         """
         named = [
             follower
@@ -282,7 +287,7 @@ class Followers:
         )
 
     def pushed(self, broker_id: int, push: Push, next_offset: int) -> None:
-        """The push was sent with batches up to `next_offset`."""
+        """Note that the push was sent with batches up to `next_offset`."""
         follower = self._by_id.get(broker_id)
         if follower is None or not follower.has_session or follower.session != push.session:
             return
@@ -325,7 +330,7 @@ class AppendTimes:
         return len(self._marks)
 
     def appended(self, offset: int, now_ms: int) -> None:
-        """Records from `offset` on were appended now."""
+        """Note that the records from `offset` on were appended now."""
         marks = self._marks
         if now_ms - marks[-1].first_ms < self._resolution_ms:
             marks[-1].last_ms = now_ms

@@ -64,7 +64,7 @@ class Committed:
 
 
 class Member(NamedTuple):
-    """One start of a broker."""
+    """One incarnation (start) of a broker."""
 
     broker_id: int
     broker_epoch: int
@@ -108,7 +108,7 @@ class _Pending:
 
 
 class InSync:
-    """The in-sync replicas during one leadership. See the module."""
+    """The ISR during one leadership, and the change of it that is being requested from the controller."""
 
     def __init__(self, me: Member, leader_epoch: int, committed: Committed) -> None:
         assert me.broker_id in committed.isr, "a leader is in sync with itself"
@@ -228,8 +228,9 @@ class InSync:
         return tuple(map(self._member, sorted(self.committed.isr)))
 
     def _member(self, member: int) -> InSyncMember:
-        """Return a member in the start that the metadata know. A member of the ISR has not been fenced since
-        (rule 12).
+        """Return a member with the broker epoch from the metadata.
+
+        A member of the ISR has not been fenced since that registration (rule 12).
         """
         if member == self.me.broker_id:
             return InSyncMember(*self.me)

@@ -103,8 +103,8 @@ class Leader(Generic[W]):
         self.term = term
         me = Member(term.broker_id, term.broker_epoch)
         self.in_sync = InSync(me, term.leader_epoch, term.committed)
-        # The log end at the beginning of this epoch. The high watermark has no meaning before it reaches it
-        # (rule 1).
+        # The log end at the beginning of this epoch. The high watermark has no meaning until it reaches this
+        # offset (rule 1).
         self.epoch_start: Final = log_end
         first_offset = log_start if first_offset is None else first_offset
         own_end = self._own_end(log_end, durable_end)
@@ -145,7 +145,7 @@ class Leader(Generic[W]):
         return {self.term.broker_id: self._ends.own_end, **ends}
 
     def settle(self, settled_below: int) -> None:
-        """Compaction is about to remove tombstones below this offset from the leader's log (rule 43)."""
+        """Note that compaction is about to remove the leader's tombstones below this offset (rule 43)."""
         assert settled_below <= self.replicated_end, "a replica would never learn of them"
         self._followers.settle(settled_below)
 
@@ -251,7 +251,7 @@ class Leader(Generic[W]):
         *,
         first_offset: int | None = None,
     ) -> LeaderEffects[W]:
-        """The log was appended to, synced or trimmed. `first_offset` is as in the constructor."""
+        """Note that the log was appended to, synced or trimmed. `first_offset` is as in the constructor."""
         ends, own_end = self._ends, self._own_end(log_end, durable_end)
         assert log_start >= ends.log_start, "a log start does not go back"
         assert log_end >= ends.log_end, "a leader loses no bytes within its epoch (rule 12)"
@@ -263,8 +263,9 @@ class Leader(Generic[W]):
         return self._step(now_ms)
 
     def begin_at(self, offset: int) -> None:
-        """The log, which is empty, begins at this offset from now on; `advance` follows. There is nothing
-        before it that a replica could lack.
+        """Make the empty log begin at this offset; `advance` follows.
+
+        There is nothing before the offset that a replica could lack.
         """
         assert self._ends.log_start == self._ends.log_end <= offset, "it is empty"
         self._ends.high_watermark = offset
@@ -314,7 +315,7 @@ class Leader(Generic[W]):
         return self._step(now_ms)
 
     def lost(self, sender: Member, session: int, now_ms: int) -> LeaderEffects[W]:
-        """The stream of a session was closed."""
+        """Note that the stream of a session was closed."""
         self._followers.lost(sender, session)
         return self._step(now_ms)
 
@@ -327,13 +328,14 @@ class Leader(Generic[W]):
         return self._followers.due(broker_id)
 
     def owe(self, high_watermark: int) -> list[int]:
-        """This has been the high watermark for a while: return the followers that have not received it yet
-        (rule 7), as in `LeaderEffects.push_to`.
+        """Return the followers that still lack this high watermark, which is by now a while old (rule 7).
+
+        Handle the result like `LeaderEffects.push_to`.
         """
         return self._followers.owe(high_watermark)
 
     def pushed(self, broker_id: int, push: Push, next_offset: int) -> None:
-        """The push was sent with batches up to `next_offset`. Call `due` again for more."""
+        """Note that the push was sent with batches up to `next_offset`. Call `due` again for more."""
         self._followers.pushed(broker_id, push, next_offset)
 
     # --- effects --------------------------------------------------------------------------------------

@@ -43,7 +43,9 @@ class Statement:
     log_start: int = 0
     """The durable start of its log (rule 7)."""
     write_error: str = ""
-    """Why its last write was refused, if none has succeeded since. The leader passes that on to producers."""
+    """Why the follower's last write failed, if none has succeeded since. The leader passes it to
+    producers.
+    """
 
 
 # --- messages of the leader, with the leader epoch and the session of the statement -----------------------
@@ -88,7 +90,7 @@ class OutOfRange:
 
 @dataclass(frozen=True, slots=True)
 class FencedLeaderEpoch:
-    """The follower's information is outdated: the leader epoch, its own start, or its session (rule 2)."""
+    """The follower's information is outdated: the leader epoch, its broker epoch, or its session (rule 2)."""
 
     leader_epoch: int
     session: int
