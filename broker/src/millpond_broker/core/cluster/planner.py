@@ -86,8 +86,8 @@ def plan(
         changes = list(_first_elections(image, alive))
         return [*_raised(image, live), *map(ChangePartitions, _chunks(changes))]
     unfences = _unfences(image, live, now_ms, options)
-    if comings_and_goings := [*_fences(image, live), *unfences, *_stops(image)]:
-        return comings_and_goings
+    if broker_changes := [*_fences(image, live), *unfences, *_stops(image)]:
+        return broker_changes
     elections, finishes = _next_steps(_PlanInput(image, live, running(image), now_ms, options))
     time_ms = time_to_store(live, image, now_ms)
     return [
@@ -189,27 +189,29 @@ class _PlanInput:
     options: PlanOptions
 
 
-def _next_steps(look: _PlanInput) -> tuple[list[Election], list[PartitionSeen]]:
+def _next_steps(inputs: _PlanInput) -> tuple[list[Election], list[PartitionSeen]]:
     """Return elections, and reassignments to finish: at most one change for each partition."""
-    settled_at_ms = look.now_ms - look.options.rebalance_after_ms
-    settled = {key for key in look.alive if key in look.live and look.live[key].opened_at_ms <= settled_at_ms}
-    off = _with_wrong_clocks(look)
-    if not off and not tally(look.image).unsettled:
+    settled_at_ms = inputs.now_ms - inputs.options.rebalance_after_ms
+    settled = {
+        key for key in inputs.alive if key in inputs.live and inputs.live[key].opened_at_ms <= settled_at_ms
+    }
+    off = _with_wrong_clocks(inputs)
+    if not off and not tally(inputs.image).unsettled:
         return [], []
     settled -= off
-    moves_left = look.options.rebalance_max
+    moves_left = inputs.options.rebalance_max
     elections: list[Election] = []
     finishes: list[PartitionSeen] = []
-    for topic_id, topic in look.image.topics.items():
+    for topic_id, topic in inputs.image.topics.items():
         for number, partition in enumerate(topic.partitions):
             seen = partition.partition_epoch
             if max(partition.leader_epoch, seen) >= EPOCH_MAX:
                 continue
             if partition.leader is None:
-                if (choice := _choice(look, topic, partition)) is not None:
+                if (choice := _choice(inputs, topic, partition)) is not None:
                     leader, kind = choice
                     elections.append(Election(topic_id, number, leader, seen, kind))
-            elif partition.leader in off and (relief := next_leader(partition, look.alive - off)):
+            elif partition.leader in off and (relief := next_leader(partition, inputs.alive - off)):
                 elections.append(Election(topic_id, number, relief, seen, ElectionKind.RELIEVING))
             elif partition.adding or partition.removing:
                 if why_not_finished(partition, topic.min_insync_of(len(partition.target))) is None:
@@ -221,11 +223,11 @@ def _next_steps(look: _PlanInput) -> tuple[list[Election], list[PartitionSeen]]:
     return elections, finishes
 
 
-def _with_wrong_clocks(look: _PlanInput) -> set[int]:
+def _with_wrong_clocks(inputs: _PlanInput) -> set[int]:
     """Return the brokers with wrong clocks, which lead only if no other replica is in sync (rule 45)."""
-    if look.image.feature_level < CLOCKS_LEVEL:
+    if inputs.image.feature_level < CLOCKS_LEVEL:
         return set()
-    return {key for key, session in look.live.items() if session.clock is not None and session.clock.is_off}
+    return {key for key, session in inputs.live.items() if session.clock is not None and session.clock.is_off}
 
 
 def _is_better(partition: PartitionImage, settled: Container[int]) -> bool:
@@ -235,12 +237,12 @@ def _is_better(partition: PartitionImage, settled: Container[int]) -> bool:
 
 
 def _choice(
-    look: _PlanInput, topic: TopicImage, partition: PartitionImage
+    inputs: _PlanInput, topic: TopicImage, partition: PartitionImage
 ) -> tuple[int, ElectionKind] | None:
     """Return the next leader of a partition without one, and the kind of election (rules 14 and 15); None to
     wait.
     """
-    if (leader := next_leader(partition, look.alive)) is not None:
+    if (leader := next_leader(partition, inputs.alive)) is not None:
         return leader, ElectionKind.CLEAN
     if partition.elr and (emptied := _emptied(partition)).issuperset(partition.elr):
         # All members that were in sync have lost everything. Any other replica has at least as much, which it
@@ -248,29 +250,29 @@ def _choice(
         # availability.
         others = [member for member in partition.replicas if member not in emptied]
         for member in others:
-            if member in look.alive:
+            if member in inputs.alive:
                 return member, ElectionKind.UNCLEAN
         if others and not allows_unclean(topic):
             return None
-    if not partition.cuts or _is_grace_over(look, partition):
+    if not partition.cuts or _is_grace_over(inputs, partition):
         for member in recoverable(topic, partition):
-            if member in look.alive:
+            if member in inputs.alive:
                 return member, ElectionKind.RECOVERING
-    if allows_unclean(topic) and (leader := unclean_leader(topic, partition, look.alive)) is not None:
+    if allows_unclean(topic) and (leader := unclean_leader(topic, partition, inputs.alive)) is not None:
         return leader, ElectionKind.UNCLEAN
     return None
 
 
-def _is_grace_over(look: _PlanInput, partition: PartitionImage) -> bool:
+def _is_grace_over(inputs: _PlanInput, partition: PartitionImage) -> bool:
     """Whether all ELR members have reported their losses, or the grace period for the absent is over.
 
     The period starts when this controller saw the last of the members that have reported.
     """
     if len(partition.cuts) == len(partition.elr):
         return True
-    live = look.live
+    live = inputs.live
     opened = [live[cut.broker_id].opened_at_ms for cut in partition.cuts if cut.broker_id in live]
-    return bool(opened) and look.now_ms - max(opened) >= look.options.cut_grace_ms
+    return bool(opened) and inputs.now_ms - max(opened) >= inputs.options.cut_grace_ms
 
 
 def allows_unclean(topic: TopicImage) -> bool:

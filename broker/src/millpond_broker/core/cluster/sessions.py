@@ -231,7 +231,7 @@ class Sessions:
         """
         gap_ms = now_ms - self._ticked_at_ms
         if gap_ms > self._options.tick_gap_ms_max:
-            self._put_off(gap_ms - self._options.tick_ms)
+            self._postpone_deadlines(gap_ms - self._options.tick_ms)
         self._advance(now_ms)
         for heartbeat in arrived:
             self.heard(heartbeat, now_ms)
@@ -251,7 +251,7 @@ class Sessions:
         """The open sessions by broker id, which are those of the live brokers."""
         return {key: known.session for key, known in self._known.items() if known.session is not None}
 
-    def _put_off(self, by_ms: int) -> None:
+    def _postpone_deadlines(self, by_ms: int) -> None:
         for known in self._known.values():
             known.expires_at_ms += by_ms
             if known.probe_ends_at_ms is not None:

@@ -50,7 +50,7 @@ class Trouble(NamedTuple):
     """A description in one line."""
 
 
-_SAYS: Final[Mapping[TroubleKind, str]] = MappingProxyType(
+_DESCRIPTIONS: Final[Mapping[TroubleKind, str]] = MappingProxyType(
     {
         TroubleKind.DISK_FULL: "the disk is full, so no records are accepted",
         TroubleKind.OPEN_FILES: "the limit of open files is reached",
@@ -64,7 +64,7 @@ _SAYS: Final[Mapping[TroubleKind, str]] = MappingProxyType(
         TroubleKind.CERTIFICATE: "the certificate needs attention",
     }
 )
-assert set(_SAYS) == set(TroubleKind), "every kind has its words"
+assert set(_DESCRIPTIONS) == set(TroubleKind), "every kind has its words"
 
 
 def summary(found: Iterable[Problem]) -> tuple[Trouble, ...]:
@@ -78,7 +78,7 @@ def summary(found: Iterable[Problem]) -> tuple[Trouble, ...]:
 def _trouble(kind: TroubleKind, found: list[Problem]) -> Trouble:
     names = sorted({each.partition for each in found if each.partition})
     first = min(found, key=lambda each: each.partition)
-    text = _SAYS[kind]
+    text = _DESCRIPTIONS[kind]
     if names:
         more = f" and {len(names) - NAMED_MAX:,} more" if len(names) > NAMED_MAX else ""
         text += f" ({', '.join(names[:NAMED_MAX])}{more})"

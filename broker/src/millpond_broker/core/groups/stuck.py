@@ -26,7 +26,7 @@ class Progress(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Standing:
+class _Stall:
     """What has been observed, since its latest commit, of a member that has lag."""
 
     positions: Mapping[Partition, int]
@@ -39,34 +39,34 @@ class StuckMembers:
     """Compares the progress of all members from one check to the next."""
 
     def __init__(self) -> None:
-        self._standing: dict[MemberName, _Standing] = {}
+        self._stalls: dict[MemberName, _Stall] = {}
         self._by_group: dict[str, frozenset[str]] = {}
 
     def look(self, members: Mapping[MemberName, Progress], now_ms: int) -> list[MemberName]:
         """Record the progress of all members, and return those that have newly become stuck."""
         found = []
-        before, self._standing = self._standing, {}
+        before, self._stalls = self._stalls, {}
         for name, (positions, lag_records, heard_at_ms) in members.items():
-            standing = before.get(name)
-            if standing is not None and standing.positions != positions:
-                standing = None
+            stall = before.get(name)
+            if stall is not None and stall.positions != positions:
+                stall = None
             if lag_records is not None:
                 if not lag_records:
                     continue
-                if standing is None:
-                    standing = _Standing(positions, now_ms, lag_records)
-                standing.lag_records_min = min(standing.lag_records_min, lag_records)
-                is_silent = heard_at_ms <= standing.since_ms
-                has_grown = lag_records > standing.lag_records_min
-                is_due = now_ms - standing.since_ms >= STUCK_MS
-                if is_due and has_grown and not is_silent and not standing.is_stuck:
-                    standing.is_stuck = True
+                if stall is None:
+                    stall = _Stall(positions, now_ms, lag_records)
+                stall.lag_records_min = min(stall.lag_records_min, lag_records)
+                is_silent = heard_at_ms <= stall.since_ms
+                has_grown = lag_records > stall.lag_records_min
+                is_due = now_ms - stall.since_ms >= STUCK_MS
+                if is_due and has_grown and not is_silent and not stall.is_stuck:
+                    stall.is_stuck = True
                     found.append(name)
-            if standing is not None:
-                self._standing[name] = standing
+            if stall is not None:
+                self._stalls[name] = stall
         stuck: dict[str, set[str]] = {}
-        for (group, member), standing in self._standing.items():
-            if standing.is_stuck:
+        for (group, member), stall in self._stalls.items():
+            if stall.is_stuck:
                 stuck.setdefault(group, set()).add(member)
         self._by_group = {group: frozenset(members) for group, members in stuck.items()}
         return found

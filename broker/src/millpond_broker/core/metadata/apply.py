@@ -109,7 +109,7 @@ RESULTS_REMEMBERED: Final = 256
 them can be retried."""
 PROPOSAL_TOO_OLD: Final = "this proposal is too old for its outcome to be known"
 
-_FREE_OF_EPOCH: Final = (InitCluster, ClaimController, Barrier, AddVoter, RemoveVoter)
+_WITHOUT_EPOCH_CHECK: Final = (InitCluster, ClaimController, Barrier, AddVoter, RemoveVoter)
 """Commands that need no controller, and whose controller epoch is not checked."""
 
 LEVEL_OF: Final[dict[type, int]] = {
@@ -194,7 +194,7 @@ def apply(image: MetadataImage, index: int, envelope: Envelope) -> tuple[Metadat
     not always by one, because some entries of the log contain no command.
     """
     assert index > image.version, "commands are applied once, in order"
-    envelope = _as_its_level_reads_it(image, envelope)
+    envelope = _undecodable_if_above_level(image, envelope)
     known = earlier_result(image, envelope)
     if known is not None:
         return replace(image, version=index), known
@@ -204,7 +204,7 @@ def apply(image: MetadataImage, index: int, envelope: Envelope) -> tuple[Metadat
     return replace(changed, version=index), result
 
 
-def _as_its_level_reads_it(image: MetadataImage, envelope: Envelope) -> Envelope:
+def _undecodable_if_above_level(image: MetadataImage, envelope: Envelope) -> Envelope:
     """Treat a command above the cluster's feature level as undecodable, as older versions would."""
     command = envelope.command
     if image.feature_level >= level_of(command):
@@ -257,7 +257,7 @@ def _check_envelope(image: MetadataImage, envelope: Envelope) -> None:
         raise InvalidRequest(reason="there is no cluster yet")
     if image.feature_level > FEATURE_LEVEL:
         raise UnsupportedFormat(what=f"feature level {image.feature_level}; this version has {FEATURE_LEVEL}")
-    if isinstance(command, _FREE_OF_EPOCH):
+    if isinstance(command, _WITHOUT_EPOCH_CHECK):
         return
     if epoch < image.controller_epoch:
         raise FencedEpoch(epoch=epoch, current=image.controller_epoch)

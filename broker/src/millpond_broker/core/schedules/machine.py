@@ -138,7 +138,7 @@ class ScheduleMachine:
         self._named: dict[bytes, _Named] = {}
         self._names: dict[int, bytes] = {}
         # The numbers of the named messages that recur.
-        self._with_runs: dict[int, None] = {}
+        self._recurring: dict[int, None] = {}
         self._recently_removed: dict[Name, None] = {}
 
     def decide(self, request: Any, _now_ms: int) -> Decision:
@@ -178,7 +178,7 @@ class ScheduleMachine:
 
     def with_runs(self) -> list[Entry]:
         """Return the next runs of all cron schedules."""
-        named = (self._named[self._names[number]] for number in self._with_runs)
+        named = (self._named[self._names[number]] for number in self._recurring)
         found = (self._entry(each.when, each.number) for each in named)
         return [entry for entry in found if entry is not None]
 
@@ -314,7 +314,7 @@ class ScheduleMachine:
         if head.id:
             self._name(head.topic_id + head.id, _Named(when, number, size))
             if has_runs(event.data):
-                self._with_runs[number] = None
+                self._recurring[number] = None
         self.pending.add(when, number, offset)
         self.live_bytes += size
 
@@ -357,7 +357,7 @@ class ScheduleMachine:
         self.live_bytes -= size
         if (name := self._names.pop(number, None)) is not None:
             del self._named[name]
-            self._with_runs.pop(number, None)
+            self._recurring.pop(number, None)
 
     def _removed(self, event: e.Removed) -> None:
         dues = dict(zip(event.numbers, event.due_ms, strict=True))

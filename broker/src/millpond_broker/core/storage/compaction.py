@@ -83,7 +83,7 @@ class Rules:
     """The offsets of aborted batches, as ranges."""
 
 
-class _Left(NamedTuple):
+class _Remainder(NamedTuple):
     """What is left of a batch. `kept` are the indexes of its records, or None for all of them."""
 
     kept: Sequence[int] | None
@@ -176,14 +176,14 @@ class Compaction:
         header = header._replace(attributes=header.attributes & ~Attributes.TRANSACTIONAL)
         return seal(header, memoryview(batch.data)[HEADER_BYTES:])
 
-    def _left(self, batch: Batch) -> _Left:
+    def _left(self, batch: Batch) -> _Remainder:
         """Decide what is left of a batch. Raises CorruptBatch and UnsupportedFormat for unreadable keys."""
         header = batch.header
         if not header.record_count:
-            return _Left(None, None)
+            return _Remainder(None, None)
         keys, valueless, offsets = keys_of(batch)
         if keys is None:
-            return _Left(None, None)
+            return _Remainder(None, None)
         kept = self._latest_of(keys, offsets)
         delete_at = None
         tombstones = {index for index in valueless if keys[index] is not None}.intersection(kept)
@@ -200,7 +200,7 @@ class Compaction:
         if delete_at is not None:
             due_ms = delete_at if delete_at > self._rules.now_ms else self._rules.now_ms + _OVERDUE_MS
             self.next_deletion_ms = min(due_ms, self.next_deletion_ms or due_ms)
-        return _Left(None if len(kept) == len(keys) else kept, delete_at)
+        return _Remainder(None if len(kept) == len(keys) else kept, delete_at)
 
     def _latest_of(self, keys: Sequence[bytes | None], offsets: Sequence[int]) -> list[int]:
         """Return the indexes of the latest records of their keys. Records without a key, from before the

@@ -97,7 +97,7 @@ class Borrower:
 
         Raises CorruptBatch and UnsupportedFormat if a batch has to be divided, and cannot be decoded.
         """
-        if not lent or not (self._is_compacted_alike(hole, marks) or _is_twin(hole, lent[0])):
+        if not lent or not (self._is_compacted_alike(hole, marks) or _is_the_lost_batch(hole, lent[0])):
             return None
         batches: list[Batch] = []
         end, needed_from = offset, max(offset, self.log_start)
@@ -130,7 +130,7 @@ class Borrower:
         return not brings_back and not lacks_deletions
 
 
-def _is_twin(hole: Hole, batch: Batch) -> bool:
+def _is_the_lost_batch(hole: Hole, batch: Batch) -> bool:
     """Whether the hole held exactly this batch, which then fits however far the lender has compacted."""
     header = batch.header
     return (

@@ -132,7 +132,7 @@ class Producers:
         state.note(SeenBatch(header.base_sequence, _last_sequence(header), header.base_offset, self._latest))
         table[header.producer_id] = state
         if table is self._states:
-            self._drop_most_silent()
+            self._evict_longest_silent()
         elif len(table) > KEYS_MAX:
             del table[next(iter(table))]
 
@@ -148,7 +148,7 @@ class Producers:
                 epoch, [SeenBatch(_OF_MARKER, _OF_MARKER, marker.base_offset, self._latest)]
             )
         self._states[marker.producer_id] = state
-        self._drop_most_silent()
+        self._evict_longest_silent()
 
     def _is_writing(self, producer_id: int, state: ProducerState) -> bool:
         """Whether a producer has a transaction open.
@@ -158,7 +158,7 @@ class Producers:
         """
         return Transaction(producer_id, state.epoch) in self.transactions.open
 
-    def _drop_most_silent(self) -> None:
+    def _evict_longest_silent(self) -> None:
         for _ in range(len(self._states) - PRODUCERS_MAX):
             producer_id = next(iter(self._states))
             state = self._states.pop(producer_id)

@@ -108,7 +108,7 @@ class TransactionMachine:
         holder = self.state.holders.get(request.name)
         if holder is None:
             raise TransactionAborted(transactional_id=request.name, reason=_FORGOTTEN)
-        if (repeated := self._end_again(holder, request)) is not None:
+        if (repeated := self._answer_if_ended(holder, request)) is not None:
             return repeated
         if holder.instance != request.instance or holder.transaction != request.transaction:
             raise _fenced(request.name, holder)
@@ -126,7 +126,7 @@ class TransactionMachine:
         events = [*_told(request.told), *s.ended(decision, following, now_ms)]
         return Decision(events, _why_aborted(decision) if refusal else following, [decision])
 
-    def _end_again(self, holder: Holder, request: r.End) -> Decision | None:
+    def _answer_if_ended(self, holder: Holder, request: r.End) -> Decision | None:
         """Answer a repeated or late request for a transaction that has already ended. Else return None."""
         is_holder = holder.instance == request.instance
         last = holder.last
@@ -190,7 +190,7 @@ class TransactionMachine:
             raise InvalidRequest(reason=f"there is no transactional id {request.name!r}")
         if request.transaction not in (None, holder.transaction):
             return Decision(reply=holder.transaction)  # the transaction has ended, maybe by this same request
-        if _is_unheard(holder):  # the producer must learn of the earlier abort, not be fenced
+        if _has_unreported_abort(holder):  # the producer must learn of the earlier abort, not be fenced
             return Decision(reply=holder.transaction)
         decision = _aborted(request.name, holder, "an administrator has aborted it")
         events = s.ended(decision, _after(holder.transaction, request.new_producer_id), now_ms)
@@ -272,7 +272,7 @@ def _outcome(decision: s.Decision, inquiry: r.Inquiry) -> r.Outcome:
     return r.Outcome.OPEN if decision.is_committed and is_told else r.Outcome.ABORTED
 
 
-def _is_unheard(holder: Holder) -> bool:
+def _has_unreported_abort(holder: Holder) -> bool:
     """Whether the cluster aborted the last transaction, and nobody has claimed the id since.
 
     No producer knows the next transaction's epoch then, so none is open.
