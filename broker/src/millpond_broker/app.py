@@ -188,7 +188,7 @@ async def serve(config: Config, *, parent: int | None = None, alone: Alone | Non
         cleanup.callback(disk.close)
         cleanup.callback(logs.close)
         port = await server.start()
-        _tell_exposure(config)
+        _warn_if_exposed(config)
         cleanup.push_async_callback(server.stop, 0)
         http = HttpServer(_routes(broker, metrics, Rollout(config.broker.id)), config.http.listen)
         http_address = await http.start()
@@ -208,7 +208,7 @@ async def serve(config: Config, *, parent: int | None = None, alone: Alone | Non
                 gc.collect()
                 gc.freeze()
                 gc.set_threshold(GARBAGE_OBJECTS)
-                helpers.append(tasks.create_task(_tell_readiness(broker, server), name="readiness"))
+                helpers.append(tasks.create_task(_report_readiness(broker, server), name="readiness"))
                 if config.broker.advertise is not None:
                     watching = watch_own_address(*Address.parse(address), broker.troubles)
                     helpers.append(tasks.create_task(watching, name="own address"))
@@ -245,7 +245,7 @@ def _tls_setup(config: Config) -> TlsSetup | None:
     return TlsSetup(config.tls)
 
 
-def _tell_exposure(config: Config) -> None:
+def _warn_if_exposed(config: Config) -> None:
     """Log once if other machines can reach a port that is not protected."""
     tls, found = config.tls, []
     if not Address.parse(config.broker.listen).is_local:
@@ -334,7 +334,7 @@ def _routes(broker: Broker, metrics: BrokerMetrics, rollout: Rollout) -> Routes:
     }
 
 
-async def _tell_readiness(broker: Broker, server: RpcServer) -> None:
+async def _report_readiness(broker: Broker, server: RpcServer) -> None:
     """Keep the gRPC health service in line with /readyz, and log when readiness changes."""
     was_ready = None
     while True:

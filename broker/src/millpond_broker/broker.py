@@ -249,7 +249,7 @@ class Broker:
                 tasks.create_task(parts.features.run(), name="features"),
                 tasks.create_task(member.heartbeats.run(), name="heartbeats"),
                 tasks.create_task(chore(self._clock, lambda: self._upkeep(partitions)), name="upkeep"),
-                tasks.create_task(self._look_for_trouble(partitions), name="troubles"),
+                tasks.create_task(self._check_for_trouble(partitions), name="troubles"),
                 tasks.create_task(member.metadata.log.failed(), name="metadata"),
                 tasks.create_task(
                     tell_of_expiring_tokens(member.metadata, self._clock, parts.controller), name="tokens"
@@ -372,7 +372,7 @@ class Broker:
             if self.access.is_required and self.phase is Phase.RUNNING:
                 self.quotas.look(self.metadata())
 
-    async def _look_for_trouble(self, partitions: ReplicaManager) -> None:
+    async def _check_for_trouble(self, partitions: ReplicaManager) -> None:
         while True:
             self._files.look(self.options.data_dir)
             self.troubles.look(partitions, partitions.syncer, self._files)

@@ -100,7 +100,7 @@ class CertificateFiles:
         self.current = read(files)
         self._failure: str | None = None
         """Why the present files are not used."""
-        self._is_failure_told = False
+        self._is_failure_reported = False
 
     def look(self, now: float) -> None:
         """Read the files again if they have changed, or could not be used before. This blocks."""
@@ -110,11 +110,11 @@ class CertificateFiles:
             return
         failure = self._replace(now)
         if failure is None or is_changed:
-            self._failure, self._is_failure_told = failure, False
-        elif not self._is_failure_told:
+            self._failure, self._is_failure_reported = failure, False
+        elif not self._is_failure_reported:
             # The certificate and the key are two files, so the first failure may have been an unfinished
             # update. Only the second one is reported.
-            self._failure, self._is_failure_told = failure, True
+            self._failure, self._is_failure_reported = failure, True
             event(_log, logging.ERROR, "certificate_not_replaced", reason=failure)
 
     def _replace(self, now: float) -> str | None:
@@ -152,7 +152,7 @@ class CertificateFiles:
 
     def problem(self, now: float) -> str | None:
         """Return a problem that needs an administrator's attention, or None. This blocks."""
-        if self._is_failure_told:
+        if self._is_failure_reported:
             return f"a new one cannot be used: {self._failure}"
         with suppress(TimeoutError):  # a busy machine; the next call tries again
             if (flaw := self._flaw(self.current, now)) is not None:

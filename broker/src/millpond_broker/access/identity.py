@@ -140,14 +140,14 @@ class Identity:
         self._unchecked: Counter[tuple[str, str]] = Counter()
         """How many calls wait for a password check: by address and name, by address, and in total."""
         self._checking = asyncio.Lock()
-        self._right: OrderedDict[bytes, User] = OrderedDict()
+        self._verified_passwords: OrderedDict[bytes, User] = OrderedDict()
         self._key = secrets.token_bytes(32)
         """Passwords are remembered by a hash with this key, which never leaves the process."""
-        self._stays: dict[Stay, None] = {}
+        self._open_calls: dict[Stay, None] = {}
         self._timer: asyncio.TimerHandle | None = None
         self.refused = 0
         """How many calls were refused."""
-        self._told: dict[tuple[str, str], tuple[float, int]] = {}
+        self._logged_refusals: dict[tuple[str, str], tuple[float, int]] = {}
         """By reason and token id: when the refusal was last logged, and how often it has occurred since."""
 
     async def caller(self, shown: Shown) -> Caller:
@@ -183,17 +183,17 @@ class Identity:
     def _refuse(self, reason: str, address: str, token_id: str = "") -> NoReturn:
         self.refused += 1
         now = self._clock.monotonic()
-        told_at, left_out = self._told.pop((reason, token_id), (-LOG_SECONDS, 0))
+        told_at, left_out = self._logged_refusals.pop((reason, token_id), (-LOG_SECONDS, 0))
         if now - told_at < LOG_SECONDS:
-            self._told[reason, token_id] = told_at, left_out + 1
+            self._logged_refusals[reason, token_id] = told_at, left_out + 1
         else:
-            self._told[reason, token_id] = now, 0
+            self._logged_refusals[reason, token_id] = now, 0
             facts = {"reason": reason, "address": address, "left_out": left_out}
             event(
                 _log, logging.WARNING, "caller_refused", **facts, **({"token": token_id} if token_id else {})
             )
-        if len(self._told) > REASONS_MAX:
-            del self._told[next(iter(self._told))]
+        if len(self._logged_refusals) > REASONS_MAX:
+            del self._logged_refusals[next(iter(self._logged_refusals))]
         raise Unauthenticated(reason=reason)
 
     # --- tokens ---------------------------------------------------------------------------------------
@@ -244,9 +244,9 @@ class Identity:
         proof = hashlib.blake2b(text.encode(), key=self._key, digest_size=32).digest()
         if not await self._is_right(user or _NOBODY, (name, password), proof, shown.address) or user is None:
             self._refuse("the name or the password is wrong", shown.address)
-        self._right.move_to_end(proof)
-        if len(self._right) > PASSWORDS_MAX:
-            self._right.popitem(last=False)
+        self._verified_passwords.move_to_end(proof)
+        if len(self._verified_passwords) > PASSWORDS_MAX:
+            self._verified_passwords.popitem(last=False)
         return Caller(Principal(name, "password"), Credential(name, user))
 
     def _of_key(self, text: str, address: str) -> Caller:
@@ -289,7 +289,7 @@ class Identity:
         """Whether a password is right. Checks run one at a time. Raises BrokerNotReady if too many are
         waiting.
         """
-        if self._right.get(proof) is user:
+        if self._verified_passwords.get(proof) is user:
             return True
         name, password = credentials
         place = place_of(address)
@@ -299,7 +299,7 @@ class Identity:
         self._unchecked.update(key for key, _ in its)
         try:
             async with self._checking:
-                if self._right.get(proof) is user:  # another call of the same client was first
+                if self._verified_passwords.get(proof) is user:  # another call of the same client was first
                     return True
                 salt, iterations, *_ = user.verifier
                 try:
@@ -307,7 +307,7 @@ class Identity:
                 except InvalidRequest:  # nobody can have such a password
                     found = None
             if found is not None and hmac.compare_digest(found.stored_key, user.verifier.stored_key):
-                self._right[proof] = user
+                self._verified_passwords[proof] = user
                 return True
             await asyncio.sleep(WRONG_SECONDS)
             return False
@@ -321,27 +321,27 @@ class Identity:
     def staying(self, credential: Credential, end: Callable[[], None]) -> Iterator[None]:
         """Watch a call until the block ends: `end` is called soon after the credential becomes invalid."""
         stay = Stay(credential, end)
-        self._stays[stay] = None
+        self._open_calls[stay] = None
         if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(POLL_SECONDS, self._look)
+            self._timer = asyncio.get_running_loop().call_later(POLL_SECONDS, self._recheck_open_calls)
         previous = open_call.set(stay)
         try:
             yield
         finally:
             open_call.reset(previous)
-            del self._stays[stay]
+            del self._open_calls[stay]
 
-    def _look(self) -> None:
-        if not self._stays:  # the timer is not stopped earlier, because most calls are short
+    def _recheck_open_calls(self) -> None:
+        if not self._open_calls:  # the timer is not stopped earlier, because most calls are short
             self._timer = None
             return
-        self._timer = asyncio.get_running_loop().call_later(POLL_SECONDS, self._look)
+        self._timer = asyncio.get_running_loop().call_later(POLL_SECONDS, self._recheck_open_calls)
         now = self._clock.monotonic()
         try:
             access = self._broker.metadata().access
         except MillpondError:  # the broker is stopping, and ends all calls
             return
-        for stay in list(self._stays):
+        for stay in list(self._open_calls):
             key, value = stay.credential
             if isinstance(value, Token):
                 is_welcome = access.tokens.get(key) == value and not self._is_over(value)

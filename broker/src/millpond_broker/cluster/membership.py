@@ -42,7 +42,7 @@ LEFT_SECONDS_MAX: Final = 0.5
 """How long another broker may take to answer that it is running, while this one waits for others to take
 over."""
 LEFT_PAUSE_SECONDS: Final = 0.2
-LEFT_LOOKS: Final = 2
+LEFT_ROUNDS: Final = 2
 """How many rounds in a row must find no other broker, since a busy one may miss one of them. A mistake costs
 a fail-over, but no records."""
 
@@ -217,7 +217,7 @@ class Membership:
         to their answers, or because too few voters are running to change the metadata.
         """
         looks = 0
-        while looks < LEFT_LOOKS and self._others_running(self.metadata.image):
+        while looks < LEFT_ROUNDS and self._others_running(self.metadata.image):
             looks = 0 if await self._can_hand_over() else looks + 1
             await asyncio.sleep(LEFT_PAUSE_SECONDS)
 

@@ -164,7 +164,7 @@ class MachineHost:
         assert self._coordinator is not None, "it serves"
         for answer in self._coordinator.committed(self.leader.high_watermark):
             self._waiting -= 1
-            _tell(answer.caller, answer.reply)
+            _answer_caller(answer.caller, answer.reply)
             if answer.effects:
                 self._on_effects(answer.effects)
 
@@ -204,7 +204,9 @@ class MachineHost:
         if coordinator is not None:
             name = self.partition.name
             for caller in coordinator.lost():
-                _tell(caller, NotLeader(topic=name.topic, partition=name.partition, outcome=Outcome.UNKNOWN))
+                _answer_caller(
+                    caller, NotLeader(topic=name.topic, partition=name.partition, outcome=Outcome.UNKNOWN)
+                )
 
     # --- loading (rule H6) ----------------------------------------------------------------------------
 
@@ -330,7 +332,7 @@ async def _run(serving: Callable[[], Awaitable[None]]) -> None:
     await serving()
 
 
-def _tell(caller: object, reply: object) -> None:
+def _answer_caller(caller: object, reply: object) -> None:
     if caller is not None:
         assert hasattr(caller, "answer"), "callers are told"
         caller.answer(reply)

@@ -125,7 +125,7 @@ class GroupCoordinator:
             clock=clock,
             has_lease=has_lease,
             feature_level=feature_level,
-            on_effects=self._tell,
+            on_effects=self._notify_members,
         )
         self._staged = StagedOffsets(self.groups, clock, ask_about, self.serve)
         self._clock = clock
@@ -227,7 +227,7 @@ class GroupCoordinator:
         if self._streams.get(stream.name) is stream:
             del self._streams[stream.name]
 
-    def _tell(self, effects: Sequence[Any]) -> None:
+    def _notify_members(self, effects: Sequence[Any]) -> None:
         by_member: dict[tuple[str, str], list[Event]] = {}
         for effect in effects:
             by_member.setdefault((effect.group, effect.member), []).append(effect)

@@ -61,13 +61,15 @@ def guarded(method: str, handler: Handler, broker: Broker) -> Handler:
         with entered(its), through(Gate(broker, its) if broker.access.is_required else None):
             if caller.credential is None:
                 return await serve(request, context)
-            return await _while_welcome(broker.identity, caller.credential, serve, request, context)
+            return await _while_credential_is_valid(
+                broker.identity, caller.credential, serve, request, context
+            )
 
     made: Handler = getattr(grpc, f"{kind}_rpc_method_handler")(handle)
     return made
 
 
-async def _while_welcome(
+async def _while_credential_is_valid(
     identity: Identity,
     credential: Credential,
     serve: Callable[[Any, Context], Awaitable[Any]],

@@ -51,7 +51,7 @@ class MixedPort:
         self._serving: set[asyncio.Task[None]] = set()
         self._plain_hosts: dict[asyncio.Task[None], str] = {}
         """The remote hosts of the open unencrypted connections."""
-        self._is_telling = False
+        self._is_log_scheduled = False
         self._thread: threading.Thread | None = None
 
     def listen(self, target: str) -> int:
@@ -111,7 +111,7 @@ class MixedPort:
             if target is self.plain:
                 # There is no name for a connection that was reset meanwhile.
                 self._plain_hosts[task] = str((writer.get_extra_info("peername") or ("unknown",))[0])
-                self._tell_soon()
+                self._schedule_log()
             path = "\0" + target.partition(":")[2]
             inner_reader, inner_writer = await asyncio.open_unix_connection(path, limit=COPIED_BYTES_MAX)
             try:
@@ -128,17 +128,17 @@ class MixedPort:
             self._serving.discard(task)
             self._plain_hosts.pop(task, None)
 
-    def _tell_soon(self) -> None:
-        if not self._is_telling:
-            self._is_telling = True
-            asyncio.get_running_loop().call_later(TELL_SECONDS, self._tell)
+    def _schedule_log(self) -> None:
+        if not self._is_log_scheduled:
+            self._is_log_scheduled = True
+            asyncio.get_running_loop().call_later(TELL_SECONDS, self._log_plain_hosts)
 
-    def _tell(self) -> None:
+    def _log_plain_hosts(self) -> None:
         """Log the hosts that still connect without encryption, as long as there are any."""
-        self._is_telling = False
+        self._is_log_scheduled = False
         if hosts := sorted(set(self._plain_hosts.values())):
             event(_log, logging.INFO, "without_encryption", count=len(hosts), addresses=hosts[:TOLD_MAX])
-            self._tell_soon()
+            self._schedule_log()
 
 
 async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

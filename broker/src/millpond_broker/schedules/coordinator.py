@@ -112,7 +112,7 @@ class ScheduleCoordinator:
         self._released_to = 0
         self._metadata = metadata
         self._clock = clock
-        self._posting = Dispatcher(
+        self._dispatcher = Dispatcher(
             self.host,
             clock=clock,
             image=lambda: metadata.image,
@@ -127,7 +127,7 @@ class ScheduleCoordinator:
 
     async def _serve(self) -> None:
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(chore(self._clock, self._posting.run), name="posting")
+            tasks.create_task(chore(self._clock, self._dispatcher.run), name="posting")
             tasks.create_task(chore(self._clock, self._watch_clock), name="clock")
             tasks.create_task(self._release_forever(), name="releasing")
 
@@ -150,7 +150,7 @@ class ScheduleCoordinator:
             self.host.serve([Call(None, Release(transaction, offset, request))])
             self._released_to = self._machine.next_offset
             if isinstance(request, Schedule):
-                self._posting.scheduled(min(message.due_ms for message in request.messages))
+                self._dispatcher.scheduled(min(message.due_ms for message in request.messages))
             await asyncio.sleep(0)
 
     def _wanted(self, offset: int, records: Sequence[bytes]) -> Schedule | Remove:
@@ -199,7 +199,7 @@ class ScheduleCoordinator:
             where = {"log": str(self.host.partition.name), "id": message.id}
             event(_log, logging.WARNING, "schedule_corrected", **where, due_ms=due_ms, next_ms=next_ms)
             self.host.serve([Call(None, Schedule([message._replace(due_ms=next_ms, number=NEW)]))])
-            self._posting.scheduled(next_ms)
+            self._dispatcher.scheduled(next_ms)
 
     async def schedule(
         self, producer: Producer, messages: Sequence[NewMessage], guard: Guard = None
@@ -216,7 +216,7 @@ class ScheduleCoordinator:
                 for each in self._accepted(messages, guard)
             ]
             found = await self.host.schedule(producer, new)
-            self._posting.scheduled(min(each.due_ms for each in found))
+            self._dispatcher.scheduled(min(each.due_ms for each in found))
         return self._ids(messages, found)
 
     async def stage(
@@ -359,7 +359,7 @@ class ScheduleCoordinator:
                 continue  # posted or cancelled meanwhile, or its first copy is not durable yet
             message = decode_message(self.host.records([offset])[offset])
             made = MadeId(self._number, entry.number, message.due_ms)
-            found.append(Listed(message.id or str(made), message, self._posting.reason(entry, message)))
+            found.append(Listed(message.id or str(made), message, self._dispatcher.reason(entry, message)))
             await asyncio.sleep(0)
         return found
 
@@ -374,7 +374,7 @@ class ScheduleCoordinator:
             found["set_aside"] += late.aside
             if late.first_ms is not None:
                 found["late_ms"] = max(found["late_ms"], now_ms - late.first_ms)
-        for batch in self._posting.unsent():  # for example, to a partition without a leader
+        for batch in self._dispatcher.unsent():  # for example, to a partition without a leader
             found = counts.setdefault(bytes.fromhex(batch.opened.topic_id), Counter())
             found["late_ms"] = max(found["late_ms"], now_ms - min(batch.opened.due_ms, default=now_ms))
 

@@ -48,20 +48,20 @@ class Dispatcher:
         self._new_producer_id = new_producer_id
         self._pace = pace
         pace.join(log.messages.pending)
-        self._lanes: dict[int, TargetWriter] = {}
-        self._next_look_ms = 0
+        self._writers: dict[int, TargetWriter] = {}
+        self._next_check_ms = 0
         self._is_sooner = asyncio.Event()
 
     def scheduled(self, due_ms: int) -> None:
         """Note a new message, and wake up if it is due before the next check."""
-        if due_ms < self._next_look_ms:
+        if due_ms < self._next_check_ms:
             self._is_sooner.set()
 
     def reason(self, entry: Entry, message: Message) -> str:
         """Return why a due message has not been posted; empty if it is not due or nothing is wrong."""
-        lane = self._lanes.get(target_of(entry.when))
+        writer = self._writers.get(target_of(entry.when))
         is_due = due_ms_of(entry.when) <= self._clock.now_ms()
-        return "" if lane is None or not is_due else lane.reason(entry, message)
+        return "" if writer is None or not is_due else writer.reason(entry, message)
 
     def unsent(self) -> Iterator[Batch]:
         """Yield the open batches that are not known to be in their topics. Their messages are no longer
@@ -69,8 +69,8 @@ class Dispatcher:
         """
         messages = self._log.messages
         for place, batch in messages.batches.items():
-            lane = self._lanes.get(messages.target_number(place))
-            if lane is None or not lane.has_sent(place):
+            writer = self._writers.get(messages.target_number(place))
+            if writer is None or not writer.has_sent(place):
                 yield batch
 
     async def run(self) -> None:
@@ -83,13 +83,13 @@ class Dispatcher:
                 tidied_at = self._clock.monotonic() if is_idle else tidied_at
                 open_to = [messages.target_number(place) for place in messages.batches] if is_idle else ()
                 for target in dict.fromkeys((*open_to, *messages.pending.targets())):
-                    lane = self._lanes.get(target)
-                    if lane is None:
-                        lane = self._lanes[target] = self._lane(messages.targets[target], target)
-                    if not lane.is_running:
-                        lane.is_running = True
-                        tasks.create_task(lane.run(is_idle=is_idle), name=f"lane {target}")
-                await self._next_look()
+                    writer = self._writers.get(target)
+                    if writer is None:
+                        writer = self._writers[target] = self._new_writer(messages.targets[target], target)
+                    if not writer.is_running:
+                        writer.is_running = True
+                        tasks.create_task(writer.run(is_idle=is_idle), name=f"lane {target}")
+                await self._wait_for_next_check()
 
     async def _ripen(self) -> None:
         """Find all messages that are due. For a few messages the lock `Pace.turn` is not needed."""
@@ -101,7 +101,7 @@ class Dispatcher:
                     found = pending.ripen(self._clock.now_ms(), RIPEN_MESSAGES)
                     await asyncio.sleep(0)
 
-    def _lane(self, target: Target, number: int) -> TargetWriter:
+    def _new_writer(self, target: Target, number: int) -> TargetWriter:
         return TargetWriter(
             self._log,
             target,
@@ -113,16 +113,16 @@ class Dispatcher:
             pace=self._pace,
         )
 
-    async def _next_look(self) -> None:
+    async def _wait_for_next_check(self) -> None:
         """Wait for the next tick at which a message is due, or for a second."""
         while True:
             now_ms, first = self._clock.now_ms(), self._log.messages.pending.later.first()
             latest_ms = now_ms + int(POLL_SECONDS_MAX * 1000)
             due_ms = latest_ms if first is None else min(latest_ms, max(now_ms + 1, due_ms_of(first)))
-            self._next_look_ms = -(-due_ms // TICK_MS) * TICK_MS
+            self._next_check_ms = -(-due_ms // TICK_MS) * TICK_MS
             self._is_sooner.clear()
             try:
-                async with asyncio.timeout((self._next_look_ms - now_ms) / 1000):
+                async with asyncio.timeout((self._next_check_ms - now_ms) / 1000):
                     await self._is_sooner.wait()
             except TimeoutError:
                 return

@@ -50,9 +50,9 @@ AHEAD_MESSAGES: Final = 5000
 """The records of this many messages are read together, if that many are due."""
 AHEAD_BATCHES: Final = 32
 """How many batches of the log are read without yielding: a few milliseconds' work."""
-REST: Final = 3.0
-"""After work on many messages, a writer pauses for this many times as long, up to REST_SECONDS_MAX."""
-REST_SECONDS_MAX: Final = 0.01
+PAUSE_FACTOR: Final = 3.0
+"""After work on many messages, a writer pauses for this many times as long, up to WORK_PAUSE_SECONDS_MAX."""
+WORK_PAUSE_SECONDS_MAX: Final = 0.01
 SPREAD_MS: Final = 1000
 """The time for which messages without a key go to the same partition, unless there are many of them."""
 PAUSE_SECONDS: Final = (0.05, 0.1, 0.2, 0.5, 1.0)
@@ -195,7 +195,7 @@ class TargetWriter:
             began = self._clock.monotonic()
             yield
             took = self._clock.monotonic() - began
-            rest = max(self._pace.seconds(messages) - took, min(REST_SECONDS_MAX, REST * took))
+            rest = max(self._pace.seconds(messages) - took, min(WORK_PAUSE_SECONDS_MAX, PAUSE_FACTOR * took))
             await asyncio.sleep(rest)
 
     async def _read_ahead(self) -> None:

@@ -21,7 +21,7 @@ from millpond_broker.system import Clock
 
 FRESH_SECONDS: Final = 5.0
 """How long the id of a subject's latest schema is cached. It is looked up again before a value is refused."""
-LEARNT_SECONDS: Final = 60.0
+CACHE_SECONDS: Final = 60.0
 """The time after which schemas are fetched again, because one may have been deleted."""
 POLL_SECONDS_MAX: Final = 3.0
 POSITIONS_CHARACTERS_MAX: Final = 500
@@ -71,7 +71,7 @@ class RecordChecks:
         only_ids = topic.config.schema == "id"
         subject = "" if only_ids else subject_of(owner_of(image, topic).name, "value")
         began, strange = self._clock.monotonic(), set[int]()
-        since = int(began / LEARNT_SECONDS)
+        since = int(began / CACHE_SECONDS)
         latest, learnt = await self._latest_of(subject, began - FRESH_SECONDS), set[int]()
         while True:
             question = ValidateBatch(subject, since, latest, tuple(sorted(strange)), only_ids, batch)
@@ -81,7 +81,7 @@ class RecordChecks:
                 if len(learnt) > SCHEMAS_MAX:
                     raise InvalidSchema(reason=f"a batch names more than {SCHEMAS_MAX} schemas")
                 for schema_id in verdict.unknown:
-                    _, schema = await self._look(subject, schema_id)
+                    _, schema = await self._look_up(subject, schema_id)
                     if schema is None:
                         strange.add(schema_id)
                     else:
@@ -115,7 +115,7 @@ class RecordChecks:
         counts["checked"] += verdict.checked
         counts["refused"] += len(verdict.wrong)
 
-    async def _look(self, subject: str, schema_id: int) -> tuple[int, ResolvedSchema | None]:
+    async def _look_up(self, subject: str, schema_id: int) -> tuple[int, ResolvedSchema | None]:
         """Like `SchemaRegistry.look`, but raise BrokerNotReady for any failure: the batch is not at fault,
         and has not been written.
         """
@@ -133,6 +133,6 @@ class RecordChecks:
         known = self._latest.get(subject)
         if known is None or known.asked_at < since:
             asked_at = self._clock.monotonic()
-            latest, _ = await self._look(subject, 0)
+            latest, _ = await self._look_up(subject, 0)
             known = self._latest[subject] = _Latest(latest, asked_at)
         return known.id

@@ -99,11 +99,11 @@ class TransactionCoordinator:
         self._has_ended = has_ended
         self._tell_group = tell_group
         self._tasks: asyncio.TaskGroup | None = None
-        self._telling: dict[Transaction, asyncio.Future[None]] = {}
+        self._announcing: dict[Transaction, asyncio.Future[None]] = {}
         """Ended transactions whose partitions or groups still have to be told the outcome."""
         self._told: dict[Transaction, None] = {}
         """Transactions whose outcome all participants know. This is stored when the next transaction ends."""
-        self._looking: dict[int, asyncio.Task[None]] = {}
+        self._checks: dict[int, asyncio.Task[None]] = {}
         """By producer id: the task in which brokers check what the producer has left open."""
         self._used: dict[str, None] = {}
         """Transactional ids that were used since the last check. A clock that jumps must not drop them."""
@@ -157,18 +157,18 @@ class TransactionCoordinator:
     async def take(self, request: r.Take) -> Transaction:
         """See `Take`."""
         self._used[request.name] = None
-        return await self._ask_and_look(request)
+        return await self._ask_and_await_check(request)
 
     async def abort(self, request: r.Abort) -> None:
         """See `Abort`."""
-        await self._ask_and_look(request)
+        await self._ask_and_await_check(request)
 
-    async def _ask_and_look(self, request: r.Take | r.Abort) -> Transaction:
+    async def _ask_and_await_check(self, request: r.Take | r.Abort) -> Transaction:
         """Serve the request, and wait up to POLL_SECONDS_MAX until the aborted transaction no longer blocks
         consumers.
         """
         following: Transaction = await self._ask(request)
-        if (looking := self._looking.get(following.producer_id)) is not None:
+        if (looking := self._checks.get(following.producer_id)) is not None:
             await asyncio.wait([looking], timeout=POLL_SECONDS_MAX)
         return following
 
@@ -176,7 +176,7 @@ class TransactionCoordinator:
         """See `End`. Returns once all partitions know, or TELL_SECONDS_MAX after the decision."""
         self._used[request.name] = None
         following: Transaction | None = await self._ask(request._replace(told=self._take_told()))
-        if (telling := self._telling.get(request.transaction)) is not None:
+        if (telling := self._announcing.get(request.transaction)) is not None:
             await asyncio.wait([telling], timeout=TELL_SECONDS_MAX)
         return following
 
@@ -222,44 +222,44 @@ class TransactionCoordinator:
     def _have_effect(self, effects: Sequence[object]) -> None:
         for effect in effects:
             if isinstance(effect, Transaction):
-                self._let_look(effect.producer_id)
+                self._start_check(effect.producer_id)
             elif isinstance(effect, Decision) and self._tasks is not None:  # else `_serve` finds the decision
                 self._tell(effect)
 
-    def _let_look(self, producer_id: int) -> None:
-        self._looking[producer_id] = looking = self._has_ended(producer_id)
+    def _start_check(self, producer_id: int) -> None:
+        self._checks[producer_id] = looking = self._has_ended(producer_id)
 
         def looked(_done: object) -> None:
-            if self._looking.get(producer_id) is looking:
-                del self._looking[producer_id]
+            if self._checks.get(producer_id) is looking:
+                del self._checks[producer_id]
 
         looking.add_done_callback(looked)
 
     def _tell(self, decision: Decision) -> None:
-        if decision.transaction in self._telling:
+        if decision.transaction in self._announcing:
             return
         if decision.reason:  # not aborted by its producer, which alone knows the partitions
-            self._let_look(decision.transaction.producer_id)
+            self._start_check(decision.transaction.producer_id)
         markers = self._markers.of(decision)
         if not decision.groups and decision.transaction not in self._asked:
             told = _Replicated(len(markers), partial(self._have_markers, decision))
             if self._markers.write_here(markers, told):
                 return
-        self._tell_later(decision)
+        self._announce_later(decision)
 
     def _have_markers(self, decision: Decision, has_failed: bool) -> None:
         """Note that a transaction's markers are replicated in all partitions, or retry if `has_failed`."""
         if not has_failed:
             self._told[decision.transaction] = None
         elif self._tasks is not None:  # else the next coordinator finds the decision
-            self._tell_later(decision)
+            self._announce_later(decision)
 
-    def _tell_later(self, decision: Decision) -> None:
+    def _announce_later(self, decision: Decision) -> None:
         assert self._tasks is not None, "it serves"
-        self._telling[decision.transaction] = asyncio.get_running_loop().create_future()
-        self._tasks.create_task(self._tell_all(decision), name="markers")
+        self._announcing[decision.transaction] = asyncio.get_running_loop().create_future()
+        self._tasks.create_task(self._announce_to_all(decision), name="markers")
 
-    async def _tell_all(self, decision: Decision) -> None:
+    async def _announce_to_all(self, decision: Decision) -> None:
         left, groups, failures = self._markers.of(decision), decision.groups, 0
         while True:
             left, told = await asyncio.gather(
@@ -272,7 +272,7 @@ class TransactionCoordinator:
             await asyncio.sleep(RETRY_SECONDS[min(failures, len(RETRY_SECONDS) - 1)])
             failures += 1
         self._told[decision.transaction] = None
-        self._telling.pop(decision.transaction).set_result(None)
+        self._announcing.pop(decision.transaction).set_result(None)
 
     def _take_told(self) -> r.Told:
         """Return up to TOLD_MAX transactions whose participants know the outcome, which is not yet stored."""
@@ -476,9 +476,9 @@ class Transactions:
         later by itself.
         """
         assert self._tasks is not None, "it runs"
-        return self._tasks.create_task(self._let_all_look(producer_id), name=f"look at {producer_id}")
+        return self._tasks.create_task(self._check_on_all_brokers(producer_id), name=f"look at {producer_id}")
 
-    async def _let_all_look(self, producer_id: int) -> None:
+    async def _check_on_all_brokers(self, producer_id: int) -> None:
         request = Transact(m.CODEC.encode(m.Look((producer_id,))))
         others = sorted(running(self._metadata.image) - {self._broker_id})
         await asyncio.gather(

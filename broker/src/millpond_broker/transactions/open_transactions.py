@@ -74,7 +74,7 @@ class OpenTransactions:
         self._ended: dict[int, None] = {}
         """Producers with a transaction that has ended. Their open transactions are asked about at once."""
         self._wake = asyncio.Event()
-        self._looked: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._scanned: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         """Completes after the next scan that starts from now on."""
 
     async def run(self) -> None:
@@ -84,7 +84,7 @@ class OpenTransactions:
                 async with asyncio.timeout(POLL_SECONDS):
                     await self._wake.wait()
             self._wake.clear()
-            looked, self._looked = self._looked, asyncio.get_running_loop().create_future()
+            looked, self._scanned = self._scanned, asyncio.get_running_loop().create_future()
             found, now = self.look(), self._clock.monotonic()
             if due := [each for each in found if each.ask_at <= now]:
                 await self._resolve(due, now)
@@ -94,7 +94,7 @@ class OpenTransactions:
         """Note that a transaction of these producers has ended, and return once it has been asked about."""
         self._ended |= dict.fromkeys(producer_ids)
         self._wake.set()
-        await asyncio.shield(self._looked)
+        await asyncio.shield(self._scanned)
 
     async def acknowledged(self, partition: Partition, transaction: Transaction, records: int) -> None:
         """Wait until this many records of a transaction are acknowledged in a partition, or it has ended
@@ -185,7 +185,7 @@ class OpenTransactions:
             if outcome is not Outcome.ABORTED or not found.is_open:
                 continue
             with suppress(MillpondError):  # the transaction is asked about again
-                found.partition.mark(found.transaction, _Nobody(), is_committed=False)
+                found.partition.mark(found.transaction, _NoReceiver(), is_committed=False)
                 event(
                     _log,
                     logging.INFO,
@@ -214,7 +214,7 @@ class _Watcher:
         self.moved.set()
 
 
-class _Nobody:
+class _NoReceiver:
     """An `AckReceiver` for which nobody waits."""
 
     def settle(self, error: MillpondError | None) -> None:

@@ -22,7 +22,7 @@ DRAFT: Final = jsonschema_rs.Draft7
 PATTERNS: Final = jsonschema_rs.FancyRegexOptions(backtrack_limit=100_000, size_limit=10 << 20)
 """A pattern that exceeds these limits matches nothing."""
 REASONS_MAX: Final = 5
-LOOKS_MAX: Final = 200
+COMPARISONS_MAX: Final = 200
 """How many parts of a schema are compared in order to name the incompatible ones."""
 
 
@@ -82,7 +82,7 @@ def compare(reader: ResolvedSchema, writer: ResolvedSchema) -> Sequence[str]:
     registries = ours, ours if reader.used == writer.used else _registry(writer)
     if _covers(new, old, registries):
         return []
-    looks = [LOOKS_MAX]
+    looks = [COMPARISONS_MAX]
     found = []
     for path in _narrower(new, old, registries, "#", looks):
         found.append(f"{path} does not accept every value of the writer's schema")

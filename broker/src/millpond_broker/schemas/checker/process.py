@@ -72,7 +72,7 @@ class ProcessChecking:
         self._seconds_max = seconds_max
         self._process: Process | None = None
         self._turn = asyncio.Lock()
-        self._owed = 0
+        self._unread_responses = 0
         """How many responses are still unread. If a caller is cancelled, the next caller skips its response,
         so that the process can keep running.
         """
@@ -139,7 +139,8 @@ class ProcessChecking:
                     answer = b""
                 if answer:
                     return answer_in(answer)
-                is_alone = self._owed <= 1  # otherwise the request of a cancelled caller may be to blame
+                # With more responses unread, the request of a cancelled caller may be to blame.
+                is_alone = self._unread_responses <= 1
                 if await self._end() == -signal.SIGPROF and is_alone:
                     raise InvalidSchema(reason="it takes too long to check it: it is too complicated")
                 if self._is_closed:
@@ -150,7 +151,7 @@ class ProcessChecking:
         if self._is_closed:
             return b""
         if self._process is None or self._process.returncode is not None:
-            self._owed = 0
+            self._unread_responses = 0
             self._process = await asyncio.create_subprocess_exec(
                 *self._command,
                 stdin=PIPE,
@@ -163,10 +164,10 @@ class ProcessChecking:
         assert stdin is not None, "it is a pipe"
         assert stdout is not None, "likewise"
         stdin.write(line)
-        self._owed += 1
+        self._unread_responses += 1
         await stdin.drain()
         while answer := await stdout.readline():
-            self._owed -= 1
-            if not self._owed:
+            self._unread_responses -= 1
+            if not self._unread_responses:
                 break
         return answer

@@ -13,12 +13,12 @@ from millpond_broker.schemas.checker.messages import LoadSchema, ValidateBatch, 
 Checker = Callable[[bytes, int], str]
 """Takes a value and the position of its payload. Returns why the value does not match; empty if it does."""
 
-LEARNT_MAX: Final = 2000
+LOADED_MAX: Final = 2000
 REASON_CHARACTERS_MAX: Final = 400
 """A reason may quote the whole value, and an error has little room."""
 
 
-class _Learnt(NamedTuple):
+class _LoadedSchema(NamedTuple):
     since: int
     kind: str
     check: Checker
@@ -28,13 +28,13 @@ class Validator:
     """Caches schemas, and validates values against them."""
 
     def __init__(self) -> None:
-        self._learnt: dict[tuple[str, int], _Learnt] = {}
+        self._loaded: dict[tuple[str, int], _LoadedSchema] = {}
 
     def learn(self, question: LoadSchema, check: Checker) -> None:
         """Add a schema to the cache."""
-        if len(self._learnt) >= LEARNT_MAX:
-            self._learnt.clear()  # the broker loads the schemas that are still in use again
-        self._learnt[question.place, question.id] = _Learnt(question.since, question.schema.kind, check)
+        if len(self._loaded) >= LOADED_MAX:
+            self._loaded.clear()  # the broker loads the schemas that are still in use again
+        self._loaded[question.place, question.id] = _LoadedSchema(question.since, question.schema.kind, check)
 
     def judge(self, question: ValidateBatch) -> Verdict:
         """Return what is wrong with a batch. Raises InvalidSchema if it has no values."""
@@ -49,7 +49,7 @@ class Validator:
         heads = [None if value is None else unframed(value) for value in column]
         named = {question.latest if head is None else head.schema_id for head in heads}
         known = {
-            schema_id: self._learnt.get((question.place, schema_id))
+            schema_id: self._loaded.get((question.place, schema_id))
             for schema_id in sorted(named - {0, *question.strange})
         }
         if unknown := [
@@ -73,7 +73,7 @@ def _short(reason: str) -> str:
 
 
 def _why_not(
-    question: ValidateBatch, value: bytes, head: Framed | None, known: Mapping[int, _Learnt | None]
+    question: ValidateBatch, value: bytes, head: Framed | None, known: Mapping[int, _LoadedSchema | None]
 ) -> str:
     """Return why a value does not match; empty if it does."""
     schema_id, start = (question.latest, 0) if head is None else head
