@@ -1,4 +1,4 @@
-"""The page "Moving a program here": its programs for millpond run as they stand there."""
+"""The page "Migrating": its programs for millpond run as they stand there."""
 
 from __future__ import annotations
 

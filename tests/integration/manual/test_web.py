@@ -1,4 +1,4 @@
-"""The page "In a web application": its files are written as they stand there, and its commands run."""
+"""The page "Web applications": its files are written as they stand there, and its commands run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The page for people who come from Kafka names commands, options and settings that exist."""
+"""The manual's tables for people who come from Kafka name commands, options and settings that exist."""
 
 import re
 import shlex
@@ -13,9 +13,9 @@ from millpond.producer import ProducerOptions
 from millpond_broker.config import BrokerConfig
 from millpond_broker.core.metadata.topic_config import TopicConfig
 
-PAGE = (Path(__file__).parents[3] / "docs/connect/from-kafka.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[3] / "docs/connect/migrating.md").read_text(encoding="utf-8")
 SETTINGS = [
-    row.split(" | ")[1] for row in PAGE.split("## Settings")[1].split("## Commands")[0].splitlines()[4:-1]
+    row.split(" | ")[1] for row in PAGE.split("### Settings")[1].split("### Commands")[0].splitlines()[4:-1]
 ]
 COMMANDS = re.findall(r"\| `millpond ([^`]+)` \|$", PAGE, re.MULTILINE)
 
