@@ -1,8 +1,8 @@
-"""How far queues are in the partitions that this broker leads, as retention and depth limits need it.
+"""The progress of queues in the partitions that this broker leads, for retention and depth limits.
 
-Where a delivery runs, it knows. Elsewhere nobody works, so that what the coordinator has stored stays true,
-and is read again now and then. Retention keeps what a queue still needs (rule Q12), and a queue that is full
-refuses more messages (rule Q13).
+A running dispatcher knows the progress. Without one no worker is active, so the state that the coordinator
+has stored stays true; it is read again periodically. Retention keeps what a queue still needs (rule Q12), and
+a full queue refuses more messages (rule Q13).
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ _log: Final = logging.getLogger(__name__)
 READ_SECONDS: Final = 10.0
 """The time for which a state that was read counts as current."""
 POLL_SECONDS: Final = 1.0
-"""Between two attempts to read what is wanted."""
+"""The time between two attempts to read the requested states."""
 SEEN_SECONDS: Final = 60.0
-"""Between two looks at which groups have workers."""
+"""The time between two checks of which groups have workers."""
 UNATTENDED_DAYS: Final = 30
-"""Without a worker, after which a group holds up retention no more."""
+"""After this many days without a worker, a group no longer blocks retention."""
 
 Place = tuple[str, bytes, int]
 """Group, topic id and partition."""
@@ -53,17 +53,19 @@ class _Read(NamedTuple):
 
 
 class _Limit(NamedTuple):
-    """Of the messages of one queue. `parts`: its partitions here, of which this broker leads some."""
+    """The depth limit of one queue. `parts`: the queue's partitions on this broker, whether led here or
+    not.
+    """
 
     group: str
     depth: int
     parts: tuple[Partition, ...]
     partitions: int
-    """Of the whole queue."""
+    """The number of partitions of the whole queue."""
 
 
 class Backlogs:
-    """See the module. `run` is its task."""
+    """Tracks the progress of queues, and answers retention and depth checks. `run` is its task."""
 
     def __init__(
         self, metadata: Proposing, partitions: ReplicaManager, deliveries: Dispatchers, clock: Clock
@@ -75,16 +77,16 @@ class Backlogs:
         self._read: dict[Place, _Read] = {}
         self._wanted: dict[Place, None] = {}
         self._cut_to: dict[Place, int] = {}
-        """Up to where messages are counted that were deleted before they were settled."""
+        """The offset up to which messages that were deleted unsettled have been counted."""
         self._is_missing = asyncio.Event()
-        """Something is wanted of which nothing is known."""
+        """Set when a state is requested that has never been read."""
         self._limits: dict[bytes, list[_Limit]] = {}
-        """By the topics that they concern."""
+        """The depth limits, by topic id."""
         self._limits_in: object = None
-        """The topics that they were made of."""
+        """The `topics` of the image from which `_limits` was computed."""
 
     async def run(self) -> None:
-        """Read states that are wanted, and note which groups have workers, until cancelled."""
+        """Read states that were requested, and note which groups have workers, until cancelled."""
         seen_at = self._clock.monotonic()
         while True:
             with suppress(TimeoutError):
@@ -93,12 +95,12 @@ class Backlogs:
             self._is_missing.clear()
             wanted, self._wanted = self._wanted, {}
             for place in wanted:
-                with suppress(MillpondError, TimeoutError):  # it is wanted again
+                with suppress(MillpondError, TimeoutError):  # the next use requests the state again
                     await self._read_one(place)
             if (now := self._clock.monotonic()) - seen_at >= SEEN_SECONDS:
                 seen_at = now
                 self._forget()
-                with suppress(MillpondError, TimeoutError):  # the next look notes it
+                with suppress(MillpondError, TimeoutError):  # the next check tries again
                     await self._note_workers()
 
     def _forget(self) -> None:
@@ -116,7 +118,9 @@ class Backlogs:
         self._read[place] = _Read(leader, delivery, self._clock.monotonic())
 
     async def _note_workers(self) -> None:
-        """Once a day for each group; and those that came when the metadata had no queues yet."""
+        """Record in the metadata, once a day, that a group has workers. This also registers groups that began
+        before the metadata had queues.
+        """
         today = day_of(self._clock.now_ms())
         for group, topic_id in self._deliveries.with_workers():
             image = self._metadata.image
@@ -127,7 +131,9 @@ class Backlogs:
                 await self._metadata.propose(SetQueue(topic.topic_id, group, (("seen", str(today)),)))
 
     def state(self, group: str, partition: Partition, *, age_s: float = READ_SECONDS) -> LeaseTable | None:
-        """How far a group is in a partition, as of up to this many seconds ago. None: not known yet."""
+        """Return a group's state in a partition, or None if it is not known yet. A state older than `age_s`
+        seconds is read again in the background.
+        """
         place = (group, partition.topic_id, partition.name.partition)
         running = self._deliveries.running(*place)
         if running is not None:
@@ -148,8 +154,8 @@ class Backlogs:
     # --- retention ------------------------------------------------------------------------------------
 
     def is_needed(self, partition: Partition, end: int, is_cut: bool) -> bool:
-        """Whether a queue has yet to settle a message before offset `end`, or may have (rule Q12). `is_cut`:
-        the messages are deleted in any case, because the topic has too many bytes.
+        """Whether a queue has, or may have, an unsettled message before offset `end` (rule Q12). `is_cut`:
+        the messages are deleted in any case, because the topic exceeds its size limit.
         """
         today, found = day_of(self._clock.now_ms()), False
         behind: list[tuple[str, Progress]] = []
@@ -177,7 +183,7 @@ class Backlogs:
             event(_log, logging.WARNING, "messages_cut", group=group, log=str(partition.name), messages=lost)
 
     def groups_of(self, topic_id: bytes) -> Iterator[tuple[str, QueueSettings]]:
-        """The groups that work on a topic; none for a topic of dead letters."""
+        """Yield the queue groups of a topic with their settings; none for a dead-letter topic."""
         image = self._metadata.image
         if is_dead_letters(image, topic_id):
             return

@@ -16,23 +16,25 @@ from millpond_broker.core.queues.offsets import Range
 from millpond_broker.replication.partition import Partition
 
 DUE_MAX: Final = 1000
-"""Messages that are leased again at once."""
+"""The most messages that are redelivered at once."""
 DUE_BYTES: Final = 1 << 20
-"""Of their batches, of which each may need one of its own. The last one may exceed it."""
+"""The size limit for the batches of those messages, each of which may need its own batch. The last batch may
+exceed it.
+"""
 
 
 class SentBatches:
-    """See the module."""
+    """Reads batches for one client and partition, and remembers which ones the client has."""
 
     def __init__(self, partition: Partition) -> None:
         self._partition = partition
         self._sent = Range(0, 0)
-        """Of what was sent last."""
+        """The offsets of the batches that were sent last."""
         self._read = Range(0, 0)
         self._fresh = b""
 
     def read(self, delivery: LeaseTable, now: float, bytes_max: int) -> int:
-        """Read what was never leased. Up to where it may be leased now."""
+        """Read messages that were never leased, and return the offset up to which they may be leased now."""
         first = end = delivery.next_offset
         self._fresh = b""
         if first in self._sent and not delivery.has_due(now):
@@ -46,11 +48,13 @@ class SentBatches:
         return end
 
     def read_nothing(self) -> None:
-        """What is taken next was leased before."""
+        """Skip `read`, because the next leases are redeliveries."""
         self._read, self._fresh = Range(-1, -1), b""
 
     def of(self, lease: Lease) -> bytes:
-        """The batches that the caller needs for a lease, unless it has them. After `read`."""
+        """Return the batches that the client needs for a lease; empty if it has them. Call this after
+        `read`.
+        """
         start, end = lease.records
         if self._sent.start <= start and end <= self._sent.end:
             return b""
@@ -64,14 +68,14 @@ class SentBatches:
 
 
 class Keys:
-    """The keys of a partition's records, for one look at many of them."""
+    """Looks up the keys of a partition's records. The last decoded batch is cached."""
 
     def __init__(self, partition: Partition) -> None:
         self._partition = partition
         self._known: dict[int, bytes | None] = {}
 
     def find(self, offset: int) -> bytes | None:
-        """The key of a record; None also if it cannot be read."""
+        """Return the key of a record; None if it has none or cannot be read."""
         if offset not in self._known:
             self._known = {offset: None}
             try:

@@ -1,7 +1,7 @@
-"""The coordinators of work queues, and the way to them from the leaders of partitions (rule Q1).
+"""The coordinators of work queues, and how the leaders of partitions reach them (rule Q1).
 
-A leader that delivers messages stores what becomes of them with the coordinator of the group, which may be on
-another broker.
+A leader that delivers messages stores their outcomes with the group's coordinator, which may be on another
+broker.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from millpond_broker.system import Clock
 _log: Final = logging.getLogger(__name__)
 
 FORGET_SECONDS: Final = 60.0
-"""Between two looks for topics that were deleted."""
+"""The time between two checks for deleted topics."""
 
 
 class QueueCoordinator:
@@ -50,8 +50,8 @@ class QueueCoordinator:
         exists: Callable[[str], bool],
         release: Callable[[str], Awaitable[None]],
     ) -> None:
-        """`exists`: whether there is a topic with that id, or may be one. `release`: gives up the name of a
-        group if no topic has it any more.
+        """`exists`: whether a topic with that id exists or may exist. `release`: releases the name of a group
+        if no topic uses it any more.
         """
         self._machine = QueueMachine()
         self.host: Final = MachineHost(
@@ -61,7 +61,7 @@ class QueueCoordinator:
         self._release = release
 
     async def run(self) -> None:
-        """Until the leadership ends."""
+        """Serve until the leadership ends."""
         await self.host.run(self._forget)
 
     async def _forget(self) -> None:
@@ -72,13 +72,13 @@ class QueueCoordinator:
             before = missing
             missing = {found for found in self._machine.topics() if not self._exists(found[1])}
             for group, topic_id in missing & before:  # the metadata here may be older than a new topic
-                with suppress(MillpondError, TimeoutError):  # the next look finds it again
+                with suppress(MillpondError, TimeoutError):  # the next check tries again
                     await self._release(group)
                     await self.host.ask(DeleteProgress(group, topic_id))
 
 
 class Queues:
-    """The coordinators of work queues as the leaders of partitions reach them. `run` is its task."""
+    """Runs this broker's queue coordinators, and routes requests to any coordinator. `run` is its task."""
 
     def __init__(
         self,
@@ -90,7 +90,7 @@ class Queues:
         others: OtherBrokers,
         groups: Groups,
     ) -> None:
-        """`groups` keeps the names."""
+        """`groups` owns the names of groups."""
         self._groups = groups
         self._metadata = metadata
         self._broker_id = broker_id
@@ -113,8 +113,8 @@ class Queues:
         await self._coordinators.run()
 
     async def ask(self, request: messages.Request) -> Loaded | None:
-        """The reply of the group's coordinator. Raises NotLeader if another leader of the partition has taken
-        over, and retriable errors, after which the outcome is unknown: repeat the request.
+        """Return the reply of the group's coordinator. Raises NotLeader if another leader of the partition
+        has taken over, and retriable errors, after which the outcome is unknown: repeat the request.
         """
         if self._metadata.image.feature_level < QUEUES_LEVEL:
             raise BrokerNotReady(reason="work queues are available once all brokers have been upgraded")
@@ -125,7 +125,7 @@ class Queues:
         return messages.decode_reply(await self._others.ask(leader, question))
 
     async def release(self, group: str) -> None:
-        """Give up the name of a group if no topic has it any more. Raises as `ask`."""
+        """Release the name of a group if no topic uses it any more. Raises as `ask`."""
         image = self._metadata.image
         is_used = any(group in topic.queues for topic in image.topics.values())
         if not is_used and image.feature_level >= QUEUE_SETTINGS_LEVEL and GROUPS.topic_id in image.topics:

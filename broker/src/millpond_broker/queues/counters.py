@@ -1,4 +1,4 @@
-"""Counts of what became of messages of work queues, for metrics."""
+"""Counts of the outcomes of queue messages, for metrics."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class QueueCounters:
     """Messages that `retention_bytes` deleted before they were settled."""
 
     def count(self, change: Change) -> None:
-        """It is stored."""
+        """Count a change that has been stored."""
         self.settled += sum(end - start for start, end in change.settled)
         self.redelivered += sum(
             each.failures > 0 and not (each.is_dead or each.is_out) for _, each in change.again

@@ -1,8 +1,8 @@
 """Dead letters: messages that no worker could handle go to `<topic>.dlq`, each exactly once (rule Q9).
 
-The topic is made when it is first needed. It may be led by another broker. A letter has the key, the value
-and the headers of the message, and headers that say where it is from and why it is here. `DeadLetterWriter`
-posts those of one queue in one partition.
+The topic is created on first use, and may be led by another broker. A dead letter has the key, value and
+headers of the message, plus headers with its origin and the reason for the failure. A `DeadLetterWriter`
+posts the dead letters of one queue in one partition.
 """
 
 from __future__ import annotations
@@ -31,20 +31,20 @@ from millpond_broker.system import Clock
 _log: Final = logging.getLogger(__name__)
 
 RETENTION_MS: Final = 30 * 24 * 3600 * 1000
-"""Of dead letters, unless the topic is set otherwise."""
+"""The retention of a new dead-letter topic."""
 TOGETHER_MAX: Final = 500
-"""Letters in one batch."""
+"""The most dead letters in one batch."""
 TOGETHER_BYTES: Final = 256 << 10
-"""Likewise, unless there is only one."""
+"""The most bytes in one batch, unless it has only one dead letter."""
 READ_BYTES: Final = 1 << 20
-"""Of stored batches, read and decoded for one batch of letters: some milliseconds' work."""
+"""How much of the source log is read and decoded for one batch: a few milliseconds' work."""
 RETRY_SECONDS: Final = 0.1
-"""After letters that could not be posted; it doubles each time."""
+"""The first pause after a failure to post. It doubles each time."""
 RETRY_SECONDS_MAX: Final = 5.0
 
 
 class DeadLetters:
-    """See the module."""
+    """Builds batches of dead letters and posts them, creating the dead-letter topic if necessary."""
 
     def __init__(
         self,
@@ -62,14 +62,15 @@ class DeadLetters:
         self.new_producer_id: Final = new_producer_id
 
     async def post(self, source: Partition, group: str, letters: Sequence[Letter], posting: Posting) -> None:
-        """Post letters. With the same `posting` they are there once, however often this is called. Raises
-        retriable errors, and OutOfOrderSequence if the topic does not know the producer id any more.
+        """Post dead letters. With the same `posting` they are stored once, however often this is called.
+        Raises retriable errors, and OutOfOrderSequence if the topic does not know the producer id any more.
         """
         messages = _Messages(source)
         found = [(messages.find(offset), again) for offset, again in letters]
         if len(found) == 1 and found[0][0] is None:
             return  # retention has removed the message
-        # In a batch that may be there already, one that was removed meanwhile has a letter without a value.
+        # The batch may already be stored, so it keeps its size: a message that was removed meanwhile gets a
+        # dead letter without a value.
         whole = [
             (messages.removed(offset) if message is None else message, again)
             for (offset, _), (message, again) in zip(letters, found, strict=True)
@@ -78,7 +79,7 @@ class DeadLetters:
         await self._outbox.post(await self._topic(source), 0, bytes(batch.data))
 
     def together(self, source: Partition, letters: Sequence[Letter]) -> int:
-        """How many of these letters fit in one batch."""
+        """Return how many of these dead letters fit in one batch."""
         messages, size = _Messages(source), 0
         for number, (offset, again) in enumerate(letters):
             message = messages.find(offset)
@@ -90,7 +91,7 @@ class DeadLetters:
         return len(letters)
 
     async def _topic(self, source: Partition) -> bytes:
-        """The id of the topic, which is made if there is none."""
+        """Return the id of the dead-letter topic, creating the topic if it is missing."""
         image, name = self._metadata.image, source.name.topic + DEAD_LETTERS
         if name not in image.topic_ids:
             command = new_topic(
@@ -118,7 +119,7 @@ class DeadLetters:
 
 
 class _Messages:
-    """Messages of a partition. Those of one stored batch are decoded once, if they are asked for in a row."""
+    """Reads the messages of a partition. Consecutive lookups in one stored batch decode it only once."""
 
     def __init__(self, source: Partition) -> None:
         self._source = source
@@ -126,7 +127,7 @@ class _Messages:
         self.read_bytes = 0
 
     def find(self, offset: int) -> Message | None:
-        """The message with this offset; None: there is none any more."""
+        """Return the message at this offset; None if it has been removed."""
         if offset not in self._batch:
             stored = self._source.read(offset, 1)
             if not stored or stored[0].batch.header.base_offset > offset:
@@ -137,7 +138,7 @@ class _Messages:
         return self._batch.get(offset)
 
     def removed(self, offset: int) -> Message:
-        """What is left of one that is gone."""
+        """Return an empty placeholder for a removed message."""
         return Record(*self._source.name, offset, 0, None, None, NO_HEADERS)
 
 
@@ -153,7 +154,9 @@ class DeadLetterWriter:
         wake: Callable[[], None],
         may_join: Callable[[], bool],
     ) -> None:
-        """`wake`: called when there is something to store. `may_join`: whether letters can go together."""
+        """`wake`: called when there is something to store. `may_join`: whether several dead letters may share
+        a batch.
+        """
         self._partition = partition
         self._group = group
         self._letters = letters
@@ -162,11 +165,11 @@ class DeadLetterWriter:
         self._has_some = asyncio.Event()
 
     def call(self) -> None:
-        """There are letters."""
+        """Wake the writer: there are dead letters to post."""
         self._has_some.set()
 
     async def run(self, delivery: LeaseTable) -> None:
-        """Post until cancelled. The topic of the letters may be about to open."""
+        """Post until cancelled. Failures are retried, since the dead-letter topic may be about to open."""
         retry_s = RETRY_SECONDS
         while True:
             await self._has_some.wait()
@@ -193,7 +196,7 @@ class DeadLetterWriter:
         if posting is not None:
             try:
                 await self._letters.post(self._partition, self._group, found, posting)
-            except OutOfOrderSequence:  # the topic was recreated, or has forgotten the id
+            except OutOfOrderSequence:  # the topic was recreated, or has forgotten the producer id
                 pass
             else:
                 together = 0

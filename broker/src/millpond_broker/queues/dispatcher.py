@@ -1,7 +1,7 @@
-"""Deliveries of work queues: one for each group and partition that this broker leads (rules Q1 to Q3).
+"""Dispatchers of work queues: one for each group and partition that this broker leads (rules Q1 to Q3).
 
-`core/queues/lease_table.py` decides who gets what. A `Dispatcher` loads its state from the coordinator,
-stores its changes there one after the other, and wakes workers that can take something.
+`core/queues/lease_table.py` decides which worker gets which message. A `Dispatcher` loads its state from the
+coordinator, stores its changes there one after the other, and wakes workers that can take something.
 """
 
 from __future__ import annotations
@@ -36,21 +36,23 @@ from millpond_broker.system import Clock
 _log: Final = logging.getLogger(__name__)
 
 RETRY_SECONDS: Final = 0.1
-"""After the coordinator did not answer."""
+"""The pause after the coordinator did not answer."""
 LEASE_POLL_SECONDS: Final = 0.05
-"""Between two looks whether a controller answers this broker again."""
+"""The time between two checks of whether this broker has its leader lease again."""
 LATE_SECONDS: Final = 0.2
 """If a wait overruns by this much, the process or the machine was stalled."""
 IDLE_SECONDS: Final = 60.0
-"""Without a worker, after which a delivery ends. The next worker loads it again."""
+"""A dispatcher ends after this long without a worker. The next worker starts a new one."""
 
 Ask = Callable[[Request], Awaitable[Loaded | None]]
 Died = Callable[[Partition, str, Sequence[Death]], None]
-"""Told of messages of a group that have failed for good."""
+"""Called with the messages of a group that have failed permanently."""
 
 
 class Dispatcher:
-    """See the module. `run` is its task, and ends with the leadership or after a time without workers."""
+    """Delivers one partition's messages to one group's workers. `run` is its task, and ends with the
+    leadership or after IDLE_SECONDS without workers.
+    """
 
     def __init__(
         self,
@@ -71,11 +73,16 @@ class Dispatcher:
         moved: QueueCounters | None = None,
         died: Died = lambda _partition, _group, _deaths: None,
     ) -> None:
-        """`has_lease`: whether this broker may act as a leader. `settings`: those of the queue now.
-        `level`: the cluster's feature level. `bucket`: that of the queue, and this broker's share of a rate,
-        at a time. `count`: the partitions of the topic. `unleased_from`: where an earlier delivery of this
-        leadership ended; None: there was none. `has_letters`: False for a topic of dead letters.
-        `died`: told of messages that have failed for good.
+        """Create the dispatcher; `run` loads its state.
+
+        `has_lease`: whether this broker may act as a leader.
+        `settings`: returns the queue's current settings.
+        `level`: returns the cluster's feature level.
+        `bucket`: given a rate and the time, returns the queue's token bucket and this broker's share.
+        `count`: returns the topic's number of partitions.
+        `unleased_from`: where an earlier dispatcher of this leadership ended; None if there was none.
+        `has_letters`: False for a dead-letter topic.
+        `died`: called with messages that have failed permanently.
         """
         self.partition: Final = partition
         self.leader: Final = partition.leading()[1]
@@ -89,7 +96,7 @@ class Dispatcher:
         self._began = clock.monotonic()
         self._load = self._step = 0
         self._takers: dict[str, Taker] = {}
-        """By worker, in the order of their turns."""
+        """By worker id, in round-robin order."""
         self._wake = asyncio.Event()
         self._has_changes = asyncio.Event()
         self._is_superseded = False
@@ -99,33 +106,33 @@ class Dispatcher:
         self._settings = settings
         self._find_bucket = bucket
         self._bucket: Bucket | None = None
-        """Of the queue, if it has a rate."""
+        """The queue's token bucket, if it has a rate limit."""
         self._has_room_at = 0.0
-        """When it has room again."""
+        """When the bucket has tokens again."""
         self._turns: Final = Turns(partition.name.partition, self._takers, count)
         self.moved: Final = moved or QueueCounters()
         self._died = died
         self._has_letters = has_letters
         self.unleased_from = self.leader.epoch_start if unleased_from is None else unleased_from
-        """No leader has leased anything from this offset on, once this has ended."""
+        """Once this dispatcher has ended: the offset from which no leader has leased anything."""
         self.is_quiet = is_quiet
-        """No worker had anything when the last delivery of this leadership ended."""
+        """Whether no worker held a message when the last dispatcher of this leadership ended."""
 
     # --- workers --------------------------------------------------------------------------------------
 
     def join(self, taker: Taker) -> None:
-        """A worker connects. Its `ready` is called as soon as the state is loaded."""
+        """Add a worker that has connected. Its `ready` is called as soon as the state is loaded."""
         older = self._takers.pop(taker.worker, None)
         if older is not None:
             older.end(BrokerNotReady(reason="a newer stream of this worker has replaced this one"))
         self._takers[taker.worker] = taker
-        self._has_room_at = 0.0  # it may bring another rate
+        self._has_room_at = 0.0  # the worker may specify another rate
         if self.delivery is not None:
             taker.ready()
         self._wake.set()
 
     def leave(self, taker: Taker, *, is_done: bool = False) -> None:
-        """Its stream is gone. `is_done`: it has said that it is done."""
+        """Remove a worker whose stream has ended. `is_done`: the worker has announced an orderly end."""
         if self._takers.get(taker.worker) is taker:
             del self._takers[taker.worker]
             self._has_room_at = 0.0
@@ -136,8 +143,8 @@ class Dispatcher:
             self._wake.set()
 
     def interrupt(self) -> None:
-        """Workers that have lost something, to an administrator or to retention, have to connect again, and
-        name what they have begun: others may wait behind what is gone (rule Q7).
+        """Disconnect workers that have lost messages to an administrator or to retention. They must reconnect
+        and report what they hold, because other messages may wait behind the lost ones (rule Q7).
         """
         if self.delivery is None:
             return
@@ -153,11 +160,15 @@ class Dispatcher:
         return bool(self._takers)
 
     def wake(self) -> None:
-        """Something has changed: a worker's outcome, or the partition, as a `Watcher` of it."""
+        """Wake the dispatcher after a change: a worker's outcome, or the partition's state (see
+        `Watcher`).
+        """
         self._wake.set()
 
     def changed(self) -> None:
-        """There may be something to store. No worker gets anything by it before it is stored."""
+        """Note that there may be changes to store. They free no message for a worker until they are
+        stored.
+        """
         delivery = self.delivery
         if delivery is None or delivery.is_in_order or delivery.is_full:
             self._wake.set()
@@ -193,7 +204,7 @@ class Dispatcher:
                 taker.end(error)
 
     def _stop(self) -> None:
-        """Lease nothing any more."""
+        """Stop leasing messages."""
         if self.delivery is not None:
             self.unleased_from = self.delivery.next_offset
             self.delivery = None
@@ -204,13 +215,14 @@ class Dispatcher:
 
     @property
     def may_lease(self) -> bool:
-        """Whether no other broker can lead the partition yet (rule Q3)."""
+        """Whether messages may be leased, because no other broker can be the leader yet (rule Q3)."""
         return self._is_leading and self._has_lease()
 
     async def _loaded(self) -> bool:
-        """Load the state. False: the leadership has ended."""
+        """Load the state. Return False if the leadership has ended."""
         while self._is_leading and self.partition.bounds().high_watermark < self.leader.epoch_start:
-            # It does not know yet that all this is committed, and could not read what was leased before.
+            # This leader does not know yet that the earlier records are committed, so it could not read
+            # messages that were leased before.
             self.partition.watch(self)
             await self._sleep(RETRY_SECONDS)
         while self._is_leading:
@@ -238,7 +250,7 @@ class Dispatcher:
         return False
 
     def make(self, loaded: Loaded) -> LeaseTable:
-        """Who works on what, as the coordinator knows it."""
+        """Build the lease table from the coordinator's state."""
         delivery = LeaseTable(
             loaded.progress,
             load=loaded.load,
@@ -294,21 +306,21 @@ class Dispatcher:
                 has_offered = self._takers and delivery.available(now)
                 latest = now + (OFFER_SECONDS if has_offered else IDLE_SECONDS)
                 if settings.is_paused and self._takers:
-                    latest = now + OFFER_SECONDS  # and look whether it still is
+                    latest = now + OFFER_SECONDS  # to check whether the queue is still paused
                 if self._has_room_at > now:
                     latest = min(latest, self._has_room_at)
                 wait_s = max(0.001, min(delivery.wake_at(now) or latest, latest) - now)
                 await self._sleep(wait_s)
                 if (late_s := self._clock.monotonic() - now - wait_s) >= LATE_SECONDS:
                     delivery.stood_still(late_s)
-            self._stop()  # a worker that comes while the tasks end gets nothing from here
+            self._stop()  # a worker that connects while the tasks end gets no messages
             for task in working:
                 task.cancel()
 
     async def _wait_for_lease(self, delivery: LeaseTable) -> None:
-        """Lease nothing until a controller answers this broker again. If the leadership lasts, nobody else
-        has led meanwhile, and what is known here is still true (Q3). Workers come back and name what they
-        have.
+        """Lease nothing until a controller answers this broker again. If the leadership lasts, no other
+        broker has led meanwhile, and the state here is still true (rule Q3). Workers reconnect and report
+        what they hold.
         """
         began = self._clock.monotonic()
         for taker in list(self._takers.values()):
@@ -328,7 +340,9 @@ class Dispatcher:
         self._wake.clear()
 
     def _offer(self, delivery: LeaseTable, messages: int, now: float) -> None:
-        """Wake as many workers as there are messages, in turn. In order, one gets all."""
+        """Wake workers round-robin until their credit covers the messages. In an ordered queue, one gets
+        all.
+        """
         in_order = delivery.is_in_order
         if messages > 0 and in_order and self._turns.offer(delivery, now):
             return
@@ -342,7 +356,9 @@ class Dispatcher:
                 self._takers[worker] = taker
 
     def room(self, taker: Taker, rate: float) -> int:
-        """How many messages a worker may take now. `rate`: what it says that the group has a second."""
+        """Return how many messages a worker may take now. `rate`: the group's messages per second, as the
+        worker specifies it.
+        """
         delivery, now = self.delivery, self._clock.monotonic()
         if delivery is None or (delivery.is_in_order and not self._turns.may_take(delivery, taker, now)):
             return 0
@@ -359,12 +375,14 @@ class Dispatcher:
         return min(room, taker.credit)
 
     def took(self, messages: int) -> None:
-        """A worker has taken them."""
+        """Charge messages that a worker has taken to the rate limit."""
         if self._bucket is not None:
             self._bucket.take(messages)
 
     async def _store(self, delivery: LeaseTable) -> None:
-        """Store steps, one after the other. Each is repeated until its outcome is known (rule Q1)."""
+        """Store the changes in steps, one at a time. Each step is retried until its outcome is known (rule
+        Q1).
+        """
         settled = self.moved.settled
         while self._is_leading:
             await self._has_changes.wait()
@@ -391,13 +409,15 @@ class Dispatcher:
             self._wake.set()
 
     async def _is_stored(self, change: Change) -> bool:
-        """False: another leader has loaded, or the leadership is over."""
+        """Store one step. Return False if another leader has loaded the state, or the leadership has
+        ended.
+        """
         self._step += 1
         while self._is_leading:
             try:
                 await self._ask(StoreProgress(self.key, self._load, self._step, change))
             except NotLeader as error:
-                if error.topic == self.key[1]:  # that of the partition, and not that of the coordinator
+                if error.topic == self.key[1]:  # about this partition, not about the coordinator's
                     self._is_superseded = True
                     self._wake.set()
                     return False
@@ -411,7 +431,7 @@ class Dispatcher:
 
 
 class Dispatchers:
-    """All deliveries of this broker."""
+    """All dispatchers of this broker."""
 
     def __init__(
         self,
@@ -427,8 +447,9 @@ class Dispatchers:
         has_letters: Callable[[bytes], bool] = lambda _topic_id: True,
         died: Died = lambda _partition, _group, _deaths: None,
     ) -> None:
-        """`settings`: those of a topic's group now. `level`: the cluster's feature level. `rates`: None: no
-        limits. `count`: the partitions of a topic. `has_letters`, `died`: as in `Dispatcher`.
+        """`settings`: returns the current settings of a topic's group. `level`: returns the cluster's feature
+        level. `rates`: None for no rate limits. `count`: returns a topic's number of partitions.
+        `has_letters`, `died`: as in `Dispatcher`.
         """
         self._has_letters = has_letters
         self._count = count
@@ -442,18 +463,21 @@ class Dispatchers:
         self._clock = clock
         self._running: dict[Key, Dispatcher] = {}
         self.moved: Final[dict[tuple[str, bytes, int], QueueCounters]] = {}
-        """By group, topic id and partition."""
+        """The counters, by group, topic id and partition."""
         self.unleased_from: WeakKeyDictionary[object, dict[str, tuple[int, bool]]] = WeakKeyDictionary()
-        """Where deliveries have ended, and whether no worker had anything then: by leadership and group."""
+        """By leadership and group: where a dispatcher has ended, and whether no worker held a message then.
+        """
         self._tasks: asyncio.TaskGroup | None = None
 
     async def run(self) -> None:
-        """Own the tasks of deliveries until cancelled."""
+        """Own the tasks of dispatchers until cancelled."""
         async with asyncio.TaskGroup() as self._tasks:
             await asyncio.Event().wait()
 
     def of(self, group: str, topic_id: bytes, number: int) -> Dispatcher:
-        """The delivery of a partition that this broker leads. Raises why it does not."""
+        """Return a group's dispatcher for a partition, starting it if necessary. Raises unless this broker
+        leads the partition.
+        """
         found = self._find(group, topic_id, number)
         if self._running.get(found.key) is not found:
             assert self._tasks is not None, "the broker runs"
@@ -463,8 +487,8 @@ class Dispatchers:
         return found
 
     async def view(self, group: str, topic_id: bytes, number: int) -> LeaseTable:
-        """Who works on what, only to look at. Nothing begins for it, unless there are dead letters that the
-        leader before could not post. Raises as `of`.
+        """Return the lease table, for reading only. No dispatcher is started, unless there are dead letters
+        that the previous leader could not post. Raises as `of`.
         """
         found = self._find(group, topic_id, number)
         if found.delivery is not None:
@@ -478,7 +502,7 @@ class Dispatchers:
         return delivery
 
     def _find(self, group: str, topic_id: bytes, number: int) -> Dispatcher:
-        """The one that runs, or a new one."""
+        """Return the running dispatcher, or a new one that is not started."""
         partition = self._partitions.find(topic_id, number)
         _, leader = partition.leading()
         partition.check_restored()
@@ -513,19 +537,19 @@ class Dispatchers:
         return iter([*self._running.values()])
 
     def running(self, group: str, topic_id: bytes, number: int) -> LeaseTable | None:
-        """The delivery state (which worker has which records), if one is running and has been loaded."""
+        """Return the lease table, if a dispatcher is running and has loaded it."""
         found = self._running.get((group, topic_id.hex(), number))
         return None if found is None else found.delivery
 
     def with_workers(self) -> list[tuple[str, bytes]]:
-        """Groups that have workers here, with their topics."""
+        """Return the groups that have workers on this broker, with their topic ids."""
         found = {key[:2]: None for key, delivery in self._running.items() if delivery.has_workers}
         return [(group, bytes.fromhex(topic_id)) for group, topic_id in found]
 
     async def _run(self, delivery: Dispatcher) -> None:
         try:
             await delivery.run()
-        except Exception as error:  # a fault in one delivery must not end the broker, which has others
+        except Exception as error:  # a fault in one dispatcher must not end the broker, which has others
             log = str(delivery.partition.name)
             event(_log, logging.ERROR, "delivery_failed", log=log, error=repr(error), trace=error)
         finally:

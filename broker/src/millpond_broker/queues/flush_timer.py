@@ -18,13 +18,15 @@ BUSY_MS: Final = 50
 """The interval after a step of BUSY_MESSAGES, since the messages in work per partition are limited."""
 BUSY_MESSAGES: Final = 1000
 NEEDED_MS: Final = 40
-"""If other messages or dead letters may be held up, or a worker is too old to say whether it waits."""
+"""The interval if other messages or dead letters may be blocked, or if a worker's version is too old to
+report whether it waits.
+"""
 AWAITED_MS: Final = 10
 """The interval if a client is waiting for an outcome, or messages are to be redelivered."""
 
 
 class FlushTimer:
-    """The wait before each step of one partition."""
+    """Times the flushes (steps) of one partition."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -40,7 +42,7 @@ class FlushTimer:
                 self._set_timer()
 
     async def wait(self) -> None:
-        """Wait until the next step is due. The one after it is not in a hurry yet."""
+        """Wait until the next step is due. Afterwards the interval is UNHURRIED_MS again."""
         self._is_due.clear()
         self._set_timer()
         try:

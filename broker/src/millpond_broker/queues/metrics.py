@@ -1,7 +1,7 @@
-"""Metrics of work queues, by topic and group, and some by priority and partition as well: of the partitions
-that this broker leads.
+"""Metrics of work queues, by topic and group, and some by priority and partition as well. They cover the
+partitions that this broker leads.
 
-A sum over all brokers has the whole queue. They are computed when they are scraped.
+A sum over all brokers covers the whole queue. The metrics are computed when they are scraped.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ Name = tuple[str, str]
 
 
 class QueueGauges:
-    """See the module."""
+    """Computes the metrics of work queues at each scrape."""
 
     def __init__(self, backlogs: Backlogs, partitions: ReplicaManager, deliveries: Dispatchers) -> None:
         self._backlogs = backlogs
         self._partitions = partitions
         self._deliveries = deliveries
         self._oldest: dict[tuple[str, Partition], tuple[int, int]] = {}
-        """The first message that is not settled, and since when it has waited, in ms since 1970."""
+        """The offset of the first unsettled message, and since when it has waited, in ms since 1970."""
 
     def gauges(self, image: MetadataImage, now_ms: int) -> Iterator[Gauge]:
         """Yield the metrics of all queues that have a partition here."""
@@ -61,7 +61,7 @@ class QueueGauges:
                 yield f"queue_{name}_total", labels, counts[name]
 
     def _count(self, image: MetadataImage, now_ms: int, found: dict[Name, Counter[str]]) -> Iterator[Gauge]:
-        """Count all queues, and yield what there is of each partition."""
+        """Add the counts of each queue to `found`, and yield the metrics of each partition."""
         oldest, self._oldest = self._oldest, {}
         for partition in self._partitions:
             if partition.leader is None or partition.log is None:
@@ -100,5 +100,5 @@ def _labels(topic: str, group: str, partition: Partition) -> Mapping[str, str]:
 def _written_ms(partition: Partition, offset: int, now_ms: int) -> int:
     try:
         return now_ms - round(1000 * lag_at(partition, offset).seconds(now_ms))
-    except MillpondError:  # it has just lost the leadership, or the message
+    except MillpondError:  # this broker has just lost the leadership, or the message
         return now_ms

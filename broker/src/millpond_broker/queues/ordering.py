@@ -1,4 +1,4 @@
-"""Which worker has a partition whose messages are worked on in order, and when another one gets it (Q7)."""
+"""Which worker owns a partition of an ordered queue, and when the partition moves to another (rule Q7)."""
 
 from __future__ import annotations
 
@@ -11,54 +11,56 @@ from millpond_broker.core.queues.leases import Answer
 from millpond_broker.core.queues.order import preferred
 
 OFFER_SECONDS: Final = 1.0
-"""The time after which messages that no worker has taken are offered again, to the next ones."""
+"""The time after which messages that no worker has taken are offered again, to other workers."""
 YIELD_SECONDS: Final = 5.0
-"""For a worker to finish what it has, so that the partition goes to another one. Its keys stand still."""
+"""How long the owner has to finish its messages, so that the partition can move to another worker. The
+partition's keys make no progress meanwhile.
+"""
 STAY_SECONDS: Final = 60.0
-"""Before that is tried again, if it took longer."""
+"""The pause before another attempt to move the partition, if the owner took longer."""
 
 
 class Taker(Protocol):
-    """A worker's interest in one partition."""
+    """A worker's subscription to one partition."""
 
     worker: str
 
     @property
     def credit(self) -> int:
-        """How many messages it can take now."""
+        """How many messages the worker can take now."""
 
     def ready(self) -> int:
-        """There may be messages to take. How many it can take now."""
+        """Notify the worker that there may be messages, and return how many it can take now."""
 
     def settled(self, answer: Answer) -> None:
-        """The outcome of messages, or whatever else it wanted, is stored."""
+        """Notify the worker that an outcome, or another change that it requested, is stored."""
 
     def end(self, error: MillpondError) -> None:
-        """Nothing more comes from this partition."""
+        """End the subscription with this error."""
 
 
 class Turns:
-    """See the module."""
+    """Moves one partition of an ordered queue to its preferred worker."""
 
     def __init__(self, number: int, takers: Mapping[str, Taker], count: Callable[[], int]) -> None:
-        """`number`: that of the partition. `takers`: those that are connected, by worker. `count`: the
-        partitions of the topic.
+        """`number`: the partition's number. `takers`: the connected workers, by id. `count`: returns the
+        topic's number of partitions.
         """
         self._number = number
         self._takers = takers
         self._count = count
         self._chosen, self._chosen_of = "", -1
-        """The worker that is to have the partition, and of which members."""
+        """The preferred worker, and the value of `LeaseTable.members` for which it was chosen."""
         self._yields_since: float | None = None
-        """Since when its owner gets nothing new, so that the partition can go to another worker."""
+        """Since when the owner gets no new messages, so that the partition can move to another worker."""
         self._free_since: float | None = None
-        """Since when that one could have it."""
+        """Since when the partition has been free for the preferred worker."""
         self._stays_until = 0.0
-        """Before which its owner keeps it, because that took too long."""
+        """Until when the owner keeps the partition, because the last attempt to move it took too long."""
 
     def offer(self, delivery: LeaseTable, now: float) -> bool:
-        """Wake the worker that is to have the partition, and the one that has it. False: neither wants
-        messages, or the first one does not come for them.
+        """Wake the preferred worker and the owner. Return False if neither wants messages, or if the
+        preferred worker has not taken the free partition in time.
         """
         if self._free_since is not None and now - self._free_since >= OFFER_SECONDS:
             return False
@@ -67,7 +69,7 @@ class Turns:
         return any(credit)
 
     def _preferred(self, delivery: LeaseTable) -> Taker | None:
-        """The worker that is to have the partition."""
+        """Return the worker that should own the partition, if it is connected."""
         if delivery.members != self._chosen_of:
             self._chosen_of = delivery.members
             partitions = max(self._count(), self._number + 1)
@@ -75,10 +77,12 @@ class Turns:
         return self._takers.get(self._chosen)
 
     def may_take(self, delivery: LeaseTable, taker: Taker, now: float) -> bool:
-        """A worker leaves the partition to the one that is to have it, if that one wants it."""
+        """Whether a worker may take messages. It must yield to the preferred worker if that one has
+        credit.
+        """
         first = self._preferred(delivery)
         if first is taker and delivery.owner != taker.worker and not delivery.is_free:
-            return True  # it gets nothing yet, and the time that the owner has goes on
+            return True  # it gets nothing yet, and the owner's time to finish keeps running
         if first is None or first is taker or first.credit <= 0 or now < self._stays_until:
             self._yields_since = self._free_since = None
             return True
@@ -86,11 +90,11 @@ class Turns:
             if self._free_since is None:
                 self._free_since = now
             first.ready()
-            return now - self._free_since >= OFFER_SECONDS  # it does not come
+            return now - self._free_since >= OFFER_SECONDS  # the preferred worker does not take it
         self._free_since = None
         if self._yields_since is None:
             self._yields_since = now
         if now - self._yields_since < YIELD_SECONDS and not delivery.has_waiting(now + YIELD_SECONDS):
-            return delivery.is_held_up(taker.worker)  # it finishes what it has
+            return delivery.is_held_up(taker.worker)  # the owner finishes what it holds
         self._yields_since, self._stays_until = None, now + STAY_SECONDS
         return True

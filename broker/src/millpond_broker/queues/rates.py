@@ -1,4 +1,4 @@
-"""The rates of work queues: each broker hands out its share, by the partitions that it leads (rule Q13)."""
+"""Rate limits of work queues: a broker's share of a rate follows the partitions that it leads (rule Q13)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from millpond_broker.core.queues.settings import queue_topic
 
 
 class Rates:
-    """See the module. A queue has one rate for its topic and the companions of that."""
+    """The token buckets of this broker's queues. A topic and its companions share one rate."""
 
     def __init__(self, image: Callable[[], MetadataImage], broker_id: int) -> None:
         self._image = image
@@ -21,7 +21,7 @@ class Rates:
         self._version = -1
 
     def find(self, group: str, topic_id: bytes, rate: float, now: float) -> tuple[Bucket, float]:
-        """The bucket of a queue, and the part of its `rate` that is this broker's."""
+        """Return a queue's token bucket, and this broker's share of its `rate`."""
         image = self._image()
         topic = queue_topic(image, topic_id, group)
         if image.version != self._version:
@@ -29,7 +29,7 @@ class Rates:
             self._shares.clear()
             for key in [key for key in self._buckets if key[1] not in image.topics]:
                 del self._buckets[key]
-        if topic is None:  # it was deleted
+        if topic is None:  # the topic was deleted
             return Bucket(now), rate
         if topic.topic_id not in self._shares:
             self._shares[topic.topic_id] = self._share(image, topic)

@@ -1,4 +1,4 @@
-"""A call that concerns one delivery: it waits until that has its state, and until a change is stored."""
+"""A unary call to one dispatcher: it waits until the state is loaded, and until its change is stored."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ _numbers: Final = count(1)
 
 
 class ReceiptCall:
-    """See the module. A `Taker` for as long as it is entered. The caller has the deadline."""
+    """Acts as a `Taker` of the dispatcher inside an `async with` block. The caller sets the deadline."""
 
     def __init__(self, delivery: Dispatcher, messages_max: int = 0) -> None:
-        """`messages_max`: how many messages it waits for."""
+        """`messages_max`: how many messages the call waits for."""
         self.worker = f"call #{next(_numbers)}"
         self.caller: Final = (self, 0)
-        """For what is to be stored."""
+        """Identifies this call in the changes to store, so that their answers come back here."""
         self._delivery = delivery
         self.credit = messages_max
         self._answers: list[Answer] = []
@@ -40,13 +40,13 @@ class ReceiptCall:
         self._delivery.leave(self)
 
     async def loaded(self) -> LeaseTable:
-        """Wait until its state is there."""
+        """Wait until the dispatcher has loaded its lease table, and return the table."""
         while self._delivery.delivery is None:
             await self.move()
         return self._delivery.delivery
 
     async def answers(self, count: int = 1) -> list[Answer]:
-        """Wait until what was changed with `caller` is stored."""
+        """Wait until `count` changes made with `caller` are stored, and return their answers."""
         self._delivery.gathering.hurry(AWAITED_MS)
         self._delivery.wake()
         while len(self._answers) < count:
@@ -54,7 +54,7 @@ class ReceiptCall:
         return self._answers
 
     async def move(self) -> None:
-        """Wait until something has changed. Raises why nothing comes any more."""
+        """Wait for the next notification from the dispatcher. Raises the error that has ended the call."""
         if self._error is not None:
             raise self._error
         self._moved.clear()
@@ -62,7 +62,7 @@ class ReceiptCall:
         if self._error is not None:
             raise self._error
 
-    # --- what the delivery says -----------------------------------------------------------------------
+    # --- called by the dispatcher ---------------------------------------------------------------------
 
     def ready(self) -> int:
         self._moved.set()

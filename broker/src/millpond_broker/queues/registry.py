@@ -51,7 +51,7 @@ WEBHOOK_KEYS: Final = frozenset(("webhook", "webhook_secret"))
 
 
 class QueueRegistry:
-    """See the module."""
+    """Registers, alters and deletes queue groups in the metadata."""
 
     def __init__(self, metadata: Proposing, queues: Queues, clock: Clock) -> None:
         self._clock = clock
@@ -60,11 +60,11 @@ class QueueRegistry:
         # The partitions of a topic are loaded at the same time, and one registration is enough.
         self._registering = asyncio.Lock()
 
-    # --- for deliveries -------------------------------------------------------------------------------
+    # --- for dispatchers ------------------------------------------------------------------------------
 
     async def ask(self, request: Request) -> Loaded | None:
         """As `Queues.ask`. A group whose state is loaded is registered before this returns. Raises
-        InvalidRequest for a new one whose name belongs to consumers (rule G2).
+        InvalidRequest for a new group whose name belongs to a consumer group (rule G2).
         """
         reply = await self._queues.ask(request)
         if isinstance(request, LoadProgress):
@@ -84,17 +84,17 @@ class QueueRegistry:
             try:
                 await self._queues.ask(ClaimName(group, WORKERS))
             except InvalidRequest:
-                if not has_begun:  # before level 4 a name could belong to both, and goes on to
+                if not has_begun:  # before level 4, both kinds of group could share a name; that stays
                     raise
             await self._metadata.propose(SetQueue(topic.topic_id, group, (self._seen,)))
 
     @property
     def _seen(self) -> tuple[str, str]:
-        """The setting that says when the group had workers. One that is new counts as if it had some."""
+        """The setting that says when the group had workers. A new group counts as seen today."""
         return "seen", str(day_of(self._clock.now_ms()))
 
     def _is_registered(self, group: str, topic_id: str) -> bool:
-        """Also while older brokers run, which do not know of it."""
+        """Whether the group is registered. Always True while older brokers run, which have no registry."""
         image = self._metadata.image
         topic = queue_topic(image, bytes.fromhex(topic_id), group)
         return image.feature_level < QUEUE_SETTINGS_LEVEL or (topic is not None and group in topic.queues)
@@ -107,7 +107,7 @@ class QueueRegistry:
         """Change settings of a queue group; with `may_create`, also before its first worker. Return its
         topic, and the version of the metadata that has the change.
 
-        Raises UnknownTopic, UnknownGroup, InvalidConfig, and InvalidRequest for a name of consumers.
+        Raises UnknownTopic, UnknownGroup, InvalidConfig, and InvalidRequest for the name of a consumer group.
         """
         topic = self._topic(name)
         defaults = new_settings(self._metadata.image.queue_defaults, topic.name)
@@ -124,7 +124,7 @@ class QueueRegistry:
         return image.topics.get(topic.topic_id, topic), image.version
 
     async def delete(self, name: str, group: str) -> int:
-        """Remove a queue group and what it has done. Return the version of the metadata without it. Raises
+        """Remove a queue group and its progress. Return the version of the metadata without it. Raises
         UnknownTopic and UnknownGroup.
         """
         topic = self._topic(name)
@@ -132,7 +132,7 @@ class QueueRegistry:
             raise UnknownGroup(group=group)
         image = self._metadata.image
         of_it = [each for each in image.topics if queue_topic(image, each, group) is topic]
-        for topic_id in of_it:  # first: if this ends here, the queue is still there to be deleted again
+        for topic_id in of_it:  # first: after an interruption, the queue can be deleted again
             await self._coordinated(self._queues.ask(DeleteProgress(group, topic_id.hex())))
         for topic_id in of_it:
             if group in image.topics[topic_id].queues:
@@ -142,8 +142,8 @@ class QueueRegistry:
         return self._metadata.image.version
 
     async def set_defaults(self, pattern: str, put: Mapping[str, str]) -> int:
-        """Set what new queues begin with on topics whose names match the pattern; without settings, nothing.
-        Return the version of the metadata that has it. Raises InvalidConfig.
+        """Set the default settings of new queues on topics whose names match the pattern; an empty `put`
+        removes them. Return the metadata version that has the change. Raises InvalidConfig.
         """
         self._check_level()
         self._check(DEFAULTS, put)
@@ -151,7 +151,9 @@ class QueueRegistry:
         return self._metadata.image.version
 
     async def _coordinated(self, asking: Awaitable[object]) -> None:
-        """Let the client try again, on any broker, if a coordinator is away."""
+        """Await a coordinator's reply. Retriable failures become BrokerNotReady, which the client retries on
+        any broker.
+        """
         try:
             await asking
         except TimeoutError:
@@ -175,7 +177,9 @@ class QueueRegistry:
             raise BrokerNotReady(reason="queues have settings once all brokers have been upgraded")
 
     def _check(self, settings: QueueSettings, put: Mapping[str, str], unset: Sequence[str] = ()) -> None:
-        """What can be known before all brokers check the change. Raises InvalidConfig and BrokerNotReady."""
+        """Validate a change as far as possible before it is proposed. Raises InvalidConfig and
+        BrokerNotReady.
+        """
         for key, reason in REFUSED.items():
             if key in put:
                 raise InvalidConfig(key=key, reason=reason)

@@ -52,7 +52,7 @@ from millpond_broker.system import Clock, chore
 from millpond_broker.transactions.markers import Marker
 
 RANGES_MAX: Final = 10_000
-"""Of one change, which is one record of the coordinator's log."""
+"""The most ranges in one change, which is one record of the coordinator's log."""
 
 
 class Queue(NamedTuple):
@@ -67,18 +67,20 @@ class Wanted(NamedTuple):
     """What a caller without a stream asks for."""
 
     messages_max: int
-    """0: none, but to know when there are some."""
+    """With 0, no message is leased; the caller only learns when there are some."""
     lease_s: float = 0.0
-    """0: as the queue's settings say."""
+    """With 0, the queue's setting applies."""
     wait_s: float = 0.0
     redriven_only: bool = False
-    """Of dead letters only those that were opened again."""
+    """From a dead-letter topic, take only the messages that were redriven."""
     may_bury: bool = True
-    """Whether the caller has the right to make dead letters."""
+    """Whether the caller has the right to dead-letter messages."""
 
 
 class WorkQueues:
-    """See the module. `run` is its task."""
+    """Builds the parts of work queues, and serves the calls of workers and administrators. `run` is its
+    task.
+    """
 
     def __init__(
         self,
@@ -95,8 +97,8 @@ class WorkQueues:
         ask_transactions: Ask,
         webhook_networks: Sequence[Network] = (),
     ) -> None:
-        """`groups` keeps the names of queue groups.
-        `webhook_networks`: where webhooks may be, besides public addresses.
+        """`groups` owns the names of queue groups. `webhook_networks`: the networks that webhooks may be in,
+        besides public addresses.
         """
         self._metadata = metadata
         self._partitions = partitions
@@ -122,9 +124,9 @@ class WorkQueues:
         )
         self._joined = JoinedMessages(self._deliveries, clock, ask_transactions)
         self.restoring: Final = Restoring(partitions, self.registry.ask, self._deliveries)
-        """What backups need."""
+        """Reads and restores queues for backups."""
         self.backlogs = Backlogs(metadata, partitions, self._deliveries, clock)
-        """How far queues are here."""
+        """The progress of the queues in this broker's partitions."""
         self._gauges = QueueGauges(self.backlogs, partitions, self._deliveries)
 
     def _count_partitions(self, topic_id: bytes) -> int:
@@ -141,13 +143,13 @@ class WorkQueues:
             tasks.create_task(chore(self._clock, self._webhooks.run), name="webhooks")
 
     def gauges(self) -> Iterator[Gauge]:
-        """Metrics that are computed when they are scraped."""
+        """Yield the metrics that are computed at each scrape."""
         yield from self._gauges.gauges(self._metadata.image, self._clock.now_ms())
 
     # --- administrators -------------------------------------------------------------------------------
 
     async def describe(self, queue: Queue, end: int | None = None) -> Description:
-        """How far a group is in a partition that this broker leads."""
+        """Return a group's progress in a partition that this broker leads."""
         self._check_level()
         delivery = await self._deliveries.view(*queue)
         partition = self._partitions.find(queue.topic_id, queue.number)
@@ -156,19 +158,21 @@ class WorkQueues:
     async def list_records(
         self, queue: Queue, state: State, start: int, limit: int, *, reason: str
     ) -> list[Listed]:
-        """Messages in this state from an offset on, with this text in the reason of their latest failure."""
+        """Return the messages in this state from offset `start` on, whose latest failure reason contains
+        `reason`.
+        """
         self._check_level()
         delivery = await self._deliveries.view(*queue)
         return list_records(delivery, state, self._clock.now_ms(), start, limit, reason=reason)
 
     async def change(self, queue: Queue, settle: Sequence[Range], reopen: Sequence[Range]) -> Changed:
-        """Settle messages, and open settled ones again. The outcome is durable."""
+        """Settle messages, and reopen settled ones. The change is durable when this returns."""
         self._check_level()
         if len(settle) + len(reopen) > RANGES_MAX:
             raise InvalidRequest(reason=f"more than {RANGES_MAX} ranges in one request")
         found = self._deliveries.of(*queue)
         async with ReceiptCall(found) as visit:
-            await visit.loaded()  # the name is the group's then
+            await visit.loaded()  # loading claims the name for the group
             if reopen and is_dead_letters(self._metadata.image, queue.topic_id):
                 await self._tell_workers(queue.group, queue.topic_id)
             change(await visit.loaded(), visit.caller, settle, reopen, self._clock.monotonic())
@@ -178,7 +182,9 @@ class WorkQueues:
             return answer
 
     async def _tell_workers(self, group: str, topic_id: bytes) -> None:
-        """A group that is registered with dead letters is told to take from them, too (rule Q10)."""
+        """Register the group with a dead-letter topic, so that its workers take from that topic too (rule
+        Q10).
+        """
         topic = self._metadata.image.topics.get(topic_id)
         if topic is not None and group not in topic.queues:
             await self._metadata.propose(SetQueue(topic_id, group))
@@ -190,7 +196,7 @@ class WorkQueues:
     # --- receipts -------------------------------------------------------------------------------------
 
     async def receive(self, queue: Queue, wanted: Wanted) -> tuple[list[Leased], bool]:
-        """Hand out messages to a caller without a stream, and say whether there may be more."""
+        """Lease messages to a caller without a stream. Return them, and whether there may be more."""
         self._check_level()
         found = self._deliveries.of(*queue)
         async with ReceiptCall(found, max(1, wanted.messages_max)) as visit:
@@ -233,7 +239,7 @@ class WorkQueues:
             )
             for lease in leases:
                 found.took(lease.records.end - lease.records.start)
-                leased.append(Leased(0, lease, b""))  # first, to be given back if it cannot be read
+                leased.append(Leased(0, lease, b""))  # first, so that the lease is released if the read fails
                 leased[-1] = Leased(0, lease, sent.of(lease))
             return len(leases)
 
@@ -250,7 +256,7 @@ class WorkQueues:
                 answers = 1
             if leased:
                 await visit.answers(answers)
-        except BaseException:  # the caller gets nothing, for whatever reason, and others do not wait for it
+        except BaseException:  # the caller gets nothing: release the leases for other workers
             back = [
                 Settlement((visit, 0), each.lease.ticket, each.lease.records, Verdict.RELEASE)
                 for each in leased
@@ -260,7 +266,7 @@ class WorkQueues:
         return leased
 
     async def settle(self, queue: Queue, settlements: Sequence[Settlement]) -> list[Settled]:
-        """Take outcomes of messages that were received. They are durable."""
+        """Apply the outcomes of received messages. They are durable when this returns."""
         self._check_level()
         async with ReceiptCall(self._deliveries.of(*queue)) as visit:
             named = [each._replace(caller=(visit, each.caller)) for each in settlements]
@@ -268,7 +274,7 @@ class WorkQueues:
             return [each for each in await visit.answers(len(named)) if isinstance(each, Settled)]
 
     async def begin(self, queue: Queue, offset: int) -> None:
-        """A group that has never been in the partition begins at this offset. That is durable."""
+        """Make a group that is new to the partition begin at this offset. Durable when this returns."""
         self._check_level()
         async with ReceiptCall(self._deliveries.of(*queue)) as visit:
             delivery = await visit.loaded()
@@ -280,7 +286,7 @@ class WorkQueues:
     async def extend(
         self, queue: Queue, held: Sequence[tuple[int, Range]], lease_s: float
     ) -> Sequence[Range]:
-        """Put off the deadline of messages that were received. Return those that the caller no longer had."""
+        """Extend the leases of received messages. Return the ranges that the caller no longer held."""
         self._check_level()
         async with ReceiptCall(self._deliveries.of(*queue)) as visit:
             delivery = await visit.loaded()
@@ -295,23 +301,23 @@ class WorkQueues:
     async def join(
         self, queue: Queue, transaction: Transaction, held: Sequence[tuple[int, Range]]
     ) -> Sequence[Range]:
-        """Messages become part of a transaction. Return those that the caller no longer had."""
+        """Make messages part of a transaction. Return the ranges that the caller no longer held."""
         if self._metadata.image.feature_level < TRANSACTIONS_LEVEL:
             raise BrokerNotReady(reason="transactions are available once all brokers have been upgraded")
         return await self._joined.join(self._deliveries.of(*queue), transaction, held)
 
     async def end_transaction(self, marker: Marker) -> None:
-        """Settle the messages that are part of a transaction, or give them back. That is durable."""
+        """Settle the messages that are part of a transaction, or release them. Durable when this returns."""
         await self._joined.end(marker)
 
     # --- workers --------------------------------------------------------------------------------------
 
     def session(self) -> WorkSession:
-        """For a new stream of a worker."""
+        """Return the session for a worker's new stream."""
         return WorkSession(self._deliveries, self._clock, self._is_redriven)
 
     def _is_redriven(self, group: str, topic_id: bytes) -> bool:
-        """Whether dead letters of a topic were opened again for the group."""
+        """Whether dead letters of a topic were redriven for the group."""
         image = self._metadata.image
         topic = image.topics.get(topic_id)
         if topic is None or (letters := image.topic_ids.get(topic.name + DEAD_LETTERS)) is None:

@@ -19,11 +19,13 @@ from millpond_broker.system import Clock
 from millpond_broker.transactions.markers import Marker
 
 END_SECONDS_MAX = 5.0
-"""For storing that messages are given back. If it takes longer, their transaction is asked about again."""
+"""The timeout for storing that messages are released. After it, their transaction is asked about again."""
 
 
 class JoinedMessages:
-    """See the module. `run` is its task: it asks about transactions of whose end nobody has told."""
+    """Ties queue messages to transactions. `run` is its task, which asks for the outcome of transactions
+    whose end has not been reported.
+    """
 
     def __init__(self, deliveries: Dispatchers, clock: Clock, ask: Ask) -> None:
         self._deliveries = deliveries
@@ -33,7 +35,7 @@ class JoinedMessages:
     async def join(
         self, found: Dispatcher, transaction: Transaction, held: Sequence[tuple[int, Range]]
     ) -> Sequence[Range]:
-        """Messages become part of a transaction. Return those that the caller no longer had."""
+        """Make messages part of a transaction. Return the ranges that the caller no longer held."""
         async with ReceiptCall(found) as visit:
             joining.join(await visit.loaded(), visit.caller, transaction, held)
             (answer,) = await visit.answers()
@@ -41,7 +43,7 @@ class JoinedMessages:
             return answer.lost
 
     async def end(self, marker: Marker) -> None:
-        """A transaction has ended, for the queue of a group. Returns when that is stored."""
+        """Apply the end of a transaction to a group's queue. Returns when that is stored."""
         assert marker.group, "it is about messages"
         async with ReceiptCall(self._deliveries.of(marker.group, marker.topic_id, marker.partition)) as visit:
             answers = joining.end(
@@ -55,7 +57,7 @@ class JoinedMessages:
                 await visit.answers(answers)
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Release the messages of aborted transactions, until cancelled."""
         while True:
             await asyncio.sleep(POLL_SECONDS)
             found = [
@@ -67,6 +69,6 @@ class JoinedMessages:
             for aborted in await self._undecided.find_aborted(found):
                 topic_id = bytes.fromhex(aborted.topic_id)
                 marker = Marker(topic_id, aborted.partition, aborted.transaction, False, aborted.group)
-                with suppress(MillpondError, TimeoutError):  # it is asked about again
+                with suppress(MillpondError, TimeoutError):  # the transaction is asked about again
                     async with asyncio.timeout(END_SECONDS_MAX):
                         await self.end(marker)

@@ -21,9 +21,9 @@ from millpond_broker.core.queues.webhook import Network, is_allowed
 
 PORTS: Final = {"http": 80, "https": 443}
 CONNECT_SECONDS: Final = 2.0
-"""Before the next address of the host is tried."""
+"""The connection timeout, after which the host's next address is tried."""
 LINE_BYTES_MAX: Final = 8 << 10
-"""Of the answer's head."""
+"""The longest line in the head of the response."""
 
 _STATUS: Final = re.compile(rb"HTTP/1\.[01] (\d{3})(?: .*)?\r?\n")
 
@@ -31,13 +31,13 @@ LookUp = Callable[[str, int], Awaitable[Sequence[str]]]
 
 
 class Target(NamedTuple):
-    """The parts of an address."""
+    """The parts of a URL."""
 
     scheme: str
     host: str
     port: int
     path: str
-    """With the query."""
+    """The path, including the query."""
 
     @property
     def authority(self) -> str:
@@ -47,7 +47,7 @@ class Target(NamedTuple):
 
 
 def target_of(url: str) -> Target:
-    """Take an address apart. Raises ValueError, whose text continues a sentence about it."""
+    """Parse a URL. Raises ValueError, whose text continues a sentence that begins with the URL's name."""
     if not url.isascii() or not url.isprintable() or " " in url:
         raise ValueError("has characters that an address cannot have")
     try:
@@ -64,10 +64,10 @@ def target_of(url: str) -> Target:
 
 
 async def look_up(host: str, port: int) -> Sequence[str]:
-    """The addresses of a host. Raises OSError.
+    """Return the IP addresses of a host. Raises OSError.
 
-    It has a thread of its own: a name server that does not answer holds up nothing else, and no process that
-    wants to end.
+    The lookup runs in a daemon thread of its own, so a name server that does not answer blocks neither other
+    work nor the exit of the process.
     """
     loop = asyncio.get_running_loop()
     done: asyncio.Future[Sequence[str]] = loop.create_future()
@@ -103,7 +103,7 @@ async def post(
     networks: Sequence[Network],
     look_up: LookUp = look_up,
 ) -> int:
-    """Return the status of the answer. Raises OSError, and ValueError if the answer is not HTTP."""
+    """Return the status of the response. Raises OSError, and ValueError if the response is not HTTP."""
     found = await look_up(target.host, target.port)
     allowed = [address for address in found if is_allowed(address, networks)]
     if not allowed:
@@ -134,7 +134,7 @@ async def _connected(
     if target.scheme == "https":
         options |= {"ssl": await asyncio.to_thread(_certificates), "server_hostname": target.host}
     for address in addresses[:-1]:
-        with suppress(OSError):  # which a timeout is, too
+        with suppress(OSError):  # includes TimeoutError
             async with asyncio.timeout(CONNECT_SECONDS):
                 return await asyncio.open_connection(address, target.port, **options)
     return await asyncio.open_connection(addresses[-1], target.port, **options)
@@ -147,11 +147,11 @@ async def _status(reader: asyncio.StreamReader) -> int:
             raise ValueError("the answer is not HTTP/1.1")
         if (status := int(found[1])) >= 200:
             return status
-        while (await reader.readline()).strip():  # the head of an interim answer
+        while (await reader.readline()).strip():  # the head of a 1xx response
             pass
 
 
 @cache
 def _certificates() -> ssl.SSLContext:
-    """Those that this machine trusts. Reading them takes some milliseconds."""
+    """Return a TLS context with the certificates that this machine trusts. Reading them takes some ms."""
     return ssl.create_default_context()

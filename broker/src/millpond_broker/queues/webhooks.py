@@ -1,8 +1,8 @@
-"""Tells the webhooks of queues which messages have failed for good.
+"""Notifies the webhooks of queues of messages that have failed permanently.
 
-Each queue has one request under way. What dies meanwhile goes with the next one, so that an address that
-hangs holds up nothing, and a queue of which everything dies sends few requests. Nothing of this is stored:
-dead letters are what counts, and a broker that ends may leave a webhook untold.
+Each queue has at most one request in flight. Messages that fail meanwhile go into the next request, so an
+address that hangs blocks nothing, and a queue in which everything fails sends few requests. Notifications are
+not stored: dead letters are the durable record, and a broker that ends may drop a notification.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ from millpond_broker.system import Clock
 _log: Final = logging.getLogger(__name__)
 
 GATHER_SECONDS: Final = 0.2
-"""Messages that die in this time are told together."""
+"""Messages that fail within this time are reported together."""
 LISTED_MAX: Final = 100
-"""Messages that one request names. Others are only counted."""
+"""The most messages that one request lists. Further ones are only counted."""
 REQUEST_SECONDS: Final = 10.0
-"""For one attempt, from the look-up of the name to the status of the answer."""
+"""The timeout of one attempt, from the name lookup to the status of the response."""
 RETRIES_SECONDS: Final = (1.0, 5.0, 30.0, 120.0, 600.0, 1800.0)
-"""Before each further attempt."""
+"""The pauses before each retry."""
 POLL_SECONDS: Final = 1.0
-"""Between two looks whether the queue has another webhook by now."""
+"""The time between two checks of whether the queue's webhook has changed."""
 REQUESTS_MAX: Final = 8
-"""At the same time, of all queues."""
+"""The most concurrent requests, for all queues together."""
 
 Place = tuple[bytes, str]
 """A queue: its topic's id, and its group."""
@@ -43,14 +43,14 @@ Place = tuple[bytes, str]
 
 @dataclass(slots=True)
 class _Notice:
-    """What is to be told."""
+    """The failures that the next request reports."""
 
     dead: list[Dead] = field(default_factory=list)
     count: int = 0
 
 
 class Webhooks:
-    """See the module. `run` is its task."""
+    """Gathers permanent failures by queue, and sends them to webhooks with retries. `run` is its task."""
 
     def __init__(
         self,
@@ -60,7 +60,7 @@ class Webhooks:
         new_id: Callable[[], bytes],
         networks: Sequence[Network] = (),
     ) -> None:
-        """`networks`: where webhooks may be, besides public addresses."""
+        """`networks`: the networks that webhooks may be in, besides public addresses."""
         self._metadata = metadata
         self._clock = clock
         self._new_id = new_id
@@ -76,7 +76,7 @@ class Webhooks:
             await asyncio.Event().wait()
 
     def died(self, partition: Partition, group: str, deaths: Sequence[Death]) -> None:
-        """Messages of a group have failed for good."""
+        """Queue a notification about messages of a group that have failed permanently."""
         topic = queue_topic(self._metadata.image, partition.topic_id, group)
         if topic is None or group not in topic.queues or not topic.queues[group].webhook:
             return
@@ -96,13 +96,13 @@ class Webhooks:
             while place in self._waiting:
                 await asyncio.sleep(GATHER_SECONDS)
                 await self._deliver(place, self._waiting.pop(place))
-        except Exception as error:  # a fault in one of them must not end the broker, which has other work
+        except Exception as error:  # a fault in one webhook must not end the broker, which has other work
             event(_log, logging.ERROR, "webhook_ended", group=place[1], error=repr(error), trace=error)
         finally:
             del self._telling[place]
 
     def _find(self, place: Place) -> tuple[str, QueueSettings] | None:
-        """The name of the topic and the settings now; None: nobody wants to know."""
+        """Return the topic's name and the queue's current settings; None if the queue has no webhook."""
         topic_id, group = place
         topic = self._metadata.image.topics.get(topic_id)
         if topic is None or group not in topic.queues or not topic.queues[group].webhook:
@@ -110,7 +110,7 @@ class Webhooks:
         return topic.name, topic.queues[group]
 
     async def _deliver(self, place: Place, notice: _Notice) -> None:
-        """Several attempts at one request, from the beginning if the address or the secret changes."""
+        """Send one request, with retries. The retries start over if the address or the secret changes."""
         number, told = f"msg_{self._new_id().hex()}", b""
         retries = iter(RETRIES_SECONDS)
         while (found := self._find(place)) is not None:
@@ -128,7 +128,7 @@ class Webhooks:
                 retries = iter(RETRIES_SECONDS)
 
     async def _has_changed(self, place: Place, settings: QueueSettings, seconds: float) -> bool:
-        """Wait for `seconds`, or until the address or secret changes."""
+        """Wait for `seconds`, or until the address or secret changes. Return whether it has changed."""
         ends_at = self._clock.monotonic() + seconds
         while (left := ends_at - self._clock.monotonic()) > 0:
             await asyncio.sleep(min(left, POLL_SECONDS))
@@ -138,7 +138,7 @@ class Webhooks:
         return False
 
     async def _attempt(self, settings: QueueSettings, number: str, told: bytes) -> str | None:
-        """Return why it has failed; None: the address has taken it."""
+        """Make one attempt. Return why it has failed, or None if the webhook has accepted the request."""
         if not settings.webhook_secret:
             return "the queue has no webhook_secret"
         async with self._room:

@@ -1,7 +1,7 @@
-"""One stream of a worker: what it takes, and what becomes of it.
+"""One stream of a worker: the messages that it leases, and their outcomes.
 
-The worker grants credit in messages. Partitions that have some take turns. Stored batches are sent as they
-are; those that came last for a partition are not sent again.
+The worker grants credit in messages. Partitions that have messages are served round-robin. Stored batches are
+sent as they are; the batches sent last for a partition are not sent again.
 """
 
 from __future__ import annotations
@@ -25,24 +25,25 @@ from millpond_broker.system import Clock
 _log: Final = logging.getLogger(__name__)
 
 CREDIT_MAX: Final = 10_000
-"""Messages. More than that is ignored."""
+"""The most credit, in messages. Credit beyond it is ignored."""
 CHUNK_BYTES: Final = 1 << 20
-"""Read from a partition at once."""
+"""How much is read from a partition at once."""
 SMALL_CREDIT: Final = 100
-"""With less, one batch is read at a time."""
+"""With less credit than this, one batch is read at a time."""
 UNREAD_MAX: Final = 20_000
-"""Answers that the client has not read, and outcomes that wait for a state to be loaded. With more, its
-requests are not read on.
+"""The limit for responses that the client has not read, plus outcomes that wait for a state to be loaded. At
+the limit, reading of requests pauses.
 """
 
 
 MayBury = Callable[[bytes, bool], bool]
-"""Whether the caller may make dead letters of the topic with this id. The second argument says that a message
-has failed, so that a refusal is logged."""
+"""Whether the caller may dead-letter messages of the topic with this id. The second argument says that a
+message has failed, so that a refusal is logged.
+"""
 
 
 class WorkerOptions(NamedTuple):
-    """Who the worker is."""
+    """The identity and the terms of a worker."""
 
     group: str
     worker: str
@@ -50,14 +51,14 @@ class WorkerOptions(NamedTuple):
 
 
 class Start(NamedTuple):
-    """What a worker says when it begins to take messages of a partition."""
+    """What a worker sends when it subscribes to a partition."""
 
     held: Sequence[tuple[int, Range]] = ()
-    """Tickets and messages that it has of it."""
+    """The tickets and offsets of the messages that the worker already holds."""
     begin: int | None = None
-    """Where its group begins if it is new there; None: at the log start."""
+    """The offset at which the group begins if it is new to the partition; None for the log start."""
     redriven_only: bool = False
-    """Of dead letters it takes those that were opened again."""
+    """From a dead-letter topic, take only the messages that were redriven."""
 
 
 class Leased(NamedTuple):
@@ -78,10 +79,10 @@ class WorkMessage(NamedTuple):
     ended: Sequence[tuple[int, MillpondError]] = ()
     pong: int = 0
     redriven: Sequence[int] = ()
-    """Handles of partitions whose topic has dead letters that were opened again."""
+    """Handles of partitions whose topic has dead letters that were redriven."""
     missed: Sequence[tuple[int, int]] = ()
-    """Handles, with how many messages were removed before the first worker of the group came. It waits for a
-    message that is sent anyway.
+    """Handles, with how many messages were removed before the first worker of the group came. This field is
+    sent only together with other content.
     """
 
     def __bool__(self) -> bool:
@@ -89,14 +90,16 @@ class WorkMessage(NamedTuple):
 
 
 class PartitionWork:
-    """A worker's part in one partition: a `Taker`."""
+    """A worker's subscription to one partition. Implements `Taker`."""
 
     def __init__(
         self, session: WorkSession, handle: int, delivery: Dispatcher, start: Start, *, may_bury: bool
     ) -> None:
         self.session = session
         self.may_bury = may_bury
-        """Whether the worker could make dead letters when it began here, which counts if it is lost."""
+        """Whether the worker could dead-letter messages when it subscribed. This applies if the worker is
+        lost.
+        """
         self.handle = handle
         self.delivery = delivery
         self.worker = session.options.worker
@@ -104,7 +107,7 @@ class PartitionWork:
         self.is_connected = False
         self.is_ready = False
         self.knows_redriven = False
-        """The worker was told that dead letters were opened again."""
+        """Whether the worker has been notified that dead letters were redriven."""
         self.sent: Final = SentBatches(delivery.partition)
 
     @property
@@ -131,7 +134,9 @@ class PartitionWork:
         self.session.connected(self)
 
     def _tell_missed(self, messages: int) -> None:
-        """Retention cannot wait for a queue that it does not know (rule Q12)."""
+        """Report messages that were deleted before the queue existed: retention cannot wait for a queue that
+        it does not know (rule Q12).
+        """
         if messages > 0:
             group, name = self.session.options.group, str(self.delivery.partition.name)
             event(_log, logging.WARNING, "messages_missed", group=group, log=name, messages=messages)
@@ -154,10 +159,10 @@ class WorkSession:
         clock: Clock,
         is_redriven: Callable[[str, bytes], bool] = lambda _group, _topic_id: False,
     ) -> None:
-        """`is_redriven`: whether dead letters of a topic were opened again for a group."""
+        """`is_redriven`: whether dead letters of a topic were redriven for a group."""
         self.clock = clock
         self.admit: Callable[[bytes], None] | None = None
-        """Raises Forbidden unless the caller may read the topic. None: it may read all."""
+        """Raises Forbidden unless the caller may read the topic. None allows all topics."""
         self.may_bury: MayBury = lambda _topic_id, _is_needed: True
         self._deliveries = deliveries
         self._options: WorkerOptions | None = None
@@ -166,7 +171,7 @@ class WorkSession:
         self._early: dict[int, list[Settlement]] = {}
         """Outcomes for partitions whose state is not loaded yet, by handle."""
         self.credit = 0
-        """Messages that the worker can take."""
+        """How many more messages the worker can take."""
         self._settled: list[Settled] = []
         self._ended: list[tuple[int, MillpondError]] = []
         self._pong = 0
@@ -181,7 +186,7 @@ class WorkSession:
 
     @property
     def options(self) -> WorkerOptions:
-        """What the worker said of itself. Raises InvalidRequest before it did."""
+        """The worker's identity and terms. Raises InvalidRequest before it has sent them."""
         if self._options is None:
             raise InvalidRequest(reason="the stream of a worker must begin with its name")
         return self._options
@@ -189,7 +194,7 @@ class WorkSession:
     # --- requests -------------------------------------------------------------------------------------
 
     def begin(self, options: WorkerOptions) -> None:
-        """The worker says its name. Raises InvalidRequest."""
+        """Accept the worker's identity and terms. Raises InvalidRequest."""
         if self._options is not None:
             raise InvalidRequest(reason="a worker may send its name only once")
         if not options.group or not options.worker:
@@ -197,7 +202,7 @@ class WorkSession:
         self._options = options
 
     def start(self, handle: int, topic_id: bytes, number: int, start: Start = Start()) -> None:  # noqa: B008 - it is immutable
-        """Take messages of a partition."""
+        """Subscribe to a partition."""
         if handle in self._works:
             raise InvalidRequest(reason=f"handle {handle} is in use")
         try:
@@ -213,11 +218,11 @@ class WorkSession:
         delivery.join(work)
 
     def revoke(self) -> None:
-        """The worker takes no more messages than it is granted from now on."""
+        """Revoke all credit. The worker gets only what it grants from now on."""
         self.credit = 0
 
     def grant(self, credit: int) -> None:
-        """The worker can take this many more messages."""
+        """Add credit for this many messages."""
         self.credit = min(self.credit + credit, CREDIT_MAX)
         now = self.clock.monotonic()
         for work in self._works.values():
@@ -228,10 +233,10 @@ class WorkSession:
             self._wake.set()
 
     def settle(self, handle: int, settlement: Settlement) -> None:
-        """Take an outcome. `settlement.caller` is its number."""
+        """Apply an outcome. `settlement.caller` is the settlement's number."""
         work = self._works.get(handle)
         if work is None:
-            return  # the worker has heard, or will, that the partition is led elsewhere
+            return  # the worker is notified, or has been, that the partition is led elsewhere
         settlement = with_right(settlement, work.delivery.partition.topic_id, self.may_bury)
         if not work.is_connected:
             self._early.setdefault(handle, []).append(settlement)
@@ -242,19 +247,21 @@ class WorkSession:
     def _settle(self, work: PartitionWork, settlement: Settlement) -> None:
         delivery = work.delivery.delivery
         if delivery is None:
-            return  # it ends: the worker hears of it, and sends the outcome again
+            return  # the dispatcher is ending: the worker is notified, and sends the outcome again
         settlement = settlement._replace(caller=(work, settlement.caller))
         delivery.settle(work.worker, settlement, self.clock.now_ms())
 
     def hurry(self, interval_ms: int) -> None:
-        """The worker may wait until its outcomes are stored; see `FlushTimer.hurry`."""
+        """Flush sooner, because the worker may be waiting for its outcomes to be stored; see
+        `FlushTimer.hurry`.
+        """
         for work in self._works.values():
             delivery = work.delivery.delivery
             if delivery is not None and delivery.book.pending:
                 work.delivery.gathering.hurry(interval_ms)
 
     def ping(self, number: int) -> None:
-        """The worker lives, and works on what it holds."""
+        """Answer a ping, which renews the leases of the messages that the worker holds."""
         self._pong = number
         now = self.clock.monotonic()
         for work in list(self._works.values()):
@@ -266,25 +273,25 @@ class WorkSession:
             if not work.is_connected or delivery is None:
                 continue
             if not work.delivery.may_lease:
-                work.delivery.wake()  # it ends
+                work.delivery.wake()  # so that the dispatcher disconnects its workers
             elif not delivery.renew(work.worker, now):
                 self._leave(work, BrokerNotReady(reason="the worker was silent for too long"))
         self._wake.set()
 
     async def room(self) -> None:
-        """Until the next request may be read."""
+        """Wait until the next request may be read."""
         while len(self._settled) + len(self._ended) + sum(map(len, self._early.values())) >= UNREAD_MAX:
             self._has_room.clear()
             await self._has_room.wait()
 
     def done(self) -> None:
-        """The worker ends in order. The end of its input alone does not say so: that of a process which was
-        killed ends in the same way.
+        """Note that the worker is ending in an orderly way. The end of its input alone does not show that: a
+        killed process closes its stream in the same way.
         """
         self._is_done = True
 
     def end_of_input(self) -> None:
-        """The worker has half-closed the stream, or its connection is gone."""
+        """Note that the worker has half-closed the stream, or that its connection is gone."""
         self.credit = 0
         self._input_ended = True
         self._wake.set()
@@ -295,25 +302,27 @@ class WorkSession:
         self._wake.set()
 
     def close(self) -> None:
-        """The stream is gone."""
+        """Leave all dispatchers after the stream has ended."""
         works, self._works = self._works, {}
         for work in works.values():
             work.delivery.leave(work, is_done=self._is_done)
 
-    # --- what deliveries say --------------------------------------------------------------------------
+    # --- called by dispatchers ------------------------------------------------------------------------
 
     def connected(self, work: PartitionWork) -> None:
-        """The delivery knows the worker: outcomes that came before count now."""
+        """Apply the outcomes that arrived before the dispatcher had accepted the worker."""
         for settlement in self._early.pop(work.handle, ()):
             self._settle(work, settlement)
         self._has_room.set()
 
     def missed(self, work: PartitionWork, messages: int) -> None:
-        """This many messages were gone when the group came to a partition."""
+        """Note that this many messages were already deleted when the group first came to a partition."""
         self._missed.append((work.handle, messages))
 
     def ready(self, work: PartitionWork) -> int:
-        """There may be messages in a partition. The credit that other partitions leave for it."""
+        """Schedule a partition that may have messages. Return the credit that other partitions leave for
+        it.
+        """
         if self.credit <= 0:
             return 0
         if not work.is_ready:
@@ -323,12 +332,12 @@ class WorkSession:
         return max(0, self.credit + 1 - len(self._ready))
 
     def settled(self, answer: Settled) -> None:
-        """Outcomes are stored."""
+        """Queue the confirmation that outcomes are stored."""
         self._settled.append(answer)
         self._wake.set()
 
     def end(self, work: PartitionWork, error: MillpondError) -> None:
-        """Nothing more comes from a partition."""
+        """End the subscription to a partition with this error."""
         if self._works.pop(work.handle, None) is not None:
             self._early.pop(work.handle, None)
             self._has_room.set()
@@ -336,7 +345,7 @@ class WorkSession:
             self._wake.set()
 
     def _leave(self, work: PartitionWork, error: MillpondError) -> None:
-        """The worker has to connect again, and names what it holds."""
+        """Drop a subscription. The worker has to subscribe again, and report what it holds."""
         self.end(work, error)
         work.delivery.leave(work)
 
@@ -376,7 +385,7 @@ class WorkSession:
         return found
 
     def _take(self, work: PartitionWork) -> list[Leased]:
-        """Lease messages of one partition, as many as one read brings."""
+        """Lease messages of one partition, at most as many as one read returns."""
         delivery = work.delivery.delivery
         if delivery is None or not work.delivery.may_lease:
             work.delivery.wake()
@@ -399,14 +408,14 @@ class WorkSession:
                 end = work.sent.read(delivery, now, CHUNK_BYTES if room >= SMALL_CREDIT else 1)
                 found = self._leased(work, delivery, delivery.take(work.worker, room, now, end))
         except MillpondError as error:
-            self.credit = credit  # nothing of this is sent
+            self.credit = credit  # none of these messages is sent
             self._leave(work, error)
             return []
         if found:
             work.delivery.changed()
             if delivery.available(now):
                 self.ready(work)
-                work.delivery.wake()  # others may take the rest
+                work.delivery.wake()  # other workers may take the rest
         return found
 
     def _leased(self, work: PartitionWork, delivery: LeaseTable, leases: Sequence[Lease]) -> list[Leased]:
@@ -421,7 +430,7 @@ class WorkSession:
 
 
 def with_right(settlement: Settlement, topic_id: bytes, may_bury: MayBury) -> Settlement:
-    """Note in the settlement of a failure whether its caller may make dead letters."""
+    """Note in the settlement of a failure whether its caller may dead-letter messages."""
     if settlement.verdict not in (Verdict.NACK, Verdict.REJECT):
         return settlement
     return settlement._replace(may_bury=may_bury(topic_id, True))
