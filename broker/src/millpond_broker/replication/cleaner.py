@@ -1,7 +1,7 @@
-"""Has the logs of compacted topics cleaned, one after the other, while they are in use (rules 34 and 43).
+"""Compacts the logs of compacted topics, one after the other, while they are in use (rules 34 and 43).
 
-Every replica cleans its own log. The work is done elsewhere (`Cleaning`); the event loop only decides what is
-worth it and puts the new segments in place, which takes a few syncs for each.
+Every replica cleans its own log. The work is done elsewhere (`Cleaning`); the event loop only decides which
+logs are worth cleaning and puts the new segments in place, which takes a few syncs for each.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _log: Final = logging.getLogger(__name__)
 POLL_SECONDS: Final = 10.0
 """How often it is checked which logs are due. That reads nothing from disk."""
 SOON_SECONDS: Final = 0.5
-"""The same for logs that have to be cleaned within some time. They also go first."""
+"""How often logs with a maximum compaction lag are checked. They are also cleaned first."""
 RETRY_SECONDS: Final = 60.0
 """The pause after a pass that failed, for instance because the disk is full; less for a log that has to be
 cleaned sooner."""
@@ -53,7 +53,7 @@ class Cleaning(Protocol):
 
 
 class BlockingCleaning:
-    """Implements `Cleaning` with calls of which each makes one segment."""
+    """Implements `Cleaning` with one blocking call for each new segment."""
 
     def __init__(self, files: Files, blocking: Blocking) -> None:
         self._files = files
@@ -72,7 +72,7 @@ class PassResult(NamedTuple):
     """What a pass over one log has removed, or would remove."""
 
     size_bytes: int
-    """The size of the log before."""
+    """The size of the log before the pass."""
     removed_bytes: int
     records_removed: int
 
@@ -82,7 +82,7 @@ class _Outdated(Exception):
 
 
 class Cleaner:
-    """See the module. `run` is its task; `log_failed` is called for logs that failed meanwhile."""
+    """Schedules and runs cleaning passes. `run` is its task; `log_failed` is called for logs that fail."""
 
     def __init__(
         self,
@@ -94,7 +94,7 @@ class Cleaner:
         name: str,
         log_failed: Callable[[Partition], None],
     ) -> None:
-        """`name` is one that no other start of this broker has."""
+        """`name` is unique to this start of the broker."""
         self._files = files
         self._cleaning = cleaning
         self._disk = disk
@@ -120,7 +120,7 @@ class Cleaner:
                 look_at = now + POLL_SECONDS
                 due += filter(_is_compacted, partitions())
             for partition in due:
-                # Lags and the life of tombstones go by the time of day (rule 45).
+                # Compaction lags and tombstone lifetimes depend on the wall clock (rule 45).
                 if partition not in self._retry_at and not self._clock.is_in_doubt():
                     await self._clean_if_due(partition)
 
@@ -139,7 +139,7 @@ class Cleaner:
         self, partition: Partition, *, is_forced: bool = False, is_dry: bool = False
     ) -> PassResult | None:
         """Clean the log of a partition now. Return None if it is not worth it; with `is_forced`, everything
-        that may go does. With `is_dry`, nothing changes, and the result says what would be removed.
+        removable is removed. With `is_dry`, nothing changes, and the result says what would be removed.
 
         Raises InvalidRequest unless the topic is compacted, StorageFailed, StorageFull and CorruptBatch, and
         BrokerNotReady if the log was truncated or closed meanwhile.
@@ -195,7 +195,7 @@ class Cleaner:
                     raise _Outdated
                 log.note_cleaned(report)
             return PassResult(size_bytes, removed_bytes, report.records_removed)
-        except (_Outdated, FileNotFoundError):  # trimmed or truncated, or it has another leader
+        except (_Outdated, FileNotFoundError):  # trimmed or truncated, or the leader has changed
             if partition.log is log and (offset := self._first_removed(log)) is not None:
                 return self._damage(partition, log, LogDamaged(offset, "a segment is missing"))
             return BrokerNotReady(reason="the log has changed")
@@ -228,7 +228,7 @@ class Cleaner:
         return next((at for at in offsets if not self._files.exists(segment_path(log.directory, at))), None)
 
     def _damage(self, partition: Partition, log: Log, found: LogDamaged) -> MillpondError:
-        """Let the log find the damage, too, so that it is repaired (rule 15)."""
+        """Make the log detect the damage too, so that it is repaired (rule 15). Return the error."""
         try:
             if partition.log is log:
                 log.verify_at(found.offset)
@@ -245,7 +245,7 @@ class Cleaner:
     async def _tidy(self, log: Log) -> None:
         try:
             await self._disk.run(lambda: remove_outputs(self._files, log.directory))
-        except OSError as error:  # the next start of this broker removes them
+        except OSError as error:  # the next start of this broker removes the files
             event(_log, logging.WARNING, "cleaning_not_removed", log=str(log.directory), error=str(error))
 
     async def forget(self, partition: Partition) -> None:

@@ -1,5 +1,6 @@
-"""Cleans logs in a process of its own, with a low priority: a thread would hold up the event loop at every
-turn, and the memory for the keys is free again afterwards. The other side is `millpond_broker.log_cleaner`.
+"""Cleans logs in a process of its own, with a low priority: a thread would delay the event loop at every
+iteration, and the memory for the keys is free again afterwards. The other side is
+`millpond_broker.log_cleaner`.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ class ProcessCleaning:
         try:
             return await self._follow(process, job, take)
         finally:
-            # It has nothing left to do: a killed process leaves files behind that nobody looks at.
+            # The process is no longer needed. Files that it leaves behind when killed are ignored.
             if process.returncode is None:
                 process.kill()
             await process.wait()

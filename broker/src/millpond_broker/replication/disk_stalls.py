@@ -62,6 +62,6 @@ class Stalls:
                     partition.following.resume()
 
     def meet(self, partition: Partition) -> None:
-        """The replica has started to follow a leader."""
+        """Withdraw a replica that has just started to follow, if the disk hangs."""
         if self._is_stalled and partition.options.waits_for_sync and partition.following is not None:
             partition.following.withdraw()

@@ -55,7 +55,9 @@ class FollowerHost(Protocol):
 
 
 class Following:
-    """See the module. `machine` must reflect the current state of the log."""
+    """Follows one partition's leader in one leader epoch. `machine` must reflect the current state of the
+    log.
+    """
 
     def __init__(
         self,
@@ -83,7 +85,7 @@ class Following:
         # The high watermark that readers were last woken for.
         self._shown = machine.high_watermark
         self.settled_below = 0
-        """How far compaction may remove tombstones, as the leader has told (rule 43)."""
+        """How far compaction may remove tombstones, as the leader has reported (rule 43)."""
 
     @property
     def leader_epoch(self) -> int:
@@ -101,9 +103,7 @@ class Following:
         return self._machine.state
 
     def serves(self, leader_epoch: int) -> bool:
-        """Whether consumers may read from this replica, whose log is then that of the leader of this
-        epoch.
-        """
+        """Whether consumers may read from this replica, whose log then matches the leader's of this epoch."""
         return self.leader_epoch == leader_epoch and self.state is FollowerState.FOLLOWING
 
     @property
@@ -120,15 +120,15 @@ class Following:
     # --- the stream -----------------------------------------------------------------------------------
 
     def connected(self, send: Callable[[Any], None]) -> None:
-        """A stream to the leader was opened."""
+        """Begin to follow on a stream to the leader that was just opened."""
         self._send = send
         self._begin()
 
     def disconnected(self) -> None:
-        """The stream to the leader was closed."""
+        """Handle the end of the stream to the leader."""
         self._send = None
         self._do(self._machine.interrupted())
-        self._partition.followed()  # readers hear that this replica does not serve them for now
+        self._partition.followed()  # wakes readers, whom this replica no longer serves
 
     def answered(self, answer: Answer) -> None:
         """Handle the leader's answer to a statement, or the end of a session."""
@@ -184,13 +184,13 @@ class Following:
     # --- the log and the metadata ---------------------------------------------------------------------
 
     def advance(self) -> None:
-        """More of the log has become durable."""
+        """Acknowledge what has become durable in the log."""
         log = self._partition.log
         if log is not None and self._machine.position != (position := log.position()):
             self._do(self._machine.synced(position))
 
     def log_ready(self) -> None:
-        """The log was truncated or emptied durably, or opened again after a failure."""
+        """Resume after the log was durably truncated or emptied, or reopened after a failure."""
         log = self._partition.log
         assert log is not None, "a log that is ready has been handed back"
         if self.state in (FollowerState.CUTTING, FollowerState.IDLE):
@@ -198,12 +198,12 @@ class Following:
             self._begin()
 
     def log_failed(self) -> None:
-        """The log has failed. Nothing is appended until it was opened again."""
+        """Pause because the log has failed. Nothing is appended until it is reopened."""
         self._cancel_again()
         self._do(self._machine.interrupted())
 
     def log_corrupt(self) -> None:
-        """The log was found to be damaged (rule 15)."""
+        """Handle damage that was found in the log (rule 15)."""
         if self.state is not FollowerState.LEAVING:
             self._do(self._machine.corrupt())
 

@@ -11,7 +11,7 @@ def read_as_follower(
     partition: Partition, offset: int, bytes_max: int, *, leader_epoch: int, is_uncommitted: bool
 ) -> tuple[list[StoredBatch], Bounds]:
     """Return batches as `Partition.read`, and the bounds, while this replica follows the leader of that
-    epoch. What this one does not have yet comes later.
+    epoch. The result is empty for offsets that this replica does not have yet.
 
     Raises OffsetOutOfRange for an offset before the log start, and NotLeader if the leader has to be asked.
     """

@@ -37,14 +37,15 @@ second."""
 TAKEN_BYTES_MAX: Final = 256 << 10
 """The received bytes after which credit is returned: a small part of a partition's share of the window."""
 TAKEN_BYTES_MIN: Final = 16 << 10
-"""From here on, credit is returned together with an acknowledgement. Less is not worth a message, which
-costs as much as the acknowledgement."""
+"""From this many received bytes on, credit is returned together with an acknowledgement. Less is not worth a
+message, which costs as much as the acknowledgement.
+"""
 TAKEN_SECONDS_MAX: Final = 0.1
 """The time after which credit is returned in any case."""
 
 
 class StreamToLeader:
-    """See the module. `run` is its task and ends when it is cancelled."""
+    """Keeps a stream to one leader open, and dispatches its messages. `run` is its task, until cancelled."""
 
     def __init__(
         self,

@@ -1,9 +1,10 @@
-"""Takes replicas that cannot write out of the way of those that can (rule 40).
+"""Removes replicas that cannot write from service, so that the others can continue (rule 40).
 
 A replica that lacks space or descriptors resigns if it leads, and leaves the ISR at once if it follows,
 provided that enough others are in sync to go on without it. Then it stays out for a while. Otherwise it would
-be in sync again, and the preferred leader, before the next record shows that it is not. Afterwards it follows
-like any replica that lags: it trims its log with the leader, and joins the ISR when it has caught up.
+be in sync again, and the preferred leader, before the next record shows that it still cannot write.
+Afterwards it follows like any replica that lags: it trims its log with the leader, and joins the ISR when it
+has caught up.
 """
 
 from __future__ import annotations
@@ -24,7 +25,9 @@ OUT_SECONDS: Final = 3.0
 
 
 class FullDisk:
-    """Call `tick` several times a second. `follow_again` is called for each replica whose time is over."""
+    """Call `tick` several times a second. `follow_again` is called for each replica whose OUT_SECONDS have
+    passed.
+    """
 
     def __init__(
         self, clock: Clock, resign: Callable[[Partition], None], follow_again: Callable[[Partition], None]
@@ -35,8 +38,8 @@ class FullDisk:
         self._out_until: dict[Partition, float] = {}  # at most the partitions of this broker
 
     def step_aside(self, partition: Partition, topic: TopicImage, state: PartitionImage) -> None:
-        """A member of the ISR could not write. If the others are too few to accept records, it stays: clients
-        then learn the true cause, and it can still be read and trimmed.
+        """Take a member of the ISR that could not write out of service. If the others are too few to accept
+        records, it stays: clients then learn the true cause, and its log can still be read and trimmed.
         """
         if len(state.isr) <= topic.min_insync_of(len(state.replicas)):
             return
@@ -53,7 +56,7 @@ class FullDisk:
         return partition in self._out_until
 
     def tick(self) -> None:
-        """Let the replicas follow again whose time is over."""
+        """Let the replicas whose OUT_SECONDS have passed follow again."""
         now = self._clock.monotonic()
         for partition in [at for at, until in self._out_until.items() if until <= now]:
             del self._out_until[partition]

@@ -70,7 +70,7 @@ class _Resignation(NamedTuple):
 
 
 class Requests:
-    """See the module. `run` is its task."""
+    """Collects requests to the controller, and sends and retries them in batches. `run` is its task."""
 
     def __init__(
         self,
@@ -141,7 +141,8 @@ class Requests:
             state, log = _state_of(self._metadata.image, partition), partition.log
             if state is None or state.partition_epoch != seen or log is None or log.corruption is not None:
                 del self._returning[partition]
-        # No other kind of election ends that state. It loses nothing here: the replica is the last eligible.
+        # Only an unclean election ends the offline state. Nothing is lost here: this replica is the last
+        # eligible one.
         elections = tuple(
             Election(*partition.key, me.broker_id, seen, ElectionKind.UNCLEAN)
             for partition, seen in list(self._returning.items())[:CHANGES_MAX]

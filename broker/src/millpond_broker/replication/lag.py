@@ -15,15 +15,17 @@ from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 
 BATCHES_MAX: Final = 2
-"""Decoded for one position: the rest of the first batch may have been removed by compaction."""
+"""The most batches decoded for one position. Compaction may have removed the rest of the first batch."""
 PASSED_MAX: Final = 50
-"""Likewise passed over, because they have no records for readers: the markers of transactions."""
+"""The most batches skipped for one position because they have no records for readers, such as transaction
+markers.
+"""
 KNOWN_MAX: Final = 10_000
-"""Partitions of which a `LagReader` remembers something."""
+"""The most partitions for which a `LagReader` caches a timestamp."""
 
 
 def hidden_in(partition: Partition) -> Callable[[int, int], int]:
-    """What counts the offsets of a range that are not records for readers. See `LogTransactions`."""
+    """Return a function that counts the offsets in a range that readers do not see. See `LogTransactions`."""
     log = partition.log
     return _count_nothing if log is None else log.producers.transactions.count_hidden
 
@@ -41,8 +43,8 @@ class _SameTime(NamedTuple):
 
 
 def lag_at(partition: Partition, next_offset: int) -> Lag:
-    """The lag of a reader that goes on at this offset, or at the log start if that is later. Raises as
-    `Partition.offsets` and `Partition.read`.
+    """Return the lag of a reader that continues at this offset, or at the log start if that is later. Raises
+    as `Partition.offsets` and `Partition.read`.
     """
     return _lag_at(partition, next_offset, None)[0]
 
@@ -59,8 +61,8 @@ def _lag_at(partition: Partition, next_offset: int, known: _SameTime | None) -> 
 
 
 def _first_record(partition: Partition, offset: int) -> tuple[int, _SameTime | None]:
-    """The offset of the first record from this one on, and those behind it that are known to have its
-    timestamp. If none is found: how far there is none, and None.
+    """Return the offset of the first record from `offset` on, and the run of records known to share its
+    timestamp. If no record is found, return the offset that the search has reached, and None.
     """
     transactions = partition.leading()[0].producers.transactions
     decoded = 0
@@ -74,7 +76,7 @@ def _first_record(partition: Partition, offset: int) -> tuple[int, _SameTime | N
                 return offset, None
             try:
                 timestamps, offsets = decode_times(stored.batch)
-            except CorruptBatch:  # its producer encoded it so; the header was checked
+            except CorruptBatch:  # the producer encoded the records badly; the header was checked
                 return offset, _SameTime(offset, header.next_offset, header.base_timestamp)
             first = bisect_left(offsets, offset)
             if first < len(offsets):
@@ -95,8 +97,8 @@ class Counter:
         self._bounds = partition.bounds()
 
     def waiting(self, next_offset: int) -> tuple[int, int, int]:
-        """The age in ms of the first record from this offset on, their number, and up to where there is
-        none.
+        """Return the age in ms of the first record from this offset on, the number of records, and the offset
+        before which there is none.
         """
         offset, end = max(next_offset, self._bounds.log_start), self._bounds.high_watermark
         if not (records := self._transactions.count_records(offset, end)):
@@ -106,26 +108,30 @@ class Counter:
         return round(lag.seconds(self._now_ms) * 1000), records, first
 
     def held(self) -> int:
-        """How many records only wait for open transactions before them."""
+        """Return how many records are unreadable only because of open transactions before them."""
         return self._transactions.count_held(self._bounds.high_watermark)
 
     def shifted(self, offset: int, records: int) -> int:
-        """The position that is so many records later, or earlier if negative, within what can be read."""
+        """Return the offset that is `records` records later, or earlier if negative, within what can be
+        read.
+        """
         return self._transactions.shifted(offset, records, self._bounds.log_start, self._partition.stable_end)
 
 
 class LagReader:
-    """Tells the lag at the same readers' positions every few seconds. It remembers the last timestamp of each
-    partition, since a reader that goes on within a batch would have that batch read from disk each time.
+    """Measures the lag of the same readers every few seconds. It caches the last timestamp of each partition;
+    otherwise a reader that advances within a batch would cause a disk read of that batch each time.
     """
 
     def __init__(self, partitions: ReplicaManager) -> None:
         self._partitions = partitions
         self._known: dict[tuple[bytes, int], tuple[Leader[Any], _SameTime | None]] = {}
-        """With the leadership in which it was read: under another one the records may be others."""
+        """The cached timestamps, each with the leadership in which it was read: under another leader the
+        records may differ.
+        """
 
     async def lags_at(self, positions: Sequence[ReadPosition]) -> list[Lag | None]:
-        """The lag at each position; None where this broker cannot tell it."""
+        """Return the lag at each position; None where this broker does not know it."""
         found: list[Lag | None] = []
         for topic_id, number, next_offset in positions:
             try:
@@ -137,7 +143,7 @@ class LagReader:
                     self._known.clear()
                 self._known[topic_id, number] = leader, known
                 found.append(lag)
-            except MillpondError:  # it leads the partition no more, or the log has a problem
+            except MillpondError:  # this broker no longer leads the partition, or the log has a problem
                 found.append(None)
             await asyncio.sleep(0)  # this may have read from disk: let other tasks run
         return found

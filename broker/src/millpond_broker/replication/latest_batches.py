@@ -11,11 +11,11 @@ from millpond_broker.storage.log import Log
 from millpond_broker.storage.scan import StoredBatch
 
 BYTES_MAX: Final = 16 << 10
-"""For each partition that is led."""
+"""The size of the cache of each partition that this broker leads."""
 
 
 class LatestBatches:
-    """See the module. The batches follow each other and end at `_end`."""
+    """A cache of a log's last batches. They are contiguous and end at offset `_end`."""
 
     def __init__(self) -> None:
         self._batches: deque[StoredBatch] = deque()
@@ -23,7 +23,7 @@ class LatestBatches:
         self._end = 0
 
     def add(self, offset: int, next_offset: int, stored: StoredBatch | None) -> None:
-        """This batch was appended. None: it is too large to be kept."""
+        """Add a batch that was appended. `stored` is None if the batch is too large to cache."""
         if stored is None or offset != self._end:
             self.clear()
         self._end = next_offset
@@ -34,12 +34,14 @@ class LatestBatches:
                 self._size_bytes -= len(self._batches.popleft().framed)
 
     def clear(self) -> None:
-        """Forget them."""
+        """Empty the cache."""
         self._batches.clear()
         self._size_bytes = 0
 
     def read(self, log: Log, offset: int, bytes_max: int, below: int) -> list[StoredBatch]:
-        """As `Log.read`; also empty if they are not all here, or may differ from what is in the log."""
+        """Like `Log.read`, but return an empty list if the batches are not all cached or may differ from the
+        log.
+        """
         is_same = log.log_end == self._end and log.options.compaction is None and log.corruption is None
         if not (is_same and log.log_start <= offset < below):
             return []

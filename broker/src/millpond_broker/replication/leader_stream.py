@@ -40,9 +40,9 @@ needs."""
 PARTITION_BYTES_MAX: Final = 2 << 20
 """The limit for one partition, which leaves room for the others."""
 PUSH_BYTES_MAX: Final = 1 << 20
-"""The limit for one push, so that other tasks get a turn in between."""
+"""The limit for one push, so that other tasks can run in between."""
 TURN_BYTES: Final = 64 << 10
-"""After this many bytes have been pushed, other tasks get a turn."""
+"""After this many bytes have been pushed, the stream yields to other tasks."""
 TURN_PUSHES: Final = 50
 
 AGAIN_SECONDS: Final = 0.2
@@ -51,10 +51,11 @@ TELL_SECONDS: Final = 0.05
 """How long a new high watermark waits for batches that can carry it. Separate messages were a third of all
 messages of a busy partition. The delay does no harm: a new leader determines it again."""
 TELL_RACKS_SECONDS: Final = 0.01
-"""The same if brokers have racks, so that consumers may read from followers."""
+"""The same delay if brokers have racks, so that consumers may read from followers."""
 TELL_INTERNAL_SECONDS: Final = 0.5
-"""The same for internal topics, which nobody reads from followers. A lone message of a work queue has one of
-its two writes there."""
+"""The same delay for internal topics, which nobody reads from followers. A single message of a work queue
+causes one of its two writes there.
+"""
 
 
 class Session(NamedTuple):
@@ -75,7 +76,7 @@ class CatchUpThrottle:
         self._clock = clock
 
     def another(self, bytes_per_second: int) -> CatchUpThrottle:
-        """Return one with another rate."""
+        """Return a new throttle with another rate."""
         return CatchUpThrottle(bytes_per_second, self._clock)
 
     def wait_seconds(self) -> float:
@@ -111,7 +112,7 @@ class StreamToFollower:
         # wait.
         self._throttled: dict[Key, None] = {}
         self._throttle_end: asyncio.TimerHandle | None = None
-        # Those of partitions that have a rate of their own, while they are catching up.
+        # The throttles of partitions that have a rate of their own, while they are catching up.
         self._throttles: dict[Key, CatchUpThrottle] = {}
         self._wake = asyncio.Event()
 
@@ -120,7 +121,7 @@ class StreamToFollower:
         self._stream.close()
 
     def ready(self, partition: Partition) -> None:
-        """The partition has something to send to this follower."""
+        """Note that the partition has something to send to this follower."""
         if partition.key in self._sessions:
             self._due[partition.key] = None
             self._wake.set()
@@ -177,7 +178,7 @@ class StreamToFollower:
             unknown = UnknownLeaderEpoch(statement.leader_epoch, statement.session, current_epoch=0)
             self._stream.send(Answered(*key, unknown))
             return
-        # The answer is sent before any push, because the pushing task has not had a turn since.
+        # The answer is sent before any push, because the pushing task cannot run in between.
         self._sessions[key] = Session(statement.leader_epoch, statement.session)
         answer = partition.stated(statement)
         if not isinstance(answer, Serving):
@@ -223,7 +224,7 @@ class StreamToFollower:
         return wait_seconds > 0
 
     def _throttles_of(self, partition: Partition) -> list[CatchUpThrottle]:
-        """That of all partitions, and the partition's own."""
+        """Return the throttle for all partitions, and the partition's own if it has one."""
         rate, own = partition.options.catch_up_rate, self._throttles.get(partition.key)
         if rate is None:
             return [self._throttle]
@@ -316,7 +317,7 @@ class StreamsToFollowers:
                 del self._current[first.broker_id]
 
     def push(self, partition: Partition, followers: list[int]) -> None:
-        """The partition has something to send to these followers."""
+        """Note that the partition has something to send to these followers."""
         for follower in followers:
             if (stream := self._current.get(follower)) is not None:
                 stream.ready(partition)
@@ -333,16 +334,16 @@ class StreamsToFollowers:
 
 
 class _Owed:
-    """High watermarks that followers are told after this many seconds, unless they know them by then."""
+    """Sends new high watermarks to followers after a delay, unless a push has carried them by then."""
 
     def __init__(self, seconds: Callable[[], float]) -> None:
         self._seconds = seconds
-        # For each partition, the first one since the last time.
+        # For each partition, the first new high watermark since the timer last fired.
         self._since: dict[Partition, int] = {}
         self._telling: asyncio.TimerHandle | None = None
 
     def add(self, partition: Partition) -> None:
-        """The high watermark of this partition has moved."""
+        """Note that the high watermark of this partition has moved."""
         self._since.setdefault(partition, partition.high_watermark)
         if self._telling is None:
             self._telling = asyncio.get_running_loop().call_later(self._seconds(), self._tell)

@@ -75,8 +75,8 @@ Work = Open | Reopen | Truncate | Clear | Mend | SkipMissing | Delete
 
 
 class LogWork:
-    """See the module. `run` is its task; `done` is called after each operation, whether it succeeded or
-    not.
+    """Runs operations on logs, one at a time for each log. `run` is its task; `done` is called after each
+    operation, whether it succeeded or not.
     """
 
     def __init__(
@@ -263,8 +263,8 @@ class LogWork:
                     await self._disk.run(log.reopen)
                     event(_log, logging.WARNING, "log_reopened", log=str(partition.name), log_end=log.log_end)
                 case Truncate(offset) if log.options.compaction is not None and offset < log.high_watermark:
-                    # After an unclean election. What would go may have replaced records that this log has
-                    # removed, and the leader still has.
+                    # After an unclean election. The records to truncate may have replaced older ones that
+                    # this log has compacted away, and that the leader still has.
                     await self._disk.run(lambda: log.restart_at(log.log_start))
                 case Truncate(offset):
                     await self._disk.run(lambda: log.truncate(offset))
@@ -306,7 +306,7 @@ class LogWork:
         log.abandon()
         try:
             await self._disk.run(mending.put_in_place)
-        except OSError as error:  # opening the log completes it, or finds the damage again
+        except OSError as error:  # opening the log completes the repair, or finds the damage again
             event(_log, logging.WARNING, "not_mended", log=str(partition.name), reason=str(error))
         else:
             event(

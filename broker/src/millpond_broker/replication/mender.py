@@ -1,4 +1,4 @@
-"""Has damaged logs mended from the other replicas, and lends batches to those that ask (rule 48).
+"""Mends damaged logs with batches from other replicas, and lends batches to replicas that ask (rule 48).
 
 A damaged replica neither leads nor follows while it is mended. If that fails and the partition has a leader,
 the replica copies the leader's log instead, and keeps its own segments until the copy has passed them (rule
@@ -39,7 +39,7 @@ AGAIN_SECONDS_MAX: Final = 15.0
 
 @dataclass(slots=True)
 class _Case:
-    """One damage of one log."""
+    """The attempts to mend one damaged log."""
 
     log: Log
     due_at: float
@@ -47,7 +47,7 @@ class _Case:
 
 
 class Mender:
-    """`run` is its task, which mends one segment at a time."""
+    """Mends damaged logs, one segment at a time. `run` is its task."""
 
     def __init__(
         self,
@@ -62,8 +62,8 @@ class Mender:
         lenders: Callable[[Key], Sequence[int]],
         place_again: Callable[[Key], None],
     ) -> None:
-        """`name` is one that no other start of this broker has. `lenders` returns the brokers to ask for
-        batches of a partition, and `place_again` gives a replica its role again.
+        """`name` is unique to this start of the broker. `lenders` returns the brokers to ask for batches of a
+        partition, and `place_again` gives a replica its role again.
         """
         self._files = files
         self._others = others
@@ -79,12 +79,12 @@ class Mender:
         self._wake = asyncio.Event()
 
     def takes(self, partition: Partition, log: Log, *, can_copy: bool) -> bool:
-        """Whether a damaged log is being mended, which begins now if it has not. `can_copy`: another replica
-        leads.
+        """Start to mend a damaged log if that has not begun, and return whether the replica should wait for
+        the mending. `can_copy`: another replica leads, whose log could be copied instead.
         """
         case = self._cases.get(partition)
         if case is None or case.log is not log:
-            # Damage at the very offset that was mended last is none that mending cures.
+            # Damage at the same offset that was mended last cannot be cured by mending.
             assert log.corruption is not None, "only a damaged log is mended"
             is_in_vain = partition.mended_at == log.corruption.offset and log.recovery.corruption is not None
             case = _Case(log, self._clock.monotonic())

@@ -1,4 +1,4 @@
-"""What the recovered logs tell about the previous stop of this broker; part of its registration (rule 15)."""
+"""What the recovered logs show about the previous stop of this broker; part of its registration (rule 15)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def seats_of(image: MetadataImage, broker_id: int) -> Iterator[tuple[Key, TopicI
 
 @dataclass(frozen=True, slots=True)
 class Recovered:
-    """See the module."""
+    """How the logs were closed at the previous stop, and which ones have lost records."""
 
     previous_epoch: int
     """The broker epoch under which all logs were closed; 0 if some were not closed, or not under the same

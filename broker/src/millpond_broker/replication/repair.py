@@ -1,7 +1,7 @@
 """Decides what happens to a replica on this broker whose log is damaged or has failed (rules 15 and 40).
 
-A replica with a damaged log leaves the ISR and the ELR, and `mender` has the log mended. The only replica
-stays as it is. Requests to the controller are repeated until the metadata show the result.
+A replica with a damaged log leaves the ISR and the ELR, and `mender` mends the log. The only replica stays as
+it is. Requests to the controller are repeated until the metadata show the result.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ disk fails every sync, leadership would move back and forth many times a second.
 
 
 class ReplicaRepair:
-    """See the module."""
+    """Decides whether a replica with a damaged or failed log resigns, reopens it, or starts over."""
 
     def __init__(
         self,
@@ -62,7 +62,9 @@ class ReplicaRepair:
         return True
 
     def leads_again(self, partition: Partition, log: Log, state: PartitionImage) -> None:
-        """End the state of a partition that went offline with this replica, if its log was mended since."""
+        """Request the leadership of a partition that went offline with this replica, if its log has been
+        mended.
+        """
         is_whole = log.corruption is None and log.failure is None and partition.missing is None
         if (
             state.is_offline

@@ -1,7 +1,7 @@
-"""Reads all logs of this broker slowly, so that damage is found while other replicas are whole (rule 48).
+"""Reads all logs of this broker slowly, so that damage is found while other replicas are intact (rule 48).
 
 Nobody reads the segments of a follower, nor old ones of a leader. The scrubber reads them in another thread,
-with descriptors of its own, and only has the log itself read where something seems wrong.
+with descriptors of its own, and asks the `Log` to verify only the places that seem damaged.
 """
 
 from __future__ import annotations
@@ -40,13 +40,13 @@ class ScrubOptions:
     """How fast and how often the logs are read."""
 
     bytes_per_second: int = 0
-    """0 means that they are not."""
+    """0 turns the scrubber off."""
     pause_seconds: float = 3600.0
     """The pause before each round."""
 
 
 class _Step(NamedTuple):
-    """How far a segment is sound, and what is wrong there, if anything."""
+    """How far a segment is intact, and the damage found there, if any."""
 
     position: int
     next_offset: int
@@ -55,7 +55,7 @@ class _Step(NamedTuple):
 
 
 class Scrubber:
-    """`run` is its task."""
+    """Verifies all logs in the background. `run` is its task."""
 
     def __init__(
         self,
@@ -67,8 +67,8 @@ class Scrubber:
         can_be_spared: Callable[[Partition], bool],
         damaged: Callable[[Partition], None],
     ) -> None:
-        """`can_be_spared` tells whether a partition can go on without this replica while it is mended, and
-        `damaged` has that done.
+        """`can_be_spared` returns whether a partition can continue without this replica while it is mended.
+        `damaged` starts the repair.
         """
         self._options = options
         self._files = files
@@ -100,7 +100,7 @@ class Scrubber:
         self._reported = left_as_they_are
 
     async def _scrub(self, partition: Partition) -> str | None:
-        """Read one log. Return what is wrong with it, if that is only to be reported."""
+        """Read one log. Return a description of damage that is only reported, not repaired."""
         offset, end = 0, 0 if partition.log is None else partition.log.log_end
         while offset < end and (log := partition.log) is not None and log.failure is None:
             info = next((at for at in log.segments() if at.next_offset > offset and at.size_bytes), None)
@@ -111,14 +111,14 @@ class Scrubber:
             offset = info.next_offset
             if step.damage is None or partition.log is not log or not _is_as_before(log, generation, info):
                 continue
-            # A log that knows of damage takes no more records. That must not befall a partition which has no
-            # other replica in sync, because of records that nobody asks for.
+            # A log that knows of damage accepts no more records. That must not happen to a partition with no
+            # other in-sync replica, just because of records that nobody reads.
             if not self._can_be_spared(partition) or not self._lets_find(partition, log, step.next_offset):
                 return f"at offset {step.next_offset}: {step.damage}"
         return None
 
     def _lets_find(self, partition: Partition, log: Log, offset: int) -> bool:
-        """Have the log read at the offset. Return whether it has found what is wrong."""
+        """Make the log verify the batch at the offset. Return whether the log has detected the damage."""
         try:
             log.verify_at(offset)
         except MillpondError:

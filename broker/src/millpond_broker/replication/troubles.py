@@ -34,7 +34,7 @@ moment when brokers stop or leaders change."""
 
 
 class Troubles:
-    """See the module. Used only on the event loop's thread."""
+    """Collects this broker's current problems. Used only on the event loop's thread."""
 
     def __init__(self) -> None:
         # At most one entry for each kind and partition.
