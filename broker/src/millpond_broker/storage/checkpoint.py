@@ -24,7 +24,7 @@ class CleanClose(NamedTuple):
 
 
 class Compacted(NamedTuple):
-    """How far compaction has got."""
+    """The progress of compaction in a log."""
 
     cleaned_to: int = 0
     """Below this offset, each key has one record."""
@@ -36,7 +36,7 @@ class Compacted(NamedTuple):
     """When the next tombstones may be removed."""
 
     def cut(self, end: int) -> Compacted:
-        """Return what holds after a truncation at this offset."""
+        """Return the progress after a truncation at this offset."""
         return Compacted(min(self.cleaned_to, end), min(self.settled_below, end), self.next_deletion_ms)
 
 

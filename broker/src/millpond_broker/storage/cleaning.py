@@ -1,9 +1,9 @@
-"""Cleans sealed segments of a compacted log: reads them, and writes what is left of them to new files.
+"""Cleans sealed segments of a compacted log: reads them, and writes their surviving records to new files.
 
-`clean` may run in any thread or process, since it changes nothing that others use. It reports each file once
-that is durable, for the owner of the log to put it in place (`replacing`). The records to compare are those
-that were written since the last time; what is older has no two records of one key. If there are more keys
-than `KeyMap` can hold, only a part of the log is cleaned, and the next pass goes on there.
+`clean` may run in any thread or process, since it changes nothing that others use. It reports each new file
+once the file is durable, for the owner of the log to put it in place (`replacing`). Only the records written
+since the last pass are compared; older ones already have distinct keys. If there are more keys than `KeyMap`
+can hold, only a part of the log is cleaned, and the next pass continues there.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ from millpond_broker.storage.segments import SegmentInfo
 PIECE_BYTES: Final = 32 << 10
 """How much is compared between two pauses: a millisecond of work, or less."""
 SYNC_BYTES: Final = 4 << 20
-"""How much is written between two syncs, so that those of other files never wait for much."""
+"""How much is written between two syncs, so that syncs of other files never wait for long."""
 
 SPARE_BYTES: Final = 4 << 20
-"""What stays free for others on a disk that is almost full."""
+"""The space that a pass leaves free for other writers on a disk that is almost full."""
 _LATER_MS: Final = 3_600_000
 
 Pace = Callable[[int], None]
@@ -54,7 +54,7 @@ class CleaningJob:
     """The directory for new files. It exists only while a log is being cleaned."""
     segments: tuple[SegmentInfo, ...]
     dirty_from: int
-    """Everything below was compared before."""
+    """Records below this offset were compared by an earlier pass."""
     rules: Rules
     segment_bytes: int
     """The size up to which small segments are joined."""
@@ -64,7 +64,7 @@ class CleaningJob:
     slots_max: int = SLOTS_MAX
     """The size of the table of keys, which takes 12 bytes for each slot."""
     generation: int = 0
-    """How often the log had been truncated when this was planned."""
+    """How often the log had been truncated when the job was planned."""
     spare_bytes: int = SPARE_BYTES
 
 
@@ -84,15 +84,16 @@ class CleaningReport(NamedTuple):
     """Below this offset, each key has one record."""
     records_removed: int
     next_deletion_ms: int | None
-    """When the next tombstones may go."""
+    """When the next tombstones may be removed."""
 
 
 def clean(files: Files, job: CleaningJob, pace: Pace = _unpaced) -> Iterator[CleanedSegment | CleaningReport]:
-    """Do the job. Segments of which nothing is removed are not reported, and stay as they are.
+    """Run a cleaning job, and yield each new segment and finally the report. Segments from which nothing is
+    removed are not reported, and stay as they are.
 
-    On a disk that is almost full, segments are passed over whose new files do not fit, until others have made
-    room for them. Raises LogDamaged, and OSError: ENOSPC if there is no room for any, ENOENT if a segment was
-    deleted meanwhile.
+    On a disk that is almost full, segments whose new files do not fit are skipped until the cleaning of
+    others has made room. Raises LogDamaged, and OSError: ENOSPC if there is no room for any, ENOENT if a
+    segment was deleted meanwhile.
     """
     latest, end = _latest(files, job, pace)
     rules = replace(job.rules, clean_end=end)
@@ -131,8 +132,8 @@ def clean(files: Files, job: CleaningJob, pace: Pace = _unpaced) -> Iterator[Cle
 
 
 def cautious(rules: Rules) -> Rules:
-    """Return the rules for a pass that may leave out segments: tombstones stay, since the values that they
-    delete may be there.
+    """Return the rules for a pass that may skip segments: tombstones stay, since the values that they delete
+    may be in the skipped segments.
     """
     return replace(rules, settled_below=0, delete_retention_ms=None)
 
@@ -140,7 +141,7 @@ def cautious(rules: Rules) -> Rules:
 def _has_room(
     files: Files, job: CleaningJob, group: Sequence[SegmentInfo], compaction: Compaction, pace: Pace
 ) -> bool:
-    """Whether what is left of these segments fits on the disk beside them."""
+    """Whether the cleaned copy of these segments fits on the disk beside them."""
     room_bytes = files.free_bytes(job.output) - job.spare_bytes
     if room_bytes >= sum(info.size_bytes for info in group):
         return True
@@ -163,7 +164,7 @@ def _latest(files: Files, job: CleaningJob, pace: Pace) -> tuple[KeyMap, int]:
             continue
         try:
             keys, _, offsets = keys_of(batch)
-        except (CorruptBatch, UnsupportedFormat):  # its producer made it so: it replaces nothing
+        except (CorruptBatch, UnsupportedFormat):  # its producer wrote it so; it supersedes no record
             continue
         if keys is None:
             continue
@@ -242,7 +243,7 @@ def _measured(batches: Iterator[Batch]) -> int:
 def _write(
     files: Files, job: CleaningJob, group: Sequence[SegmentInfo], batches: Iterator[Batch], pace: Pace
 ) -> int:
-    """Write a segment with its indexes. Return its size; it is durable then, but not its name."""
+    """Write a segment with its indexes. Return its size. Its content is then durable, but its name is not."""
     segment = Segment.planned(files, job.output, group[0].base_offset, job.index_interval_bytes).make()
     try:
         output = SegmentWriter(segment, pace)
@@ -252,7 +253,7 @@ def _write(
     finally:
         segment.close()
     written = [files.written_ms(segment_path(job.directory, info.base_offset)) for info in group]
-    files.set_written_ms(segment.path, max(written))  # retention by time goes by it (rule 35)
+    files.set_written_ms(segment.path, max(written))  # retention by age depends on it (rule 35)
     return segment.size_bytes
 
 

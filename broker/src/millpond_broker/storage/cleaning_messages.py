@@ -1,4 +1,4 @@
-"""What a broker and its process for cleaning logs say to each other: one line of JSON each."""
+"""The messages between a broker and its log cleaner process: one line of JSON each."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def error_line(error: LogDamaged | OSError) -> bytes:
 
 
 def error_in(line: bytes) -> LogDamaged | OSError | None:
-    """Decode an error, or return None if it is a result."""
+    """Decode an error, or return None if the line is a result."""
     values = json.loads(line)
     if "damaged" in values:
         return LogDamaged(*values["damaged"])

@@ -25,11 +25,11 @@ class DirectoryRole(enum.Enum):
     """The role of the data directory among the voters."""
 
     FOLLOWER = "follower"
-    """It has never been used for voting."""
+    """The directory has never been used for voting."""
     VOTER = "voter"
-    """It contains, or should contain, the metadata of a voter."""
+    """The directory contains, or should contain, the metadata of a voter."""
     REMOVED = "removed"
-    """It was used for voting, and must not be again."""
+    """The directory was used for voting, and must not be again."""
     SUPERSEDED = "superseded"
     """Another broker has taken the cluster over alone, so this directory must not serve it."""
 
@@ -41,13 +41,17 @@ class ClusterRecord:
     cluster_id: bytes
     part: DirectoryRole
     added_as: int = 0
-    """The broker id under which it was added as a voter. Its log may have another directory under that id."""
+    """The broker id under which the directory was added as a voter. Its log may list another directory under
+    that id.
+    """
     started_alone: bool = False
-    """The last start was one with `--alone`, which must not take the cluster over once more."""
+    """Whether the last start used `--alone`. Repeating that option must not take the cluster over again."""
 
 
 def read_cluster_record(files: Files, directory: Path) -> ClusterRecord | None:
-    """Return None if there is no such document. Raises NotADataDirectory, UnsupportedFormat, OSError."""
+    """Return the directory's record, or None if it has none. Raises NotADataDirectory, UnsupportedFormat,
+    OSError.
+    """
     try:
         content = read_document(files, directory / _NAME, _NAME)
     except DocumentDamaged as error:

@@ -29,7 +29,7 @@ BUFFERS_PER_WRITE_MAX: Final = 1024
 DISK_FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 """The error numbers of a full disk or an exhausted quota, which are temporary."""
 NO_DESCRIPTORS: Final = frozenset({errno.EMFILE, errno.ENFILE})
-"""Those of a process or a machine that has too many files open, which are temporary as well."""
+"""The error numbers of a process or a machine that has too many files open, which are temporary as well."""
 
 
 class File(Protocol):
@@ -124,7 +124,7 @@ class Files(Protocol):
         """Return when the file was last modified, in ms since 1970 by the clock of this machine."""
 
     def set_written_ms(self, path: Path, written_ms: int) -> None:
-        """Let `written_ms` return this time. A crash may undo it."""
+        """Set the modification time that `written_ms` returns. A crash may undo the change."""
 
     def device(self, path: Path) -> int:
         """Return the number of the device that holds `path`. One `FileSystem` covers the files of one

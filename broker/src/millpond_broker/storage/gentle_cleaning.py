@@ -1,4 +1,6 @@
-"""Cleans a log so that its broker hardly notices: slowly, and with the removal of old segments done here."""
+"""Cleans a log with little effect on its broker: at a limited rate, and freeing old segments in this
+process.
+"""
 
 from __future__ import annotations
 
@@ -14,17 +16,19 @@ from millpond_broker.storage.scan import LogDamaged
 from millpond_broker.storage.segment import TIME_INDEX_SUFFIX, segment_path
 
 BYTES_PER_SECOND: Final = 64 << 20
-"""How much is read and written at most, which leaves the disk to producers and consumers."""
+"""The most bytes read and written per second, which leaves the disk to producers and consumers."""
 PAUSE_SECONDS: Final = 0.0002
-"""At least, after each piece of work. Even with the lowest priority, a process on a busy core would else keep
-others waiting until its turn is over.
+"""The shortest pause after each piece of work. Even at the lowest priority, a process on a busy core would
+otherwise keep others waiting until its time slice ends.
 """
 HELD_BYTES_MIN: Final = 1 << 20
-"""A smaller segment is removed in no time."""
+"""Smaller segments are not held open, since freeing them takes no time."""
 HELD_SECONDS_MAX: Final = 5.0
-"""A replacement takes a few syncs. After this long, the broker may as well free the files itself."""
+"""How long old segments are held open at most. A replacement takes only a few syncs; after this long, the
+broker may as well free the files itself.
+"""
 POLL_SECONDS: Final = 0.02
-"""About as long as these syncs take."""
+"""The time between two checks for the replacement: about as long as its syncs take."""
 
 
 class Pacer:

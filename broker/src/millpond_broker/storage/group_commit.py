@@ -97,7 +97,9 @@ class GroupCommit:
 
 
 def _synced(part: PendingSync, error: OSError | None) -> Synced:
-    """Return the result. The file is looked for here, since that may take long on a busy disk."""
+    """Return the result. Whether the file still exists is checked in this thread, since that may take long on
+    a busy disk.
+    """
     is_gone = False
     if error is None:
         try:

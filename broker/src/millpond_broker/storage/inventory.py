@@ -50,7 +50,9 @@ class LostRange(NamedTuple):
 
 
 class Inventory:
-    """See the module. All methods are thread-safe. A log is identified by the name of its directory."""
+    """Reads and updates the inventory. All methods are thread-safe. A log is identified by the name of its
+    directory.
+    """
 
     def __init__(self, files: Files, data_directory: Path) -> None:
         """Read the stored inventory. Raises OSError."""

@@ -22,14 +22,14 @@ APPENDED_BYTES_MIN: Final = 1 << 16
 
 
 class LineFile:
-    """The file at `path`. One call at a time."""
+    """Reads and writes the line file at `path`. Only one call may run at a time."""
 
     def __init__(self, files: Files, path: Path) -> None:
         self._files = files
         self._path = path
         # The length of the file; 0 if it may end in a damaged line.
         self._size_bytes = 0
-        # Its length when it was last replaced.
+        # The length of the file when it was last replaced.
         self._whole_bytes = 0
 
     def read(self) -> list[dict[str, Any] | None]:
@@ -44,7 +44,7 @@ class LineFile:
         return [_unpack(line) for line in lines]
 
     def is_due(self) -> bool:
-        """Whether the file has to be replaced before it takes another line."""
+        """Whether the file has to be replaced before another line is appended."""
         grown_bytes = self._size_bytes - self._whole_bytes
         return (
             not self._size_bytes

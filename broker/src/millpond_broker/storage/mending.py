@@ -1,7 +1,8 @@
-"""Writes a damaged segment anew: its own sound batches, and those of other replicas in the holes (rule 48).
+"""Rebuilds a damaged segment from its own intact batches, with other replicas' batches in the holes (rule
+48).
 
-The damaged file is only read. The new one is written beside it, and takes its place when it is whole and
-durable, in the steps of `replacing`. So a crash, or a hole that nobody can fill, costs no byte.
+The damaged file is only read. The new one is written beside it, and takes its place when it is complete and
+durable, in the steps of `replacing`. So a crash, or a hole that nobody can fill, loses no data.
 """
 
 from __future__ import annotations
@@ -28,14 +29,14 @@ from millpond_broker.storage.sidecars import stored_epochs
 
 
 class Unmendable(Exception):
-    """The segment cannot be made whole now, with the reason."""
+    """The segment cannot be repaired now. The message gives the reason."""
 
 
 class Mending:
-    """The mending of the segment in which a log is damaged first. Call `begin`; `fill` for as long as
-    `wanted` returns an offset; `close` in any case; and `put_in_place` once the log is closed.
+    """Repairs the segment that has a log's first damage. Call `begin`; `fill` for as long as `wanted` returns
+    an offset; `close` in any case; and `put_in_place` once the log is closed.
 
-    All methods but the constructor block, may run in any thread, and raise OSError. A damaged log takes no
+    All methods but the constructor block, may run in any thread, and raise OSError. A damaged log accepts no
     changes, so its files stay as they are meanwhile.
     """
 
@@ -47,7 +48,7 @@ class Mending:
         self._output = replacing.output_directory(log.directory, unique)
         self._durable_end = log.durable_end
         self._damaged_at = offset = log.corruption.offset
-        # A start that finds damage lets the log end there, so it does not know where the segment ends.
+        # After a start that found damage, the log ends at the damage, so the end of the segment is not known.
         self._is_cut_short = log.recovery.corruption is not None
         segments = log.segments()
         if log.recovery.corruption != log.corruption:
@@ -62,7 +63,7 @@ class Mending:
         self._old: File | None = None
         self._found: Iterator[StoredBatch | Hole] = iter(())
         self._hole: Hole | None = None
-        # Up to where the new segment is complete, and where its last batch ends.
+        # The offset up to which the new segment is complete, and the offset at which its last batch ends.
         self._offset = self._written_to = self._base_offset
         self._filled_bytes = self._size_bytes = 0
         self.borrowed_batches = 0
@@ -100,8 +101,8 @@ class Mending:
             )
 
     def wanted(self) -> int | None:
-        """Copy sound batches up to the next hole, and return the offset to borrow from. None means that the
-        new segment is whole and durable. Raises Unmendable, UnsupportedFormat.
+        """Copy intact batches up to the next hole, and return the offset to borrow from. None means that the
+        new segment is complete and durable. Raises Unmendable, UnsupportedFormat.
         """
         while self._hole is None or self._offset >= self._hole.next_offset:
             found = next(self._found, None)
@@ -128,15 +129,18 @@ class Mending:
             self._take(filling)
 
     def _check_filled(self) -> None:
-        """Where nothing was compacted, the batches that fill a hole are as large as it is. Otherwise the
-        batch at which it seems to end is none of this log, but a value of one of its records.
+        """Check that the batches that filled a hole are no larger than the hole, unless the log is compacted.
+        If they are, the batch at which the hole seemed to end is not part of this log, but lies within the
+        value of one of its records.
         """
         hole, self._hole = self._hole, None
         if hole is not None and not self._borrower.may_have_gaps and self._filled_bytes > hole.size_bytes:
             raise Unmendable(f"the damage from offset {hole.first_offset} on has no certain end")
 
     def fill(self, loan: Loan) -> bool:
-        """Write what fits of a loan from the offset that is `wanted`. Return whether anything did."""
+        """Write the usable batches of a loan that starts at the `wanted` offset. Return whether there were
+        any.
+        """
         assert self._hole is not None, "something is wanted"
         try:
             pushed = parse_push(loan.framed)
@@ -148,7 +152,7 @@ class Mending:
             return False
         self._take(filling)
         self.borrowed_batches += len(filling.batches)
-        if any(loan.marks):  # this log is compacted from now on, as far as these batches are (rule 43)
+        if any(loan.marks):  # this log is now compacted as far as these batches are (rule 43)
             compacted = self._checkpoint.compacted
             settled_below = max(compacted.settled_below, min(loan.marks.settled_below, filling.next_offset))
             compacted = compacted._replace(settled_below=settled_below)
@@ -172,13 +176,13 @@ class Mending:
     def _finish(self) -> None:
         if self._next_offset is None and self._offset < self._checkpoint.durable_end:
             raise Unmendable("the end of the log is missing")
-        if self._written_to < self._offset:  # a segment ends with a batch, where the next one begins
+        if self._written_to < self._offset:  # a segment must end with a batch, where the next one begins
             epoch = self._borrower.epochs.at(self._offset - 1)
             self._add(without_records(self._offset - 1, self._offset, epoch or 0))
         self._writer.finish()
         if self._old is not None:
             written_ms = self._files.written_ms(segment_path(self._directory, self._base_offset))
-            self._files.set_written_ms(self._segment.path, written_ms)  # retention goes by it (rule 35)
+            self._files.set_written_ms(self._segment.path, written_ms)  # retention depends on it (rule 35)
         if (
             self._next_offset is None
             and self._hole is not None

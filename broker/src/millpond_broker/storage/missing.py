@@ -43,14 +43,14 @@ def known_of(log: Log) -> KnownEnd:
 
 
 def loss_of(files: Files, directory: Path) -> str | None:
-    """Read all of a closed log, and say in words what it lacks, if anything. It changes nothing. Raises
+    """Read all of a closed log, and describe what it lacks; None if nothing. The log is not changed. Raises
     OSError.
     """
     losses = []
     for found in corruptions(files, directory):
         if found.is_torn:
             losses.append(f"its last write, at offset {found.offset}, is damaged or was interrupted")
-        elif found.resumes_at is None:  # a log serves nothing behind damaged bytes
+        elif found.resumes_at is None:  # a log serves nothing after damaged bytes
             losses.append(f"it is damaged from offset {found.offset} on ({found.reason})")
             break
         else:
@@ -61,7 +61,7 @@ def loss_of(files: Files, directory: Path) -> str | None:
 
 
 def _has_known_loss(files: Files, directory: Path) -> bool:
-    """Whether the checkpoint of a log tells of a loss, or of a segment that is not there."""
+    """Whether the checkpoint of a log records a loss, or a segment that is missing."""
     stored, bases = Checkpoint.read(files, directory) or Checkpoint(), segment_bases(files, directory)
     if not bases or stored.corrupt_at is not None or stored.has_lost or stored.holes:
         return True
@@ -111,8 +111,8 @@ def open_log(
 def _begin_anew(
     files: Files, inventory: Inventory, directory: Path, known: KnownEnd, stored: Checkpoint | None
 ) -> Checkpoint:
-    """Create the checkpoint of a log that has disappeared first, so that it cannot be mistaken for a new
-    log.
+    """Create the checkpoint of a log that has disappeared. This comes first, so that the log cannot be
+    mistaken for a new one.
     """
     if not files.exists(directory):
         files.make_directory(directory)
@@ -130,8 +130,8 @@ def _begin_anew(
 def _missing(
     inventory: Inventory, known: KnownEnd, stored: Checkpoint | None, bases: Container[int], log: Log
 ) -> Missing | None:
-    """`stored` is the checkpoint, and `bases` are the base offsets of the segments, from before the log was
-    opened.
+    """Return the records that the log lacks according to the inventory, or None. `stored` is the checkpoint
+    and `bases` are the segments' base offsets, both from before the log was opened.
     """
     if log.corruption is not None:
         return None

@@ -12,8 +12,9 @@ class CompactionOptions:
     """The settings of a log that keeps the latest record of each key (rule 34)."""
 
     dirty_percent: int = 50
-    """How much of the log must have been written since the last pass for the next one. Less saves space and
-    the time of readers that begin; more saves writing."""
+    """How much of the log must have been written since the last pass for the next one. A lower value saves
+    space and time for new readers; a higher one saves writes.
+    """
     lag_ms_min: int = 0
     """How old a segment's records must be before it is cleaned."""
     lag_ms_max: int | None = None

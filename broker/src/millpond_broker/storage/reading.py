@@ -1,4 +1,5 @@
-"""Reads one log: whole batches from an offset, and the first record at a time. Every batch is verified.
+"""Reads one log: whole batches from an offset, and the first record at or after a timestamp. Every batch is
+verified.
 
 The log determines at each call what may be read. Damage that is found is reported to it (rule 15).
 """
@@ -38,7 +39,7 @@ class Framed(NamedTuple):
 
 
 class LogReader:
-    """See the module. `readable` is called for each request."""
+    """Reads and verifies the batches of one log. `readable` is called for each request."""
 
     def __init__(
         self,

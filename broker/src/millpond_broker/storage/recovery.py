@@ -227,7 +227,7 @@ def _segments(
 
 
 def _assumed(segments: list[Segment]) -> Checkpoint:
-    """Return what holds for a log without a checkpoint: it is not known whether compaction has left gaps."""
+    """Return the checkpoint to assume for a log without one. Compaction may have left gaps."""
     return Checkpoint(log_start=segments[0].base_offset if segments else 0, may_have_gaps=bool(segments))
 
 

@@ -1,8 +1,8 @@
-"""Puts a cleaned segment in the place of those that it was made from, so that a crash may come at any moment.
+"""Replaces segments by the cleaned segment that was made from them, safely against a crash at any moment.
 
 The new file is moved beside the old ones under the name `<first offset>-<next offset>.cleaned`. From then on
-it counts: the old segments in this range are removed, and it gets the name of the first one. A start
-completes what a crash has interrupted (`complete`), so that a log never has a segment twice, or a hole.
+it is the valid copy: the old segments in this range are removed, and it gets the name of the first one. A
+start completes what a crash has interrupted (`complete`), so that a log never has a segment twice, or a hole.
 """
 
 from __future__ import annotations
@@ -34,8 +34,9 @@ def output_directory(log_directory: Path, unique: str) -> Path:
 
 
 def begin(files: Files, new: Path, log_directory: Path, next_offset: int) -> Path:
-    """Let the new segment count for all offsets up to `next_offset`, durably once `finish` has returned. It
-    gets the name that is returned. Raises OSError, and nothing has changed then.
+    """Begin a replacement: rename the new segment so that it supersedes all offsets up to `next_offset`, and
+    return its new path. The change is durable once `finish` has returned. Raises OSError; nothing has changed
+    then.
     """
     moved = log_directory / f"{new.stem}-{segment_name(next_offset)}{_SUFFIX}"
     files.rename(new, moved)
@@ -49,8 +50,8 @@ def begun(files: Files, log_directory: Path) -> list[tuple[Path, int, int]]:
 
 
 def complete(files: Files, log_directory: Path) -> None:
-    """Put the new segments in place that have begun to replace others. Durable when it returns. Raises
-    OSError; call it again then before anything else happens to the log.
+    """Finish all replacements that have begun. Durable when it returns. Raises OSError; call it again then
+    before anything else happens to the log.
     """
     for moved, base_offset, next_offset in begun(files, log_directory):
         old = [base for base in segment_bases(files, log_directory) if base_offset < base < next_offset]
@@ -58,8 +59,8 @@ def complete(files: Files, log_directory: Path) -> None:
 
 
 def finish(files: Files, moved: Path, base_offset: int, old: Sequence[int]) -> None:
-    """Put one new segment in the place of that at `base_offset`, and of the `old` ones behind that. Durable
-    when it returns. Raises OSError as `complete`.
+    """Replace the segment at `base_offset`, and the `old` ones after it, by one new segment. Durable when it
+    returns. Raises OSError as `complete`.
     """
     log_directory = moved.parent
     _remove_indexes(files, log_directory, [base_offset, *old])
@@ -67,7 +68,8 @@ def finish(files: Files, moved: Path, base_offset: int, old: Sequence[int]) -> N
     for base in reversed(old):
         files.unlink(segment_path(log_directory, base))
     if old:
-        # These names must be gone before the new segment has its own, since that also covers their offsets.
+        # The old files must be gone before the new segment gets its final name, since it covers their
+        # offsets.
         files.sync_directory(log_directory)
     files.rename(moved, segment_path(log_directory, base_offset))
     files.sync_directory(log_directory)

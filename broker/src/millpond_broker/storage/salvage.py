@@ -1,10 +1,11 @@
-"""Reads what is sound in segments that may be damaged, for mending here or on other replicas (rule 48).
+"""Reads the intact batches of segments that may be damaged, for mending here or on other replicas (rule 48).
 
 Everything here works on the files, with descriptors of its own, so it may run in any thread, and also finds
-the batches behind the damage at which an open log ends.
+the batches after the damage at which an open log ends.
 
-A damaged log that has to be copied anew keeps its segments until the copy has passed them, under the names
-`<first offset>-<next offset>-<cleaned to>-<settled below>-<truncations>.aside`. They are lent, too.
+A damaged log that has to be copied anew keeps its segments until the copy has grown past them, under the
+names `<first offset>-<next offset>-<cleaned to>-<settled below>-<truncations>.aside`. Their batches are lent
+to other replicas too.
 """
 
 from __future__ import annotations
@@ -25,17 +26,17 @@ from millpond_broker.storage.scan import BadBatch, StoredBatch, behind, scan, so
 from millpond_broker.storage.segment import follows, segment_bases, segment_path
 
 LOAN_BYTES_MAX: Final = 1 << 20
-"""How much is lent at a time, and at least one batch."""
+"""The most bytes that are lent at a time. A loan has at least one batch."""
 TWIN_BYTES_MAX: Final = 32 << 20
-"""More damaged bytes than this are not a single batch."""
+"""A hole with more damaged bytes than this is assumed not to be a single batch."""
 _ASIDE: Final = re.compile(r"(\d+)-(\d+)-(\d+)-(\d+)-\d+\.aside")
 
 
 def walk(
     file: File, offset: int, next_offset: int | None, *, may_have_gaps: bool, position: int = 0
 ) -> Iterator[StoredBatch | Hole]:
-    """Yield the sound batches of a segment from `offset` at `position` on, and the holes between them. If the
-    end of the segment is not known, a hole at the end of the file has no offsets.
+    """Yield the intact batches of a segment from `offset` at `position` on, and the holes between them. If
+    the end of the segment is not known, a hole at the end of the file has no offsets.
 
     Raises OSError, UnsupportedFormat.
     """
@@ -81,15 +82,17 @@ def marks_of(checkpoint: Checkpoint) -> Marks:
 
 
 class IndexEntry(NamedTuple):
-    """Where a batch is said to begin. It saves reading a segment from its start, and is not relied on."""
+    """Where an index places a batch. This hint saves reading a segment from its start, and is verified
+    first.
+    """
 
     offset: int
     position: int
 
 
 def lend(files: Files, directory: Path, offset: int, near: IndexEntry | None = None) -> Loan:
-    """Return sound batches from the one that contains `offset`, or from the next one after a gap that
-    compaction has left; none if this replica does not have it whole. Raises OSError, UnsupportedFormat.
+    """Return intact batches from the one that contains `offset`, or from the next one after a gap that
+    compaction has left; none if this replica has no intact copy of it. Raises OSError, UnsupportedFormat.
     """
     before = Checkpoint.read(files, directory)
     bases = [base for base, size in segment_bases(files, directory).items() if size and base <= offset]
@@ -137,7 +140,7 @@ class _Aside(NamedTuple):
     next_offset: int
     marks: Marks
     is_last: bool
-    """It may reach further than its log knew."""
+    """Whether this is the last segment, which may reach further than its log knew."""
 
 
 def _asides(files: Files, directory: Path) -> list[_Aside]:
@@ -167,7 +170,9 @@ def aside_paths(files: Files, directory: Path, checkpoint: Checkpoint, log_end: 
 
 
 def drop_asides(files: Files, directory: Path, durable_end: int, *, is_in_sync: bool) -> bool:
-    """Delete the segments that the new copy has passed. Return whether any are left. Raises OSError."""
+    """Delete the set-aside segments that the new copy has grown past. Return whether any are left. Raises
+    OSError.
+    """
     asides = _asides(files, directory)
     passed = [at for at in asides if at.next_offset <= durable_end and (is_in_sync or not at.is_last)]
     for aside in passed:

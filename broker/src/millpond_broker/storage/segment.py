@@ -74,7 +74,8 @@ def _time_of(header: BatchHeader) -> int:
 
 
 class Segment:
-    """`size_bytes` is the size of the valid batches, and `max_timestamp` their greatest timestamp, or None.
+    """One segment file with its indexes. `size_bytes` is the size of the valid batches, and `max_timestamp`
+    their greatest timestamp, or None.
 
     `next_offset` is exclusive; for a sealed segment, it is the base offset of the next one. The file and the
     indexes are opened on first use and can be closed between uses (`release`), since a log can have many
@@ -143,7 +144,7 @@ class Segment:
 
     def open(self) -> File:
         """Open the file unless it is open. Raises OSError; FileNotFoundError also if another file has taken
-        its place while it was resting.
+        its place while `rest` had it closed.
         """
         if self._file is None:
             file = self._files.open(self.path)
@@ -154,7 +155,7 @@ class Segment:
         return self._file
 
     def rest(self) -> None:
-        """Close the file, of which everything is durable, until its next use."""
+        """Close the file until its next use. All its content must be durable."""
         if self._file is not None:
             self.close()
             self._has_rested = True

@@ -365,7 +365,7 @@ class Segments:
         return self.last.file
 
     def give_back(self) -> None:
-        """A sync has ended."""
+        """Note that a sync of a lent file has ended."""
         self._lent -= 1
         if not self._lent:
             self._close_retired()

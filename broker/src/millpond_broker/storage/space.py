@@ -18,7 +18,9 @@ FREE_BYTES_MIN: Final = 16 << 20
 """The free space at which a full disk counts as usable again: room for several of the largest batches. With a
 lower value, the state could change back and forth."""
 OTHER_DESCRIPTORS_MIN: Final = 64
-"""What a broker needs beside those of its logs: for its ports, other brokers, metadata and a few clients."""
+"""The descriptors that a broker needs besides those of its logs: for its ports, other brokers, metadata and a
+few clients.
+"""
 
 
 class WatchedFiles:
@@ -35,7 +37,7 @@ class WatchedFiles:
         self.full_at: Path | None = None
         """The file that could not be written because the disk is full, or None."""
         self.free: int | None = None
-        """The free space in bytes when it was looked at last."""
+        """The free space in bytes at the last check."""
 
     @property
     def logs_max(self) -> int:
@@ -49,8 +51,8 @@ class WatchedFiles:
         return self.not_opened is not None or len(self.open_files) > self.descriptors_max // 4
 
     def look(self, path: Path) -> None:
-        """Check how much space there is: a disk that was full may have some again, and so may there be
-        descriptors. `path` is any existing directory on the disk.
+        """Check whether free space and descriptors are available again. `path` is any existing directory on
+        the disk.
         """
         try:
             if self.not_opened is not None:
@@ -64,7 +66,9 @@ class WatchedFiles:
 
     @contextmanager
     def noticing(self, path: Path) -> Iterator[None]:
-        """Remember an error that means that the disk is full or descriptors lack, and raise it again."""
+        """Remember an error that means that the disk is full or descriptors have run out, and raise it
+        again.
+        """
         try:
             yield
         except OSError as error:
