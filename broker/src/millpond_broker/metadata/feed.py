@@ -16,7 +16,7 @@ class Feed:
         self._error: MillpondError | None = None
         self._changed = asyncio.Event()
         self.wakes: dict[asyncio.Event, None] = {}
-        """Set at each change, for those that wait for something else, too."""
+        """Events that are set at each change, for tasks that wait for other things too."""
 
     def publish(self, image: MetadataImage) -> None:
         """Set a newer image."""
@@ -36,7 +36,9 @@ class Feed:
             wake.set()
 
     def look(self, known: MetadataImage | None) -> MetadataImage | None:
-        """Return an image that is newer than `known`, if there is one. Raises the error that ended it."""
+        """Return an image that is newer than `known`, if there is one. Raises the error that ended the
+        feed.
+        """
         if self._error is not None:
             raise self._error
         return self.image if known is None or self.image.version > known.version else None

@@ -60,7 +60,9 @@ class Watchers:
 
 
 class MetadataLog(Protocol):
-    """See the module. All methods must be called on the event loop's thread."""
+    """A log of committed metadata commands, with its image. All methods must be called on the event loop's
+    thread.
+    """
 
     @property
     def image(self) -> MetadataImage:
@@ -113,8 +115,8 @@ class MetadataLog(Protocol):
         """Return the current image as bytes for `command_codec.decode_snapshot`."""
 
     def look_elsewhere(self) -> None:
-        """The metadata here are outdated, or the controller does not answer (rule 44): try another source, if
-        there is one.
+        """Try another source of metadata, if there is one, because those here are outdated or the controller
+        does not answer (rule 44).
         """
 
     async def failed(self) -> None:

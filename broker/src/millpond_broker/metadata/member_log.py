@@ -57,7 +57,7 @@ GRACE_SECONDS: Final = 1.0
 POLL_SECONDS: Final = 0.25
 """The interval at which the voter checks whether there is a leader."""
 DOUBT_SECONDS: Final = 5.0
-"""How long a voter whose metadata are outdated also observes another one."""
+"""How long a voter whose metadata are outdated also observes another voter."""
 REACH_SECONDS_MAX: Final = 2.0
 """How long the voters may take to answer a broker that will be added."""
 SUPERSEDED: Final = (
@@ -121,7 +121,7 @@ class MemberLog:
         """Held while the log of a voter is created or closed."""
         self._wake = asyncio.Event()
         self._has_image = asyncio.Event()
-        """Set once there is an image, or never will be."""
+        """Set once there is an image, or once it is certain that there will be none."""
         self._failure: BaseException | None = None
         self._has_failed = asyncio.Event()
         self._closing = False
@@ -296,13 +296,17 @@ class MemberLog:
         return Ready(self._directory.directory_id, await self._reached(image))
 
     def has_observed_voter(self, broker_id: int, directory_id: str) -> bool:
-        """Whether that directory votes by an image that is newer than the own voter's. For any thread."""
+        """Whether that directory is a voter in an observed image that is newer than this voter's own. May be
+        called from any thread.
+        """
         voter, image = self._voter, self._image
         is_newer = voter is not None and image.version > voter.image.version
         return is_newer and broker_id != self._options.broker_id and votes(image, broker_id, directory_id)
 
     def supersede(self) -> None:
-        """Another broker has taken the cluster over alone (rule 47): end, and never start again."""
+        """End this broker and keep it from starting again: another broker has taken the cluster over (rule
+        47).
+        """
         self._is_superseded = True
         self._wake.set()
 
@@ -329,7 +333,7 @@ class MemberLog:
     # --- sources ----------------------------------------------------------------------------------------
 
     def _follow(self) -> None:
-        """One of the sources may have a newer image."""
+        """Adopt the newer image of the two sources, and notify subscribers."""
         voter = self._voter
         if voter is not None:
             self._subscriber.know(voter.image)

@@ -40,10 +40,11 @@ from millpond_broker.storage.directory import DataDirectory
 _log: Final = logging.getLogger(__name__)
 
 SILENCE_SECONDS_MAX: Final = 3 * AT_SECONDS
-"""How long a voter may be silent, which reports its position every half second. It is half a session, so
-there is time to find another."""
+"""How long a voter may be silent; it reports its position every half second. The limit is half a session, so
+there is time to find another.
+"""
 WHOLE_SECONDS_MAX: Final = 10.0
-"""The same while announced data are on their way, since an image may be large."""
+"""The same limit while announced data are in transit, since an image may be large."""
 LEADERLESS_SECONDS_MAX: Final = 1.5
 """How long a voter may know no leader. An election takes less, so the voter is probably cut off."""
 RETRY_SECONDS: Final = 0.25
@@ -87,14 +88,14 @@ class Observer:
         self._log_again_at = 0.0
 
     def want(self, *, wanted: bool) -> None:
-        """Start or stop to follow a voter."""
+        """Start or stop following a voter."""
         if wanted == self._wanted.is_set():
             return
         if wanted:
             self._wanted.set()
         else:
             self._wanted.clear()
-            self.leader = None  # it is no longer updated
+            self.leader = None  # the value is no longer updated
             self.look_elsewhere()
 
     def look_elsewhere(self) -> None:

@@ -63,16 +63,16 @@ class Metadata:
     def __init__(
         self, log: MetadataLog, broker_id: int, incarnation: bytes, streams: PeerStreams | None
     ) -> None:
-        """`incarnation` is that of this start, and its name as a proposer. `streams` is None if there are no
-        other brokers.
+        """`incarnation` identifies this start of the broker, and is its name as a proposer. `streams` is None
+        if there are no other brokers.
         """
         self.log: Final = log
         self.streams: Final = streams
         self._broker_id = broker_id
         self._proposer = incarnation
         self._client = None if streams is None else ControlClient(streams, self.controller_elsewhere)
-        # The state machine remembers as many results, so no proposal in progress may be further behind the
-        # latest.
+        # The sequences of the proposals in progress. The state machine remembers PROPOSALS_IN_FLIGHT_MAX
+        # results, so none may be further than that behind the latest.
         self._in_flight: dict[int, None] = {}
         self._next_sequence = 1
         # Each event is used once: it is set by the next change and then replaced.

@@ -31,14 +31,15 @@ class Guards:
     # --- nothing is sent before it is durable (rule 37) -------------------------------------------------
 
     def sync_before_sending(self, journal: Journal) -> None:
-        """The library never syncs. If a power loss erases a vote, an acknowledgement or an entry that others
-        have counted, acknowledged commands are lost.
+        """Sync the journal before messages leave. The library never syncs. If a power loss erases a vote, an
+        acknowledgement or an entry that others have counted, acknowledged commands are lost.
         """
         journal.sync()
 
     def sync_before_commit(self, journal: Journal, index: int) -> None:
-        """A leader counts its own log among those that have an entry. If it is the only voter, or has not
-        synced what it sent, it would acknowledge an entry that exists only in its page cache.
+        """Sync the journal before an entry is committed. A leader counts its own log among those that have an
+        entry. If it is the only voter, or has not synced what it sent, it would acknowledge an entry that
+        exists only in its page cache.
         """
         del index
         journal.sync()
@@ -82,7 +83,7 @@ class Guards:
 
     def known_commit(self, message: AppendEntries, agrees_up_to: int) -> int:
         """Return the index up to which a message without new entries commits the log. The library applies the
-        leader's commit index to its own log, whatever entries that has: a deposed leader applied and
+        leader's commit index to its own log, whatever entries that log has: a deposed leader applied and
         acknowledged five of its own commands, which the cluster never had.
         """
         return min(message.commit_index, agrees_up_to)

@@ -155,7 +155,7 @@ class Library(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     @property
     def leads_since_index(self) -> int | None:
-        """The index of the entry that began its latest leadership."""
+        """The index of the entry that began this voter's latest leadership."""
         index = self._SyncObj__noopIDx
         return None if index is None else int(index)
 
@@ -174,7 +174,7 @@ class Library(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
 
     @property
     def is_asked_to_stand(self) -> bool:
-        """Whether its leader has asked it to take over."""
+        """Whether the leader has asked this voter to take over."""
         return bool(self._SyncObj__transferInProgress)
 
     def match_index(self, peer: int) -> int:
@@ -246,7 +246,7 @@ class Library(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
             self._SyncObj__raftNextIndex[Node(peer)] = index
 
     def installed(self, index: int) -> None:
-        """A snapshot has replaced the log and the state up to `index`."""
+        """Note that a snapshot has replaced the log and the state up to `index`."""
         self._SyncObj__raftLastApplied = index
         self._SyncObj__raftCommitIndex = index
         waiting = self._SyncObj__commandsWaitingCommit  # has commands that will never be applied individually

@@ -55,13 +55,13 @@ class Outbox:
         return taken
 
     def answered(self, peer: int, next_index: int) -> None:
-        """The peer has all entries before `next_index`."""
+        """Note that the peer has all entries before `next_index`."""
         on_the_way = self._on_the_way.get(peer)
         while on_the_way and on_the_way[0][0] < next_index:
             on_the_way.popleft()
 
     def forget(self, peer: int) -> None:
-        """The unanswered entries for the peer are lost or must be sent again."""
+        """Forget the unanswered entries for the peer, which are lost or must be sent again."""
         self._on_the_way.pop(peer, None)
 
     def _bounded(self, peer: int, message: AppendEntries) -> AppendEntries:

@@ -19,7 +19,7 @@ from millpond_broker.metadata.raft.messages import PreVote, PreVoted
 
 @dataclass
 class _Round:
-    """One round of questions to all voters whether this one may start an election in `term`."""
+    """One pre-vote round, which asks all voters whether this one may start an election in `term`."""
 
     term: int
     granted: set[int] = field(default_factory=set)
@@ -57,8 +57,8 @@ class Elections:
         self._not_before = until
 
     def gate(self, now: float, voters: Collection[int]) -> PreVote | None:
-        """Called before each tick of the library, to allow an election in it or not. Return the question for
-        the other voters if one is due but not allowed yet.
+        """Called before each tick of the library, to allow an election in it or not. Return the pre-vote
+        request for the other voters if one is due but not allowed yet.
         """
         library = self._library
         self._stand_at = self.due_at
@@ -81,12 +81,12 @@ class Elections:
         if self._is_granted(voters):
             library.election_at = AT_ONCE
             return None
-        # A question disturbs no other voter, so it is repeated soon instead of after another time-out.
+        # A pre-vote disturbs no other voter, so it is repeated soon instead of after another time-out.
         self._stand_at = now + self._timing.heartbeat * self._random.uniform(1.0, 2.0)
         return PreVote(log_end.term + 1, log_end.last_index, log_end.last_term)
 
     def heard_leader(self, now: float) -> None:
-        """A message of the current leader has arrived."""
+        """Note that a message of the current leader has arrived."""
         self._leader_heard_at = now
         self._round = None
 
@@ -95,7 +95,7 @@ class Elections:
         return now - self._leader_heard_at <= 2 * self._timing.election_max
 
     def answer(self, asked: PreVote, now: float) -> PreVoted:
-        """Answer the question of another voter."""
+        """Answer the pre-vote request of another voter."""
         library = self._library
         hears_leader = library.is_leader or now - self._leader_heard_at < self._timing.election_min
         granted = self._guards.grants_pre_vote(asked, library.log_end(), hears_leader=hears_leader)

@@ -80,12 +80,12 @@ class Proposals:
             self._results[index] = result
 
     def covered(self, through_index: int) -> None:
-        """A snapshot has replaced the entries up to this index, so their outcomes are unknown."""
+        """Settle the proposals up to this index as unknown, because a snapshot has replaced their entries."""
         for index in [index for index in self._appended if index <= through_index]:
             self._settle_unknown(self._appended.pop(index), "a snapshot has replaced its entry")
 
     def lost_leadership(self) -> None:
-        """The outcomes of appended proposals are unknown, because the next leader may commit them or not."""
+        """Settle the appended proposals as unknown, because the next leader may or may not commit them."""
         appended, self._appended = self._appended, {}
         for proposal in appended.values():
             self._settle_unknown(proposal, "this voter is no longer the leader")

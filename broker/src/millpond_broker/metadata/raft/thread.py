@@ -1,7 +1,7 @@
 """The thread of a voter, so that heartbeats and votes are not delayed when the event loop is busy.
 
-Other threads add calls to an inbox. In each turn, the thread takes them, runs a tick, and reports: first to
-the network, because other voters are waiting, and then to the event loop.
+Other threads add calls to an inbox. In each iteration, the thread takes them, runs a tick, and reports: first
+to the network, because other voters are waiting, and then to the event loop.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ disconnected."""
 INBOX_MESSAGES_MAX: Final = 10_000
 """The same limit for the number of messages, in case they are small."""
 STOP_SECONDS_MAX: Final = 30.0
-"""How long to wait for the current turn when the thread is stopped."""
+"""How long to wait for the current iteration when the thread is stopped."""
 HAND_OVER_RETRY_SECONDS: Final = 0.02
 """The pause between attempts to hand over leadership, while the next leader is catching up."""
 MESSAGES_PER_TURN: Final = 256
@@ -39,13 +39,13 @@ MESSAGES_PER_TURN: Final = 256
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """The results of a turn for the event loop. The image contains all entries and outcomes."""
+    """The results of one iteration, for the event loop. The image contains all entries and outcomes."""
 
     image: MetadataImage
     image_term: int
     """The term of the last applied entry."""
     entries: tuple[CommittedEntry, ...]
-    """The entries that were applied in this turn, in order."""
+    """The entries that were applied in this iteration, in order."""
     installed_index: int
     """The index up to which entries were installed with a snapshot, and not reported individually."""
     term: int
@@ -190,7 +190,7 @@ class VoterThread:
             self._on_failed(error)
 
     def _take_turn(self) -> bool:
-        """Process the inbox and run one tick. Return False if it was the last turn."""
+        """Process the inbox and run one tick. Return False if it was the last iteration."""
         inbox = self._inbox
         idle_seconds = self._voter.idle_seconds
         with inbox.ready:

@@ -1,6 +1,6 @@
 """One voter of the metadata: it processes messages and time-outs, and returns messages and outcomes.
 
-It has no thread, clock, socket or randomness of its own. All methods are called on one thread, in turns:
+It has no thread, clock, socket or randomness of its own. All methods are called on one thread, in a cycle:
 first the inputs (`receive`, `propose`, `peer_connected` and others), then `tick`, then `take_outgoing`. In a
 tick the library decides, committed entries are applied, and one sync makes everything durable that the
 outgoing messages rely on.
@@ -88,7 +88,7 @@ class VoterOptions:
 
 
 class Voter:
-    """See the module. It closes the store that it is given."""
+    """A Raft voter, driven by its inputs and by `tick`. It closes the store that it is given."""
 
     def __init__(
         self,
@@ -106,9 +106,9 @@ class Voter:
         on_applied: Callable[[CommittedEntry, CommandResult], None] | None = None,
     ) -> None:
         """`now` returns the time of the library's clock in seconds. `configured` has the addresses of voters,
-        and `address` that of this one; both are used until the log contains them. If it `was_added`, the log
-        may begin with another directory under its id. Raises VoterFailed, and NotADataDirectory for the
-        metadata of another broker or directory.
+        and `address` that of this one; both are used until the log contains them. If the voter `was_added`,
+        the log may begin with another directory under its id. Raises VoterFailed, and NotADataDirectory for
+        the metadata of another broker or directory.
         """
         self._store = store
         self._broker_id = broker_id
@@ -235,14 +235,14 @@ class Voter:
     # --- inputs -------------------------------------------------------------------------------------------
 
     def peer_connected(self, peer: int) -> None:
-        """Messages can be sent to the peer."""
+        """Note that messages can be sent to the peer."""
         self._connected.add(peer)
         self._library.set_connected(peer, connected=True)
         if self._told_address:
             self.send(peer, Address(self._library.term, self._told_address))
 
     def peer_disconnected(self, peer: int) -> None:
-        """Messages can no longer be sent to the peer, and those in transit are lost."""
+        """Note that messages can no longer be sent to the peer, and that those in transit are lost."""
         self._connected.discard(peer)
         self._library.set_connected(peer, connected=False)
         self._outbox.forget(peer)
