@@ -25,19 +25,19 @@ _HEAD: Final = struct.Struct(f">I{PIECE_MAC_BYTES}s")
 _NUMBER: Final = struct.Struct(">Q")
 _LENGTHS: Final = struct.Struct(">II")
 FRAME_BYTES_MAX: Final = MESSAGE_BYTES_MAX + SMALL_BYTES_MAX + 1024
-"""The limit for what a frame says that it has."""
+"""The largest length that a frame may declare."""
 
 
 class Macs:
-    """Makes the MACs of one direction. `hmac.digest` would prepare the key each time, and let others
-    run meanwhile, which can take many times as long.
+    """Computes the MACs of one direction. `hmac.digest` would prepare the key each time, and release the GIL,
+    which can take many times as long.
     """
 
     def __init__(self, key: bytes) -> None:
         self._keyed = hmac.new(key, digestmod="sha256")
 
     def of(self, *parts: bytes | memoryview) -> bytes:
-        """The MAC of these bytes, one after another."""
+        """Return the MAC of the concatenated parts."""
         mac = self._keyed.copy()
         for part in parts:
             mac.update(part)
@@ -81,7 +81,7 @@ class Packer:
         return _HEAD.pack(PIECE_MAC_BYTES + len(counted), self._macs.of(counted)) + counted
 
     def _large(self, start: bytes, body: bytes) -> tuple[bytes, bytes]:
-        """The frame without a copy of the body."""
+        """Return the start of a frame and its body separately, to avoid copying the body."""
         start = self._next_number() + start
         size = PIECE_MAC_BYTES + len(start) + len(body)
         return _HEAD.pack(size, self._macs.of(start, body)) + start, body
@@ -96,12 +96,13 @@ class Unpacker:
         self._buffer = FrameBuffer(FRAME_BYTES_MAX)
 
     def room(self) -> memoryview:
-        """Where the next bytes belong; never empty."""
+        """Return the buffer to receive the next bytes into; never empty."""
         return self._buffer.room()
 
     def received(self, count: int) -> Iterator[Parcel]:
-        """This many bytes were written to `room`: yield the parcels of the frames that they complete. Raises
-        LinkRefused, after which the object cannot be used; the parcels before that are valid.
+        """Account for `count` bytes written to `room`, and yield the parcels of the frames that they
+        complete. Raises LinkRefused, after which the object cannot be used; the parcels before that are
+        valid.
         """
         try:
             for frame in self._buffer.received(count):

@@ -1,11 +1,11 @@
 """Direct connections between brokers, for replication: the same messages over TCP without gRPC.
 
-A message of gRPC costs many times what these do, and a replicated batch takes four of them.
+A gRPC message costs many times as much as a direct one, and a replicated batch takes four of them.
 
-A stream is opened over gRPC, which proves both ends to each other. With its last word the server names the
-port for direct connections. The opener connects to it, and each end shows the other what only the two can
-know. Then the server hands the new connection to the handler, and the stream over gRPC ends. If the port is
-out of reach, behind a firewall say, the stream over gRPC is used instead.
+A stream is opened over gRPC, which authenticates both ends. In its last handshake message the server names
+the port for direct connections. The opener connects to that port, and each end presents a token derived from
+the stream's keys. Then the server passes the new connection to the handler, and the gRPC stream ends. If the
+port is unreachable, for example behind a firewall, the gRPC stream is used instead.
 """
 
 from __future__ import annotations
@@ -30,23 +30,23 @@ _log: Final = logging.getLogger(__name__)
 
 TICKET_BYTES: Final = 32
 GREETINGS_MAX: Final = 64
-"""Connections that have shown no ticket yet. Further ones are closed at once."""
+"""The most connections that have not presented a ticket yet. Further ones are closed at once."""
 GREETING_SECONDS_MAX: Final = 2.0
-"""How long a connection may take to show its ticket."""
+"""How long a connection may take to present its ticket."""
 CONNECT_SECONDS_MAX: Final = 0.5
-"""How long an opener tries before it goes on over gRPC."""
+"""How long an opener tries to connect before it falls back to gRPC."""
 PAUSE_SECONDS: Final = 300.0
-"""How long a broker whose port was out of reach is not tried again."""
+"""How long a broker whose port was unreachable is not tried again."""
 SILENT_MS_MAX: Final = 10_000
 """How long a host may leave data unacknowledged. Linux also counts time during which a broker does not read
 because its event loop is stalled: after this long, its replicas are out of sync anyway (rule 9).
 """
 SERVED_PER_PEER_MAX: Final = 4
-"""The newest is accepted, and the oldest is ended."""
+"""The most direct connections served for one peer. The newest is accepted, and the oldest is ended."""
 
 
 class Offer(NamedTuple):
-    """A stream over gRPC that may be moved to a direct connection, and who is told of the new stream."""
+    """A gRPC stream that may move to a direct connection, and the callback that receives the new stream."""
 
     stream: GrpcPeerStream
     kind: StreamKind
@@ -55,20 +55,22 @@ class Offer(NamedTuple):
 
 
 class DirectPort:
-    """Accepts direct connections from `listen` to `close`, and opens some. Runs on the event loop."""
+    """Accepts direct connections from `listen` to `close`, and opens them to other brokers. Runs on the event
+    loop.
+    """
 
     def __init__(self) -> None:
         self.port = 0
-        """0 while it does not listen."""
+        """The bound port; 0 while not listening."""
         self._servers: list[asyncio.Server] = []
         self._offers: dict[bytes, Offer] = {}
-        """By ticket; one for each stream over gRPC at most. Written on threads of gRPC as well."""
+        """By ticket; at most one for each gRPC stream. Also written from gRPC's threads."""
         self._greetings: dict[Greeting, None] = {}
         self._served: dict[DirectStream, None] = {}
-        """The oldest first."""
+        """The direct streams that are being served, oldest first."""
         self._opened: dict[DirectStream, None] = {}
         self._paused: dict[str, float] = {}
-        """When a broker that was out of reach may be tried again, by its address."""
+        """When a broker that was unreachable may be tried again, by its address."""
 
     async def listen(self, address: str) -> None:
         """Listen on host:port; port 0 picks a free one. Raises InvalidConfig."""
@@ -97,16 +99,16 @@ class DirectPort:
             greeting.abort()
         for stream in (*self._served, *self._opened):
             stream.end(LinkRefused(Reason.CLOSED, "this broker is stopping"))
-        await asyncio.sleep(0)  # each is told in the next turn that its connection is closed
+        await asyncio.sleep(0)  # lets each stream learn that its connection is closed
 
-    # --- for those who connect ------------------------------------------------------------------------
+    # --- incoming connections -------------------------------------------------------------------------
 
     def offer(self, offer: Offer) -> None:
-        """The opener of this stream may connect to the port. Can be called on any thread."""
+        """Allow the opener of this stream to connect to the port. Can be called on any thread."""
         self._offers[_ticket(offer.proven)] = offer
 
     def withdraw(self, stream: GrpcPeerStream) -> None:
-        """The stream has ended. Can be called on any thread."""
+        """Withdraw the offer of a stream that has ended. Can be called on any thread."""
         for ticket, offer in list(self._offers.items()):
             if offer.stream is stream:
                 self._offers.pop(ticket, None)
@@ -141,12 +143,12 @@ class DirectPort:
         offer.moved(stream)
         offer.stream.end(LinkRefused(Reason.MOVED, "it goes on over a direct connection"))
 
-    # --- for this broker ------------------------------------------------------------------------------
+    # --- outgoing connections -------------------------------------------------------------------------
 
     async def connect(
         self, address: str, peer: Peer, kind: StreamKind, proven: AuthenticatedPeer, seconds: float
     ) -> DirectStream | None:
-        """Connect to a broker that has offered it over gRPC at this address. None: it is out of reach."""
+        """Open a direct connection that a broker has offered over gRPC. Return None if it is unreachable."""
         loop = asyncio.get_running_loop()
         if self._paused.get(address, 0.0) > loop.time():
             return None
@@ -182,8 +184,8 @@ class DirectPort:
 
 
 class Greeting(asyncio.Protocol):
-    """A connection until both ends have shown what they know. `heard` gets all that came so far, and is also
-    called when the connection is made and when it is closed.
+    """A connection until both ends have authenticated. `heard` receives all bytes that have arrived so far,
+    and is also called when the connection is made and when it is closed.
     """
 
     def __init__(self, heard: Callable[[Greeting, bytes], None]) -> None:
@@ -215,7 +217,7 @@ class Greeting(asyncio.Protocol):
         self._heard(self, b"")
 
     def hand_over(self, stream: DirectStream) -> None:
-        """The stream has the connection from now on, and what came after the greeting."""
+        """Pass the connection to the stream, with the bytes that arrived after the greeting."""
         self._stop_waiting()
         self.transport.set_protocol(stream)
         stream.feed(self._data[TICKET_BYTES:])
@@ -240,7 +242,7 @@ def _answered(greeting: Greeting, data: bytes, receipt: asyncio.Future[bytes]) -
 
 
 def _watch(connection: socket.socket) -> None:
-    """Have the system notice within SILENT_MS_MAX that the other host is gone."""
+    """Make the kernel detect within SILENT_MS_MAX that the other host is gone."""
     with suppress(OSError):  # closed already
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 1)

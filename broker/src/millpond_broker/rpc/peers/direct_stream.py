@@ -1,7 +1,7 @@
 """One end of a direct connection between brokers: a `PeerStream` on a socket of the event loop.
 
-A message leaves at once. Others that are sent in the same turn of the event loop follow together. Received
-data are bounded by not reading on, data to be sent by ending the stream.
+A message is sent at once. Further messages in the same event loop iteration are sent together after it.
+Received data are bounded by pausing reads, and data to be sent by ending the stream.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from millpond_broker.rpc.peers.stream import (
 _log: Final = logging.getLogger(__name__)
 
 TURN_SECONDS: Final = 0.0002
-"""What is sent so soon after another message probably belongs to the same turn of the event loop."""
+"""A message sent this soon after another probably belongs to the same event loop iteration."""
 
 
 class DirectStream(asyncio.BufferedProtocol):
@@ -50,16 +50,17 @@ class DirectStream(asyncio.BufferedProtocol):
         self._unpacker = Unpacker(keys.received)
         self._end: LinkRefused | None = None
         """The reason why the stream has ended, or None."""
-        # What was sent in this turn of the event loop, and its size.
+        # The parcels queued in this event loop iteration, and their size.
         self._outbox: list[Parcel] = []
         self._outbox_bytes = 0
         self._sent_at = float("-inf")
-        """When a message left at once."""
+        """When a message was last sent without queueing."""
         # Received messages that were not taken, and their size.
         self._inbox: list[Any] = []
         self._inbox_bytes = 0
         self._waiter: asyncio.Future[None] | None = None
-        # Takes messages as they arrive, while `deliver` runs; and what it has raised.
+        # The callback that takes messages as they arrive while `deliver` runs, and the error that it has
+        # raised.
         self._take: Callable[[list[Any]], None] | None = None
         self._failure: Exception | None = None
 
@@ -87,7 +88,7 @@ class DirectStream(asyncio.BufferedProtocol):
             return
         if not self._outbox:
             now = self._loop.time()
-            if now - self._sent_at >= TURN_SECONDS:  # another turn would cost as much as the message
+            if now - self._sent_at >= TURN_SECONDS:  # deferring it would cost as much as sending it
                 self._sent_at = now
                 self._write((parcel,))
                 return
@@ -122,7 +123,7 @@ class DirectStream(asyncio.BufferedProtocol):
         raise StreamClosed(self.reason)
 
     async def _wait(self) -> None:
-        """Until `_wake`."""
+        """Wait until `_wake` is called."""
         self._waiter = self._loop.create_future()
         try:
             await self._waiter
@@ -130,7 +131,7 @@ class DirectStream(asyncio.BufferedProtocol):
             self._waiter = None
 
     def _taken(self) -> list[Any]:
-        """All messages that have been received."""
+        """Return all messages that have been received."""
         messages, self._inbox = self._inbox, []
         if self._inbox_bytes >= RECEIVED_BYTES_MAX and self._end is None:
             self._transport.resume_reading()
@@ -184,7 +185,7 @@ class DirectStream(asyncio.BufferedProtocol):
     # --- the connection -------------------------------------------------------------------------------
 
     def feed(self, data: bytes) -> None:
-        """Take what came together with the end of the greeting."""
+        """Process the bytes that arrived together with the end of the greeting."""
         while data:
             room = self.get_buffer(len(data))
             count = min(len(room), len(data))

@@ -102,7 +102,7 @@ class AuthenticatedPeer:
     answers_key: bytes = b""
     """The key for messages of the server."""
     direct_port: int = 0
-    """Where the server accepts direct connections (`direct_port`); 0 for nowhere."""
+    """The port on which the server accepts direct connections (`direct_port`); 0 if it accepts none."""
 
 
 class Opener:
@@ -188,7 +188,7 @@ class Server:
         self._challenge = pb.PeerChallenge(server=_name(identity, role, incarnation), nonce=nonce)
         self._hello: pb.PeerHello | None = None
         self.wants_direct = False
-        """Whether the opener has proven that it would rather go on without gRPC."""
+        """Whether the opener has made an authenticated request for a direct connection."""
 
     def challenge(self, opening: pb.PeerFrame) -> pb.PeerFrame:
         """Answer the first frame. Raises LinkRefused."""

@@ -36,7 +36,7 @@ class HandshakeLimit:
 
     def __init__(self) -> None:
         self.round_trips: Final = RoundTrips()
-        """What the handshakes of this port, and of the streams that it opens, have measured."""
+        """The round trips measured in the handshakes of this port, and of the streams that it opens."""
         self._changed = threading.Condition()
         self._pending: list[PendingHandshake] = []
         """Ordered by deadline."""
@@ -63,7 +63,7 @@ class HandshakeLimit:
         return handshake
 
     def leave(self, handshake: PendingHandshake) -> None:
-        """The handshake has ended."""
+        """Remove a handshake that has ended."""
         with self._changed:
             if handshake in self._pending:
                 self._pending.remove(handshake)

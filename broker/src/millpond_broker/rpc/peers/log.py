@@ -18,7 +18,7 @@ unauthenticated peer. Beyond this number, the oldest is dropped."""
 
 
 class PeerLog:
-    """Thread-safe."""
+    """Logs the events of links at a limited rate. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

@@ -12,7 +12,9 @@ from millpond_broker.rpc.peers.voter_links import GrpcPeerLinks
 
 
 class PeerPort:
-    """`streams.start` opens the port, and `streams.close` closes it for the links as well."""
+    """The port for other brokers. `streams.start` opens it, and `streams.close` closes it for the links
+    too.
+    """
 
     def __init__(self, secret: bytes, options: PeerPortOptions) -> None:
         assert len(secret) >= SECRET_BYTES_MIN, "read_secret refuses shorter ones"

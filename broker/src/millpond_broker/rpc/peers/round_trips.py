@@ -5,7 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 SAMPLES: Final = 3
-"""How many measurements are kept for each broker. The least counts, because a busy process only adds time."""
+"""How many measurements are kept for each broker. The smallest one counts, because a busy process only adds
+time.
+"""
 SECONDS_MAX: Final = 0.5
 """The longest round trip that is allowed for. With longer ones, the voters could not keep a leader."""
 

@@ -2,7 +2,7 @@
 
 The event loop sends and receives messages, one thread encodes frames, and another decodes them. Each field is
 written by only one of the three, so that they do not wait for each other's locks. Received data are bounded
-by not reading on, so that HTTP/2 flow control stops the sender; data to be sent are bounded by ending the
+by pausing reads, so that HTTP/2 flow control stops the sender; data to be sent are bounded by ending the
 stream.
 """
 

@@ -1,7 +1,8 @@
 """Streams between brokers over gRPC: the ones that this broker opens, and the ones that it serves.
 
 `stream` implements one end of a stream, and `dial` opens one. This module serves incoming streams and keeps
-track of all. Those with many small messages go on without gRPC where that is possible (`direct_port`).
+track of all. Streams with many small messages move to a direct connection where that is possible
+(`direct_port`).
 """
 
 from __future__ import annotations
@@ -178,7 +179,7 @@ class GrpcPeerStreams:
         proven: AuthenticatedPeer,
         give_up_at: float,
     ) -> PeerStream:
-        """Return the direct connection that goes on for a new stream, or the stream."""
+        """Return the direct connection that replaces a new stream, or else the stream itself."""
         moved: PeerStream | None = None
         try:
             left = give_up_at - asyncio.get_running_loop().time()
@@ -327,8 +328,8 @@ class GrpcPeerStreams:
     def _begin(
         self, stream: GrpcPeerStream, handler: Handler, requests: Iterator[bytes], *, may_move: bool
     ) -> None:
-        """Read the stream, and call its handler: if it `may_move` to a direct connection, only once anything
-        came on this one.
+        """Read the stream, and call its handler. If the stream `may_move` to a direct connection, the handler
+        is called only once a message has arrived over gRPC.
         """
         loop = self._loop
         assert loop is not None

@@ -172,7 +172,7 @@ class Connection:
             self._over(reason)
 
     def hurry(self) -> None:
-        """The peer is known to be running: replace an attempt that takes long by another."""
+        """Replace a slow attempt by a new one, because the peer is known to be running."""
         with self._changed:
             self._is_hurried = True
             self._changed.notify_all()

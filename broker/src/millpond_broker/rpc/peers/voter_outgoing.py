@@ -63,7 +63,7 @@ class OutgoingLink:
         self._not_before = 0.0
         """When the next attempt may begin."""
         self._earliest = 0.0
-        """When it may begin if the peer is known to be running."""
+        """When the next attempt may begin if the peer is known to be running."""
         self._told_at: float | None = None
         """When the voter was notified of the current link. Used only on the thread of the link."""
         self._thread = threading.Thread(target=self._run, name=f"millpond-peer-{peer}", daemon=True)
