@@ -1,4 +1,4 @@
-"""Generates the pages in docs/reference/ from the docstrings of the client: `make docs`."""
+"""Generates the pages in docs/reference/api/ from the docstrings of the client: `make docs`."""
 
 from __future__ import annotations
 
@@ -56,7 +56,8 @@ PAGES: Final = (
     Page(
         "client",
         "Connecting",
-        "More in the [quickstart](../../start/quickstart.md); for encryption and tokens, see [security](../../operate/security.md).",
+        "More in the [quickstart](../../start/quickstart.md);"
+        " for encryption and tokens, see [security](../../operate/security.md).",
         (Part("client.connect", "millpond"), Part("client.Client", "client"), Part("stats.ClientStats")),
     ),
     Page(
@@ -120,7 +121,8 @@ PAGES: Final = (
     Page(
         "admin-queues",
         "Administration: groups, queues and messages",
-        "All of it is on `client.admin`. More under [queues](../../use/work-queues.md) and [tracing](../../use/tracing.md).",
+        "All of it is on `client.admin`. More under [queues](../../use/work-queues.md)"
+        " and [tracing](../../use/tracing.md).",
         (
             Part("admin.groups.GroupAdmin", ADMIN, title="Consumer groups"),
             Part("admin.queues.QueueAdmin", ADMIN, title="Work queues"),
@@ -134,7 +136,8 @@ PAGES: Final = (
     Page(
         "admin-rights",
         "Administration: rights and schemas",
-        "All of it is on `client.admin`. More under [rights](../../operate/rights.md) and [schemas](../../use/schemas.md).",
+        "All of it is on `client.admin`. More under [rights](../../operate/rights.md)"
+        " and [schemas](../../use/schemas.md).",
         (
             Part("admin.access.AccessAdmin", ADMIN, title="Tokens and users"),
             Part("admin.rights.RightsAdmin", ADMIN, title="Rules, tenants and quotas"),
