@@ -147,7 +147,7 @@ compare: $(VENV)/.installed-dev ## this product beside Kafka, NATS, Redis and Ra
 	$(BIN)/python $(PIP_INSTALL) 'redis[hiredis]>=5.2,<8' 'nats-py>=2.10,<3' 'pika>=1.3,<2'
 	PATH="$(CURDIR)/.peers:$$PATH:$(CURDIR)/.peers/conda/bin" $(BIN)/python -m bench.compare $(if $(QUICK),--quick) $(COMPARE_ARGS)
 
-figures: compare ## measure what docs/about/comparison.md has, and write it there: half an hour, on a quiet machine
+figures: compare ## measure what docs/about/benchmarks.md has, and write it there: half an hour, on a quiet machine
 	$(BIN)/python -m bench.targets
 	$(BIN)/python -m bench.compare.page
 

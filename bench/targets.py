@@ -1,7 +1,7 @@
-"""What people ask of such a system, beside what this one does: `python -m bench.targets`.
+"""Common targets for a message log, beside what millpond reaches: `python -m bench.targets`.
 
 All brokers and clients share the machine's cores, and every record is on disk before it is acknowledged. The
-table is printed, and written to `targets.json`, from which `make figures` fills docs/about/comparison.md.
+table is printed, and written to `targets.json`, from which `make figures` fills docs/about/benchmarks.md.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from millpond.testing import LocalCluster
 
 FILE: Final = Path("targets.json")
 TOPIC: Final = "written"
-"""Which `bench.failover` and `bench.groups` use as well."""
+"""The topic that `bench.failover` and `bench.groups` use as well."""
 RECORDS: Final = 400_000
 ROUNDS: Final = 5
 RATE: Final = 1000
@@ -44,7 +44,7 @@ KILLS: Final = 8
 
 @dataclass(frozen=True)
 class Target:
-    """A line of the table."""
+    """A row of the table of targets."""
 
     asked: str
     measured: str
@@ -52,16 +52,23 @@ class Target:
     is_met: bool
 
 
+def two_digits(value: float) -> str:
+    """Format a measurement with two significant digits, since rounds differ by more than that."""
+    scientific = f"{value:.1e}"
+    decimals = max(0, 1 - int(scientific.partition("e")[2]))
+    return f"{float(scientific):,.{decimals}f}"
+
+
 @asynccontextmanager
 async def brokers(count: int, partitions: int = 1) -> AsyncIterator[tuple[LocalCluster, Client]]:
-    """Some of them, with a topic that all of them have."""
+    """Start `count` brokers, and create the topic."""
     async with LocalCluster(brokers=count) as cluster, cluster.client(timeout=120.0) as client:
         await client.admin.create_topic(TOPIC, partitions=partitions)
         yield cluster, client
 
 
 async def rates(client: Client) -> tuple[float, float]:
-    """Records a second: with a call for each, and with a call for many."""
+    """Return records a second with a call for each record, and with one call for all."""
     column = values(RECORDS)
     async with client.producer() as producer:
 
@@ -81,7 +88,7 @@ async def rates(client: Client) -> tuple[float, float]:
 
 
 async def throughput() -> list[Target]:
-    """On one broker and on three."""
+    """Measure the rate of one producer on one broker and on three."""
     async with brokers(1) as (_, client):
         each, many = await rates(client)
     async with brokers(3) as (_, client):
@@ -89,13 +96,13 @@ async def throughput() -> list[Target]:
     how = "one producer, records of 100 bytes, one partition"
     return [
         Target(
-            "1,000,000 messages/s", f"{many:,.0f}", f"one broker, {how}, many records a call", many >= 1e6
+            "1,000,000 messages/s", two_digits(many), f"one broker, {how}, many records a call", many >= 1e6
         ),
-        Target("100,000/s on one node", f"{each:,.0f}", f"{how}, `enqueue` for each record", each >= 1e5),
+        Target("100,000/s on one node", two_digits(each), f"{how}, `enqueue` for each record", each >= 1e5),
         Target(
             "250,000/s replicated",
-            f"{many_of_three:,.0f}",
-            f"three brokers, {how}, many records a call; {each_of_three:,.0f} with `enqueue` for each",
+            two_digits(many_of_three),
+            f"three brokers, {how}, many records a call; {two_digits(each_of_three)} with `enqueue` for each",
             many_of_three >= 250_000,
         ),
     ]
@@ -139,14 +146,15 @@ async def latency() -> list[Target]:
     return [
         Target(
             "publish p99 below 10 ms",
-            f"{at(published, 0.99):.1f} ms",
-            f"{how}, from when a record is due until it is acknowledged; median {median(published):.1f} ms",
+            f"{two_digits(at(published, 0.99))} ms",
+            f"{how}, from when a record is due until it is acknowledged; "
+            f"median {two_digits(median(published))} ms",
             at(published, 0.99) < 10,
         ),
         Target(
             "consume p99 below 5 ms",
-            f"{at(consumed, 0.99):.1f} ms",
-            f"from then on until a consumer has it; from end to end {at(both, 0.99):.1f} ms",
+            f"{two_digits(at(consumed, 0.99))} ms",
+            f"from then on until a consumer has it; from end to end {two_digits(at(both, 0.99))} ms",
             at(consumed, 0.99) < 5,
         ),
     ]
@@ -178,8 +186,8 @@ async def rebalances() -> list[Target]:
     return [
         Target(
             "rebalance below 1 s",
-            f"{took[-1]:.2f} s at most",
-            f"{how}; median {median(took):.2f} s",
+            f"{two_digits(took[-1])} s at most",
+            f"{how}; median {two_digits(median(took))} s",
             took[-1] < 1,
         )
     ]
@@ -210,8 +218,8 @@ async def failovers() -> list[Target]:
     return [
         Target(
             "fail-over below 5 s",
-            f"{max(took):.2f} s at most",
-            f"{how}; median {median(took):.2f} s",
+            f"{two_digits(max(took))} s at most",
+            f"{how}; median {two_digits(median(took))} s",
             max(took) < 5,
         ),
         Target(
@@ -224,7 +232,7 @@ async def failovers() -> list[Target]:
 
 
 async def measure() -> list[Target]:
-    """One after the other."""
+    """Measure all targets, one after the other."""
     found = []
     for work in (throughput, latency, rebalances, failovers):
         found += await work()
@@ -232,7 +240,7 @@ async def measure() -> list[Target]:
 
 
 def main() -> None:
-    """The command."""
+    """Measure, print the table and write `targets.json`."""
     found = asyncio.run(measure())
     table = Table()
     for heading in ("asked for", "measured", "", "how"):

@@ -1,4 +1,4 @@
-"""Fills the tables of docs/about/comparison.md with what was measured: `make figures`.
+"""Fills the tables of docs/about/benchmarks.md with what was measured: `make figures`.
 
 `compare.json` and `targets.json` have the figures.
 """
@@ -13,11 +13,11 @@ from statistics import median
 from typing import Any, Final
 
 from bench import targets
-from bench.compare.report import figure
 from bench.compare.settings import SETTINGS, WORKS
 from bench.compare.systems import OURS, YARDSTICKS
+from bench.targets import two_digits
 
-PAGE: Final = Path(__file__).parents[2] / "docs/about/comparison.md"
+PAGE: Final = Path(__file__).parents[2] / "docs/about/benchmarks.md"
 COMPARED: Final = Path("compare.json")
 Measured = Mapping[str, Any]
 
@@ -44,18 +44,17 @@ def compared(found: Sequence[Measured], machine: Mapping[str, Any]) -> Iterator[
             for name, work in WORKS.items()
         )
         title = "the servers' CPU time for a million records, a call for each"
-        yield line(title, setting, "each", lambda each: f"{each['server_cpu_seconds']:,.1f} s")
-        yield line(
-            "the servers' memory afterwards", setting, "each", lambda each: f"{each['memory_mib']:,.0f} MiB"
-        )
+        yield line(title, setting, "each", lambda each: f"{two_digits(each['server_cpu_seconds'])} s")
+        title = "the servers' memory afterwards"
+        yield line(title, setting, "each", lambda each: f"{two_digits(each['memory_mib'])} MiB")
     yield f"\n| a call for each record | {names} | {OURS}, many records a call |\n{rule} --- |"
     for setting in map(str, SETTINGS[len(whole) :]):
         yield f"{line(setting, setting, 'each', _figure)} {_figure(by_row[setting, 'columns', OURS])} |"
 
 
 def _figure(measured: Measured) -> str:
-    shown = figure(measured["work"], median(measured["rounds"]))
-    return shown if measured["p99_ms"] is None else f"{shown}, {measured['p99_ms']:,.1f} ms"
+    shown = two_digits(median(measured["rounds"])) + (" ms" if WORKS[measured["work"]].is_latency else "/s")
+    return shown if measured["p99_ms"] is None else f"{shown}, {two_digits(measured['p99_ms'])} ms"
 
 
 def asked(found: Sequence[Measured]) -> Iterator[str]:
@@ -75,7 +74,7 @@ def filled(page: str, name: str, lines: Iterator[str]) -> str:
 
 
 def main() -> None:
-    """The command."""
+    """Rewrite the generated tables of the page."""
     page = PAGE.read_text()
     report = json.loads(COMPARED.read_text())
     page = filled(page, "compared", compared(report["measured"], report["machine"]))
