@@ -44,7 +44,7 @@ class PartitionView(NamedTuple):
     adding: tuple[int, ...] = ()
     """Replicas that a reassignment in progress adds."""
     removing: tuple[int, ...] = ()
-    """Replicas that it removes once the added ones are in sync."""
+    """Replicas that the reassignment removes once the added ones are in sync."""
 
     @property
     def target(self) -> tuple[int, ...]:
@@ -105,7 +105,7 @@ class ClusterView(NamedTuple):
     topics: Mapping[str, TopicView] = MappingProxyType({})
     batch_bytes_max: int = BATCH_BYTES_MAX_DEFAULT
     tenant: str = ""
-    """Of this client. Brokers know its topics and groups as `full_name` says."""
+    """The tenant of this client. Brokers prefix the names of its topics and groups: see `full_name`."""
 
     def updated(self, update: ClusterUpdate) -> ClusterView:
         """Return the view after `update`. An update with an older version of the same cluster is ignored.
@@ -133,7 +133,7 @@ class ClusterView(NamedTuple):
         )
 
     def full_name(self, name: str) -> str:
-        """What brokers call a topic or group of this client. It decides who coordinates it."""
+        """The name that brokers use for a topic or group of this client. It determines the coordinator."""
         return f"{self.tenant}.{name}" if self.tenant else name
 
     def leader(self, topic: str, partition: int) -> BrokerView | None:

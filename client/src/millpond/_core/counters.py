@@ -1,4 +1,4 @@
-"""What a client has done so far: counted for each batch, so that a record costs nothing."""
+"""A client's statistics. They are updated once per batch, so that they add no cost per record."""
 
 from __future__ import annotations
 
@@ -11,26 +11,26 @@ from millpond._core.producer.batch import PendingBatch
 from millpond._core.tracing import Tracer, batch_delivered
 
 SECONDS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
-"""Upper bounds of the times that are told apart."""
+"""The upper bounds of the buckets of the latency histogram."""
 
 
 class Counters:
-    """What is counted since the client was opened."""
+    """Totals since the client was opened."""
 
     def __init__(self) -> None:
         self.records_sent = 0
         self.send_errors: Counter[str] = Counter()
         """Records that were not acknowledged, by the code of the error."""
         self.send_times = [0] * (len(SECONDS) + 1)
-        """Acknowledged records by how long that took; the last ones took longer than all bounds."""
+        """Acknowledged records by latency bucket. The last bucket is for latencies above all bounds."""
         self.send_seconds = 0.0
-        """All these times together."""
+        """The sum of the latencies of all acknowledged records."""
         self.records_received = 0
         self.outcomes: Counter[str] = Counter()
-        """Messages of work queues, by what became of them."""
+        """Messages of work queues, by outcome."""
 
     def settled(self, batch: PendingBatch, now: float) -> None:
-        """A producer knows what became of a batch. Its time is counted from its first record on."""
+        """Count a batch that was acknowledged or has failed. Its latency is that of its first record."""
         if batch.parts is not None:
             for part in batch.parts:
                 self.settled(part, now)
@@ -44,14 +44,14 @@ class Counters:
 
 
 def received(telemetry: Telemetry, group: str, batch: RecordBatch[Any, Any]) -> None:
-    """A consumer is handed these records."""
+    """Count and trace records that are handed to a consumer."""
     telemetry.counters.records_received += len(batch)
     if telemetry.tracer is not None:
         batch_delivered(telemetry.tracer, group, batch)
 
 
 class Telemetry:
-    """What a client tells of itself. It has a tracer if it traces messages."""
+    """A client's counters, and its tracer if it traces messages."""
 
     def __init__(self) -> None:
         self.counters: Final = Counters()

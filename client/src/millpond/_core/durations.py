@@ -1,4 +1,4 @@
-"""Durations, which the public API takes as seconds or as a timedelta. Behind it they are seconds."""
+"""Durations, which the public API takes as seconds or as a timedelta. Internally they are seconds."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from millpond.wire.errors import InvalidConfig
 Duration: TypeAlias = float | timedelta
 """Seconds, or a timedelta."""
 Retries: TypeAlias = int | Sequence[Duration]
-"""How often a message is tried again, after the default waits; or the wait before each further attempt."""
+"""A number of retries, with the default waits; or the wait before each retry."""
 
 RETRIES_MAX: Final = 200
-"""Of one message, as brokers allow."""
+"""The most retries of one message that brokers allow."""
 TTL_SECONDS_MAX: Final = 100 * 366 * 24 * 3600.0
 """A hundred years. More is a mistake, such as a point in time."""
 _WAITS_SECONDS: Final = (5.0, 15.0, 60.0, 300.0, 900.0, 3600.0)
-"""Those of a queue without settings. The last one repeats."""
+"""The waits before retries in a queue with default settings. The last one repeats."""
 
 
 @overload
@@ -29,12 +29,12 @@ def in_seconds(duration: Duration) -> float: ...
 @overload
 def in_seconds(duration: Duration | None) -> float | None: ...
 def in_seconds(duration: Duration | None) -> float | None:
-    """The seconds of a timedelta. Anything else stays as it is, for the caller's own checks."""
+    """Convert a timedelta to seconds. Anything else is returned unchanged, for the caller to check."""
     return duration.total_seconds() if isinstance(duration, timedelta) else duration
 
 
 def waits_of(retries: Retries | None) -> tuple[float, ...] | None:
-    """The seconds before each further attempt; None: as the queue says. Raises InvalidConfig."""
+    """Return the seconds before each retry; None: use the queue's setting. Raises InvalidConfig."""
     if retries is None:
         return None
     if isinstance(retries, int) and not isinstance(retries, bool):
@@ -50,7 +50,7 @@ def waits_of(retries: Retries | None) -> tuple[float, ...] | None:
 
 
 def delay_ms(delay: Duration) -> int:
-    """How long a scheduled message waits. Raises TypeError and ValueError."""
+    """Convert the delay of a scheduled message to milliseconds. Raises TypeError and ValueError."""
     delay_s = in_seconds(delay)
     check_number(delay_s, "delay")
     if not 0 <= delay_s < math.inf:
@@ -59,7 +59,7 @@ def delay_ms(delay: Duration) -> int:
 
 
 def ttl_ms(ttl: Duration) -> int:
-    """How long a message lives. Raises TypeError and ValueError."""
+    """Convert a message's time to live to milliseconds. Raises TypeError and ValueError."""
     ttl_s = in_seconds(ttl)
     check_number(ttl_s, "ttl")
     if not 0 < ttl_s <= TTL_SECONDS_MAX:

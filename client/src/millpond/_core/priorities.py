@@ -36,15 +36,15 @@ def weights_of(priorities: Priorities | None) -> dict[str, float]:
 
 
 class Turns:
-    """Whose turn it is, so that priorities alternate evenly in proportion to their weights."""
+    """Alternates between priorities evenly, in proportion to their weights."""
 
     def __init__(self, weights: Mapping[str, float]) -> None:
-        """`weights`: the most urgent first, which goes first among equals."""
+        """`weights` lists the most urgent priority first, which wins ties."""
         self.weights = weights
         self._credits = dict.fromkeys(weights, 0.0)
 
     def take(self, available: Mapping[str, int], count: int) -> list[str]:
-        """The priorities of up to `count` next messages, of which each priority has `available`."""
+        """Return the priorities of the next messages, up to `count`, given how many each has `available`."""
         left = {name: available[name] for name in self.weights if available.get(name)}
         turns: list[str] = []
         while len(left) > 1 and len(turns) < count:

@@ -22,27 +22,27 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 DEAD: Final = "millpond-dead-"
-"""What the headers of dead letters begin with."""
+"""The prefix of the names of a dead letter's headers."""
 
 
 class DeadLetter(NamedTuple):
-    """What a dead letter says of itself."""
+    """The facts in a dead letter's headers."""
 
     group: str
     id: str
-    """That of the message it was."""
+    """The id of the original message."""
     attempts: int
     reason: str
 
 
 def lanes(topic: str, known: Mapping[str, TopicView]) -> list[str]:
-    """The topics that messages of a queue are in, the most urgent ones first."""
+    """The topics that hold a queue's messages, the most urgent first."""
     names = [companion(topic, priority) for priority in PRIORITIES]
     return [name for name in names if name == topic or _belongs(name, topic, known)]
 
 
 def dead_letters(topic: str, known: Mapping[str, TopicView]) -> list[str]:
-    """The topics of their dead letters."""
+    """The existing dead-letter topics of a queue, of all priorities."""
     return dead_letters_of(lanes(topic, known), known)
 
 
@@ -55,12 +55,12 @@ def topics_of(topics: Sequence[str], priority: str, known: Mapping[str, TopicVie
 
 
 def dead_letters_of(topics: Iterable[str], known: Mapping[str, TopicView]) -> list[str]:
-    """The existing topics that their dead letters go to, whoever has made them (rule Q8)."""
+    """The existing dead-letter topics of these topics, whoever created them (rule Q8)."""
     return [name for topic in topics if (name := topic + DEAD_LETTERS) in known]
 
 
 def check_companion(name: str, owner: str, known: Mapping[str, TopicView]) -> None:
-    """Raise InvalidRequest if another topic has the name of the one for a priority (rule Q8)."""
+    """Raise InvalidRequest if an unrelated topic has the name of a priority topic of `owner` (rule Q8)."""
     if name in known and owner in known and not _belongs(name, owner, known):
         raise InvalidRequest(
             reason=f"{name!r} was created as a topic of its own, so that no worker of {owner!r} would get the"
@@ -69,9 +69,7 @@ def check_companion(name: str, owner: str, known: Mapping[str, TopicView]) -> No
 
 
 def owner_of(name: str, known: Mapping[str, TopicView]) -> str:
-    """The topic that this one belongs to: for messages of another priority, or for dead letters. Any other
-    topic belongs to itself.
-    """
+    """Return the queue's main topic for a priority or dead-letter topic, and `name` for any other."""
     owner, _, kind = name.rpartition(".")
     if owner in known and (kind in PRIORITIES or f".{kind}" == DEAD_LETTERS) and _belongs(name, owner, known):
         return owner_of(owner, known)
@@ -85,7 +83,7 @@ def _belongs(name: str, owner: str, known: Mapping[str, TopicView]) -> bool:
 
 
 def revived(letter: Record[K, V]) -> Record[K, V]:
-    """A dead letter as the message that it was (rule Q10). Nobody waits for a reply to it any more."""
+    """Turn a dead letter back into its message (rule Q10), without its expiry and reply headers."""
     headers = letter.headers
     partition, offset = headers.get(f"{DEAD}partition", b""), headers.get(f"{DEAD}offset", b"")
     if not (partition.isdigit() and offset.isdigit()):
@@ -96,8 +94,8 @@ def revived(letter: Record[K, V]) -> Record[K, V]:
 
 
 def dead_letter(record: Record[bytes | None, bytes | None], prefix: str = "") -> DeadLetter | None:
-    """Read the headers of a dead letter. None: this is another record. The names in it lose the `prefix` of
-    the client's tenant.
+    """Read the headers of a dead letter; None for any other record. The tenant's `prefix` is removed from the
+    names.
     """
     found = {
         name.removeprefix(DEAD): value.decode(errors="replace")

@@ -10,7 +10,7 @@ from millpond.wire.record import TopicPartition
 
 
 class Move(NamedTuple):
-    """A partition gets other replicas, or prefers another of them as its leader."""
+    """A change of a partition's replicas, or of its preferred leader."""
 
     topic: str
     partition: int
@@ -24,15 +24,14 @@ class Move(NamedTuple):
 
 
 def limit(rate: int) -> int:
-    """Return the `catch_up_rate` with which topics copy this many bytes a second during a rebalance. It is
-    odd, so that it is told from those that people set, which are round numbers, even if the rebalance is
-    killed.
+    """Return the `catch_up_rate` that limits copying to `rate` bytes a second during a rebalance. The value
+    is odd, while people set round numbers, so it can be recognised even after the rebalance was killed.
     """
     return rate | 1
 
 
 def is_left(catch_up_rate: str) -> bool:
-    """Whether the setting of a topic comes from a rebalance, which has to remove it."""
+    """Whether a topic's `catch_up_rate` was set by a rebalance, which then has to remove it."""
     return int(catch_up_rate) > 0 and int(catch_up_rate) % 2 == 1
 
 
@@ -40,7 +39,7 @@ def plan(
     partitions: Mapping[TopicPartition, Sequence[int]], racks: Mapping[int, str], replicas: int | None = None
 ) -> list[Move]:
     """Return the moves after which the brokers in `racks` hold equally many replicas, and are preferred as
-    leaders of equally many partitions. All others hold none. Few replicas move for that, and those of a
+    leaders of equally many partitions. Other brokers hold none. Few replicas are moved, and those of a
     partition are on as many racks as possible.
 
     `replicas`: how many each partition is to have. None: as many as it has, if there are that many brokers.
@@ -124,8 +123,8 @@ class _Placement:
         return len({self._racks[broker] for broker in members})
 
     def even_out_leaders(self) -> None:
-        """Change the order of replicas until no broker comes first two times more often than one of the
-        others there.
+        """Reorder replicas until no partition's preferred leader leads two more partitions than another of
+        its replicas.
         """
         led = Counter(members[0] for members in self.members.values() if members)
         is_moving = True

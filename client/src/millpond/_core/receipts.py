@@ -1,4 +1,4 @@
-"""What a receipt is: the lease of one message, as text that any client can settle."""
+"""Receipts: the lease of one message, encoded as text, with which any client can settle the message."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ CHARACTERS_MAX: Final = 1000
 
 
 class Receipt(NamedTuple):
-    """See the module."""
+    """Identifies one message and its lease. `str` encodes the receipt, and `parse` decodes it."""
 
     group: str
     topic_id: bytes
@@ -28,7 +28,7 @@ class Receipt(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Receipt:
-        """The receipt that was made into this text. Raises InvalidRequest."""
+        """Decode a receipt. Raises InvalidRequest."""
         try:
             if len(text) > CHARACTERS_MAX:
                 raise ValueError("it is too long")

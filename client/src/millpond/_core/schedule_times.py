@@ -1,4 +1,4 @@
-"""When a scheduled message is due: from what people write to what every broker understands."""
+"""Converts the arguments that say when a scheduled message is due to the form that brokers accept."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _NAMED: Final = {
     "@hourly": "0 * * * *",
 }
 _TO_SUNDAY: Final = re.compile(r"\b(MON|TUE|WED|THU|FRI|SAT|[1-6])-(?:SUN|0)\b", re.IGNORECASE)
-"""Sunday is both 0 and 7, and a range can only end at the second."""
+"""Matches a range of weekdays that ends on Sunday. Sunday is both 0 and 7, but a range must end at 7."""
 _FIELDS: Final = 5
 
 
@@ -33,10 +33,10 @@ class When(NamedTuple):
     cron: str = ""
     timezone: str = ""
     ttl_ms: int | None = None
-    """How long it lives from then on."""
+    """The message's time to live, counted from when it is due."""
 
     def expires_ms(self, now_ms: int) -> int | None:
-        """When a message expires that is sent once. For each run of the others, brokers decide that."""
+        """When a one-off message expires. For recurring ones, brokers decide that at each run."""
         if self.ttl_ms is None or self.cron:
             return None
         return max(self.at_ms or 0, now_ms + (self.delay_ms or 0)) + self.ttl_ms
@@ -51,7 +51,7 @@ def when_of(
     timezone: str | tzinfo,
     ttl: Duration | None,
 ) -> When:
-    """What the arguments of `Producer.schedule` mean. Raises TypeError and ValueError."""
+    """Convert the arguments of `Producer.schedule`. Raises TypeError and ValueError."""
     if sum(each is not None for each in (delay, at, cron, every)) != 1:
         raise TypeError("schedule() takes exactly one of delay=, at=, cron= and every=")
     lives_ms = None if ttl is None else ttl_ms(ttl)

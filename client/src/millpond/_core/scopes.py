@@ -1,5 +1,5 @@
-"""Who is inside of something, such as a transaction: the task or thread that has entered it, and the tasks
-that this one starts meanwhile.
+"""Scopes, such as a transaction's. A scope contains the task or thread that entered it, and the tasks that
+are started from there while it is open.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ entered: Final = _entered.get
 
 
 class Scope:
-    """Nobody leaves a scope: it is closed, from any task or thread, and for all at once."""
+    """A scope is not left, but closed for all tasks and threads at once. Any of them may close it."""
 
     is_open = True
 
     def enter(self) -> None:
-        """The caller is inside from now on."""
+        """Put the calling task or thread inside the scope."""
         _entered.set((*(each for each in entered() if each.is_open and each is not self), self))
 
     @property
     def has_caller(self) -> bool:
-        """Whether the caller is inside."""
+        """Whether the calling task or thread is inside the scope."""
         return self.is_open and self in entered()

@@ -20,7 +20,7 @@ class _Unread(dict[Any, Any]):
 
 
 class TableValues:
-    """See the module. Other threads may look into `latest` at any time."""
+    """A table's current value of each key. Other threads may read `latest` at any time."""
 
     def __init__(self, *, is_read: bool = True, has_grown: bool = False) -> None:
         self.latest: dict[Any, Any] = {} if is_read else _Unread()
@@ -28,10 +28,13 @@ class TableValues:
         self.version = 0
         """Grows with each change."""
         self._ahead: dict[Any, tuple[int, int]] = {}
-        """Where the own writes are that reading has not reached. Older records must not undo them."""
+        """Partition and offset of the program's own writes not yet read back. Older records must not undo
+        them.
+        """
         self._newest: dict[Any, tuple[int, int]] | None = {} if has_grown else None
-        """Partition and timestamp of each key's last record, also if that deleted it, in a topic that has
-        grown: there, a key may be in several partitions, which are read in any order."""
+        """Partition and timestamp of each key's last record or tombstone. Only kept for a topic that has
+        gained partitions: there, a key may be in several partitions, which are read in any order.
+        """
 
     def counts(self, key: Any, partition: int, timestamp: int) -> bool:
         """Note a record. Return False if another partition has had a later one with its key."""
@@ -44,7 +47,7 @@ class TableValues:
         return True
 
     def counting(self, batch: RecordBatch[Any, Any]) -> RecordBatch[Any, Any]:
-        """Note records that were read, and return those that count."""
+        """Note records that were read, and return those that no other partition has superseded."""
         if self._newest is None:
             return batch
         counts = list(map(self.counts, batch.keys, repeat(batch.partition), batch.timestamps))
@@ -56,7 +59,7 @@ class TableValues:
         return RecordBatch(where, values, offsets, timestamps, keys=keys, next_offset=batch.next_offset)
 
     def apply(self, batch: RecordBatch[Any, Any]) -> None:
-        """Take records that were read."""
+        """Apply records that were read."""
         keys, values = batch.keys, batch.values
         self.version += 1
         # By identity: the values may be arrays, which compare in their own way.
@@ -67,7 +70,7 @@ class TableValues:
             self.put(key, value, batch.partition, offset)
 
     def put(self, key: Any, value: Any, partition: int, offset: int) -> None:
-        """Take one record that was read. None deletes the key."""
+        """Apply one record that was read. A value of None deletes the key."""
         ahead = self._ahead.get(key)
         if ahead is not None and ahead[0] == partition:
             if offset < ahead[1]:
@@ -76,8 +79,8 @@ class TableValues:
         self._store(key, value)
 
     def apply_own(self, batch: RecordBatch[Any, Any], position: int) -> None:
-        """Take records that this program has committed, where reading has got to `position`. It may wait
-        before them for long, at the open transaction of somebody else.
+        """Apply records that this program has committed and the reader, at `position`, has not reached.
+        Another producer's open transaction can hold the reader back for long.
         """
         for index, (key, value, offset) in enumerate(
             zip(batch.keys, batch.values, batch.offsets, strict=True)

@@ -26,7 +26,7 @@ from millpond.wire.trace_context import (
 )
 
 OPEN_MAX: Final = 10_000
-"""Sends that have begun and are not in a batch yet. One that never gets there is forgotten."""
+"""The most spans kept for sends that are not in a batch yet. Beyond it, the oldest is forgotten."""
 
 _FIELDS: Final = ("trace_id", "span_id", "parent_id", "name", "start_ms", "duration_ms", "status", "error")
 
@@ -78,22 +78,22 @@ class Span(NamedTuple):
 
 
 class Surroundings(Protocol):
-    """What a tracer needs of the program."""
+    """The clock, randomness, trace context and span output that a tracer needs."""
 
     def now_ns(self) -> int:
         """The time in ns since 1970."""
 
     def draw(self, bits: int) -> int:
-        """A random number. Programs may not seed it."""
+        """A random number, from a generator that the program cannot seed."""
 
     def current(self) -> TraceContext | None:
         """The span that the caller is in."""
 
     def within(self, context: TraceContext) -> AbstractContextManager[None]:
-        """Let the caller be in this span while a block lasts."""
+        """Make this span the current one for the duration of a `with` block."""
 
     def record(self, span: Span) -> None:
-        """A span has ended. Called in any thread."""
+        """Record a span that has ended. May be called in any thread."""
 
 
 @dataclass(slots=True, eq=False)
@@ -108,7 +108,7 @@ class OpenSpan:
     attributes: dict[str, Attribute] = field(default_factory=dict)
 
     def end(self, error: str = "", **attributes: Attribute) -> None:
-        """Record it. With an error, it has failed."""
+        """End the span and record it. An `error` marks it as failed."""
         tracer = self.tracer
         if self.context.state:
             attributes[TRACESTATE] = self.context.state.decode("latin-1")
@@ -127,7 +127,7 @@ class OpenSpan:
 
 
 class Tracer:
-    """Begins spans. `sample` is the share of the traces that are recorded of those that begin here."""
+    """Begins spans. `sample` is the fraction of new traces that are recorded."""
 
     def __init__(self, sample: float, client_id: str, around: Surroundings) -> None:
         self.client_id: Final = client_id
@@ -147,9 +147,9 @@ class Tracer:
     # --- sending ----------------------------------------------------------------------------------------
 
     def sent(self, headers: Headers) -> Headers:
-        """A record is sent with these headers. Return them with its trace context, if it has one.
+        """Return the headers of a record being sent, with its trace context added if it has one.
 
-        The trace goes on that the headers name, or else the one that the caller is in. `begun` has the span.
+        The record continues the trace in its headers, or else the caller's. `begun` returns the new span.
         """
         given = context_in(headers)
         parent = given or self.around.current()
@@ -174,9 +174,7 @@ class Tracer:
     # --- reading ----------------------------------------------------------------------------------------
 
     def delivered(self, record: Record[Any, Any], **attributes: Attribute) -> OpenSpan | None:
-        """A program gets this record. Record that, and return a span for what it does with it. None: the
-        record is not traced.
-        """
+        """Record the `deliver` span of a record, and begin its `process` span. None if it is not traced."""
         context = context_in(record[6])
         if context is None or not context.is_sampled:
             return None
@@ -186,15 +184,16 @@ class Tracer:
 
 
 def broker_spans(sent: Span, appended_ms: float, acknowledged_ms: float) -> list[Span]:
-    """What the broker did within a span `publish`: it wrote the record to its log, and waited until that was
-    on disk and replicated. The clocks of client and broker may differ, so this is put at its end.
+    """Return the broker's spans within a `publish` span: the append, and the wait for the sync and
+    replication. The clocks of client and broker may differ, so the spans are aligned with the end of
+    `publish`.
     """
     begin_ns = max(sent.start_ns, sent.end_ns - round(1_000_000 * acknowledged_ms))
     middle_ns = min(sent.end_ns, begin_ns + round(1_000_000 * appended_ms))
     shared = ("topic", "partition", "offset", TRACESTATE)
     about = {name: sent.attributes[name] for name in shared if name in sent.attributes}
     return [
-        # Their ids follow from that of the span, so that they are the same if they are made twice.
+        # Their ids are derived from the parent's, so that they are the same if they are made twice.
         Span(sent.trace_id, _below(sent.span_id, number), sent.span_id, name, start_ns, end_ns, "", about)
         for number, name, start_ns, end_ns in (
             (1, "append", begin_ns, middle_ns),
@@ -208,7 +207,7 @@ def _below(span_id: str, number: int) -> str:
 
 
 def batch_delivered(tracer: Tracer, group: str, batch: RecordBatch[Any, Any]) -> None:
-    """A consumer gets these records. What it does with them is not known."""
+    """Record `deliver` spans for a consumer's batch. Its processing is not traced."""
     if not batch.has_headers:
         return
     for index, headers in enumerate(batch.headers):
@@ -218,6 +217,6 @@ def batch_delivered(tracer: Tracer, group: str, batch: RecordBatch[Any, Any]) ->
 
 
 def reason_of(error: BaseException) -> str:
-    """What a span says of an error."""
+    """The text of an error in a span."""
     name = error.code if isinstance(error, MillpondError) else type(error).__name__
     return f"{name}: {error}"

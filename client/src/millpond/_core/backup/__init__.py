@@ -1,1 +1,1 @@
-"""What a backup consists of, and what of it is still good."""
+"""The backup format, and the decisions about which parts of an earlier backup can be reused."""

@@ -1,4 +1,4 @@
-"""Record batches of a backup as another cluster takes them."""
+"""Prepares the record batches of a backup for restoring into another cluster."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from millpond.wire.header import (
 )
 
 REQUEST_BYTES: Final = 4 << 20
-"""In one request, unless a single batch has more."""
+"""The size limit of one request, unless a single batch is larger."""
 REQUEST_BATCHES_MAX: Final = 1000
-"""As brokers allow."""
+"""The most batches that brokers accept in one request."""
 SPAN_MAX: Final = (1 << 31) - 1
-"""The offsets that one batch can cover."""
+"""The most offsets that one batch can cover."""
 _NOTHING: Final = DecodedBatch([], None, None, [], [])
 
 
@@ -38,12 +38,11 @@ class Part(NamedTuple):
 
 
 def parts_of(data: bytes, offset: int, left_out: Container[tuple[int, int]] = ()) -> Iterator[Part]:
-    """Yield the batches from this offset on, as much at a time as one request has. Their checksums are
-    verified. Those of the transactions `left_out` come as if they were aborted.
+    """Yield the batches from `offset` on, one request at a time, and verify their checksums. Batches of the
+    transactions in `left_out` are yielded as if they were aborted.
 
-    They lose the ids of their producers: the other cluster may give the same ids to others, whose batches it
-    would take for repeated ones. Ids that are made from idempotency keys mean the same everywhere, and stay.
-    Raises CorruptBatch, also for a batch that begins before `offset` and ends after it.
+    Producer ids are removed: the other cluster may give the same ids to other producers, and would mistake
+    their batches for duplicates. Ids derived from idempotency keys mean the same everywhere, and stay.
     """
     view, at = memoryview(data), 0
     found: list[bytes | memoryview] = []
@@ -79,7 +78,7 @@ def _has_key(header: BatchHeader) -> bool:
 
 
 def _anonymous(header: BatchHeader, whole: memoryview) -> bytes | memoryview:
-    """What was read is committed, so that it needs no transaction, and markers have nothing to say."""
+    """Strip a batch of its producer and transaction: its records are committed. Markers become empty."""
     if header.attributes & Attributes.CONTROL:
         return b"".join(part.data for part in nothing_in(header.base_offset, header.next_offset))
     producer_id, epoch, sequence = ANONYMOUS
@@ -102,7 +101,7 @@ def _aborted(header: BatchHeader) -> bytes | memoryview:
 
 
 def rest_of(batch: Batch, offset: int) -> bytes | memoryview:
-    """The part of a batch from this offset on. Compaction has joined it with some that are copied already."""
+    """Return the part of a batch from `offset` on. Compaction merged it with batches already copied."""
     header, whole = batch.header, decode_batch(batch)
     first = bisect_left(whole.offsets, offset)
     rest = DecodedBatch(
@@ -117,7 +116,7 @@ def rest_of(batch: Batch, offset: int) -> bytes | memoryview:
 
 
 def nothing_in(start: int, end: int) -> Iterator[Part]:
-    """Yield batches without records, for offsets at the end of a log that have none any more."""
+    """Yield empty batches, to cover offsets at the end of a log whose records are gone."""
     while start < end:
         stop = min(end, start + SPAN_MAX)
         producer_id, epoch, sequence = ANONYMOUS

@@ -1,4 +1,4 @@
-"""Decides what of an earlier copy of a partition can be used again, so that only the rest is read."""
+"""Decides which part of an earlier copy of a partition can be reused, so that only the rest is read."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ def usable(
     term: int,
     is_compacted: bool,
 ) -> PartitionCopy:
-    """Return the part of `before` that the log still has; records from its end on are to be read. `files`:
-    those that are still there. `term`: the leader epoch now.
+    """Return the part of `before` that the log still has; the records after that part must be read. `files`:
+    the backup files that still exist. `term`: the current leader epoch.
 
-    A log that is compacted may have joined batches, and dropped what an earlier copy would bring back. So it
-    is copied as a whole, unless nothing was written.
+    A compacted log may have merged batches, and dropped records that an earlier copy would bring back. So it
+    is copied in full, unless nothing was written since.
     """
     nothing = PartitionCopy(log_start=log_start, end=log_start, term=term)
     if before is None or before.term == NO_TERM or not before.log_start <= log_start <= before.end:
@@ -36,8 +36,8 @@ def usable(
 
 
 def lacking(copies: Iterable[TopicCopy], sizes: Mapping[str, int | None]) -> set[str]:
-    """Return the files of these copies that are gone, or end before a piece does. `sizes`: the bytes of those
-    that are there; None: unknown.
+    """Return the files of these copies that are missing or too short for their pieces. `sizes`: the size of
+    each existing file, or None if unknown.
     """
     return {
         piece.file
@@ -59,7 +59,7 @@ def durable(copy: PartitionCopy, files: Container[str]) -> PartitionCopy:
 def stand_in(
     own: PartitionCopy | None, before: TopicCopy | None, partition: int, files: Container[str]
 ) -> PartitionCopy:
-    """Return the best there is of a partition that cannot be read: from this run, or from earlier ones."""
+    """Return the longest copy of a partition that cannot be read: from this run, or from an earlier one."""
     found = [own or PartitionCopy()]
     if before is not None and partition < len(before.partitions):
         found.append(durable(before.partitions[partition], files))
@@ -67,7 +67,7 @@ def stand_in(
 
 
 def merged(found: Iterable[Snapshot]) -> dict[str, TopicCopy]:
-    """Return the copies to go on from, by topic id: for each partition the one that goes furthest."""
+    """Return the copies to continue from, by topic id: the longest one of each partition."""
     copies: dict[str, TopicCopy] = {}
     for snapshot in found:
         for topic in snapshot.topics.values():
@@ -86,8 +86,8 @@ def within(
     note: Callable[[str], None],
     cut_short: Container[TopicPartition] = (),
 ) -> Iterator[tuple[str, tuple[GroupPosition, ...]]]:
-    """Leave out positions in other topics. After an unclean election, one may lie past the records, as it
-    is bound to in partitions that are `cut_short`.
+    """Yield each group's positions in the partitions of `ends`, capped at those ends. A position can lie past
+    the end after an unclean election; that is reported to `note`, except in partitions that are `cut_short`.
     """
     for group, positions in groups.items():
         found = [each for each in positions if (each.topic, each.partition) in ends]

@@ -9,7 +9,7 @@ from typing import Final
 from millpond._core.backup.snapshot import Snapshot
 
 SIDES: Final = ("key", "value")
-"""What the subjects of a topic's schemas end in."""
+"""The suffixes of the subjects of a topic's schemas."""
 
 
 def renamed(snapshot: Snapshot, names: Mapping[str, str]) -> Snapshot:

@@ -6,11 +6,11 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 RIGHTS: Final = ("members", "rules", "quotas", "users", "tokens")
-"""The requests of a snapshot that grant access. Credentials come last, when their tenants confine them."""
+"""The requests of a snapshot that grant access. Credentials come last, once tenants confine them."""
 
 
 def absent(stored: Mapping[str, Any], present: Mapping[str, Any], now_ms: int) -> list[str]:
-    """Name what the requests `stored` would add to `present`. Tokens that have expired add nothing."""
+    """List the grants in `stored` that `present` lacks. Expired tokens are ignored."""
     there = {*_named(present, now_ms)}
     return [name for name in _named(stored, now_ms) if name not in there]
 
@@ -18,7 +18,7 @@ def absent(stored: Mapping[str, Any], present: Mapping[str, Any], now_ms: int) -
 def without_moved(stored: Mapping[str, Any], present: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
     """Leave out all access of the principals that are in another tenant now, and return their names.
 
-    Their rules and credentials would count in that tenant. The cluster would also refuse their old tenant's
+    Their rules and credentials would apply in that tenant. The cluster would also refuse their old tenant's
     list of members as a whole, and nothing would confine the others on it.
     """
     now = _tenants(present)

@@ -1,7 +1,7 @@
 """A snapshot: what one run of `millpond backup` has found, and in which files the records are.
 
-Every snapshot names all that belongs to it, so that each can be restored by itself. Records are in pieces,
-which later snapshots use again. Its file is a line with format, size and checksum, and then JSON, which only
+Every snapshot lists all its data, so that each can be restored by itself. Records are stored in pieces, which
+later snapshots reuse. A snapshot's file is a line with format, size and checksum, and then JSON, which only
 grows by fields that have a default.
 """
 
@@ -20,7 +20,7 @@ FORMAT: Final = 1
 MAGIC: Final = "millpond-backup"
 HEAD_BYTES_MAX: Final = 100
 NO_TERM: Final = -1
-"""Marks a copy that no later one builds on: its last offsets and epochs may never have been the cluster's."""
+"""Marks a copy that cannot be extended: its last offsets and epochs may never have been the cluster's."""
 
 
 class Piece(NamedTuple):
@@ -46,8 +46,9 @@ class PartitionCopy:
     log_start: int = 0
     end: int = 0
     term: int = 0
-    """The leader epoch of the partition when it was copied. In a later one, records may have been lost.
-    `NO_TERM` if it was read from a stopped directory."""
+    """The leader epoch of the partition when it was copied. In a later epoch, records may have been lost.
+    `NO_TERM` if the copy was read from a stopped directory.
+    """
     pieces: tuple[Piece, ...] = ()
 
     @property
@@ -56,12 +57,12 @@ class PartitionCopy:
         return self.pieces[-1].epoch if self.pieces else None
 
     def from_here_on(self, offset: int) -> PartitionCopy:
-        """Without the pieces that end at or before the offset, because the log begins there now."""
+        """Return the copy for a log that now starts at `offset`, without the pieces that end by then."""
         pieces = tuple(piece for piece in self.pieces if piece.end > offset)
         return replace(self, log_start=offset, pieces=pieces)
 
     def up_to(self, offset: int) -> PartitionCopy:
-        """Without the pieces that reach past the offset, because the log has other records there."""
+        """Return the copy without the pieces that reach past `offset`, where the log has diverged."""
         pieces = tuple(piece for piece in self.pieces if piece.end <= offset)
         end = pieces[-1].end if pieces else self.log_start
         return replace(self, end=end, pieces=pieces)
@@ -69,7 +70,7 @@ class PartitionCopy:
 
 @dataclass(frozen=True, kw_only=True)
 class TopicCopy:
-    """A topic, and the request that would make it again."""
+    """A topic's records, and the request that recreates the topic."""
 
     id: str
     request: Mapping[str, Any]
@@ -86,7 +87,7 @@ class GroupPosition(NamedTuple):
 
 
 class QueueProgress(NamedTuple):
-    """How far a group of workers is in one partition, as brokers store it (in base64)."""
+    """The progress of a group of workers in one partition, as brokers store it (in base64)."""
 
     topic: str
     partition: int
@@ -95,7 +96,7 @@ class QueueProgress(NamedTuple):
 
 
 class Gap(NamedTuple):
-    """Something that a snapshot lacks, as a sentence, and the topic that it concerns; empty: any."""
+    """Describes something that a snapshot lacks. An empty `topic` means that any topic may be affected."""
 
     topic: str
     text: str
@@ -103,22 +104,22 @@ class Gap(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Snapshot:
-    """A cluster as one backup has found it. Topics are by name, positions by group."""
+    """The state of a cluster as one backup found it. Topics are keyed by name, positions by group."""
 
     id: str
-    """They sort in the order in which they were made."""
+    """Snapshot ids sort in order of creation."""
     created_ms: int
     cluster: str
     is_whole: bool = True
-    """False: the run that writes it has not ended."""
+    """False until the run that writes the snapshot has ended."""
     topics: Mapping[str, TopicCopy] = field(default_factory=dict)
     groups: Mapping[str, tuple[GroupPosition, ...]] = field(default_factory=dict)
     queues: tuple[QueueProgress, ...] = ()
     scheduled: tuple[Piece, ...] = ()
     choice: tuple[str, ...] = ()
-    """The topics that were asked for; none: all of them."""
+    """The topics that were requested; empty means all."""
     requests: Mapping[str, Any] = field(default_factory=dict)
-    """What else the metadata had, as requests that would make it again."""
+    """The rest of the metadata, as the requests that recreate it."""
     left_out: tuple[tuple[int, int], ...] = ()
     """Transactions, by producer id and epoch, whose batches in the pieces do not belong to this snapshot."""
     missing: tuple[Gap, ...] = ()
@@ -126,7 +127,7 @@ class Snapshot:
 
     @property
     def files(self) -> set[str]:
-        """The files that have its pieces."""
+        """The files that hold the snapshot's pieces."""
         partitions = [partition for topic in self.topics.values() for partition in topic.partitions]
         return {piece.file for partition in partitions for piece in partition.pieces} | {
             piece.file for piece in self.scheduled
@@ -134,13 +135,13 @@ class Snapshot:
 
     @property
     def records(self) -> int:
-        """How many offsets it covers."""
+        """The number of offsets that the snapshot covers."""
         partitions = [partition for topic in self.topics.values() for partition in topic.partitions]
         return sum(partition.end - partition.log_start for partition in partitions)
 
 
 def encode(snapshot: Snapshot) -> bytes:
-    """The bytes of its file."""
+    """Return the content of a snapshot's file."""
     values = asdict(snapshot)
     for name in ("left_out", "missing"):
         if not values[name]:
@@ -150,8 +151,8 @@ def encode(snapshot: Snapshot) -> bytes:
 
 
 def decode(data: bytes) -> Snapshot:
-    """Raises CorruptBatch for a file that is damaged or half written, and UnsupportedFormat for one of a
-    later version.
+    """Parse a snapshot's file. Raises CorruptBatch if it is damaged or half written, and UnsupportedFormat if
+    a later version wrote it.
     """
     head, _, body = data.partition(b"\n")
     words = head[:HEAD_BYTES_MAX].decode(errors="replace").split()

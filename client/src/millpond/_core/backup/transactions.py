@@ -1,8 +1,8 @@
-"""Decides which transactions a snapshot leaves out, so that it has none in part (rule 25).
+"""Decides which transactions a snapshot leaves out, so that it contains none partially (rule 25).
 
-Partitions end at different instants, and transactions overlap, so that there may be no offsets which divide
-them neatly. One that has written behind the cut is therefore left out everywhere, and so is what may build on
-it. All of these were committed after the snapshot began.
+Partitions are cut at different instants, and transactions overlap, so there may be no offsets that separate
+whole transactions. A transaction that wrote after the cut is therefore left out everywhere, and so is every
+transaction that may depend on it. All of these were committed after the snapshot began.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _COMMITTED = 1
 
 
 class LateTransactions:
-    """Is shown the batches around the cut, those of each partition in order."""
+    """Finds the transactions to leave out. `see` gets each partition's batches around the cut, in order."""
 
     def __init__(self) -> None:
         self._late: set[Transaction] = set()
@@ -40,7 +40,9 @@ class LateTransactions:
             self._commits.setdefault(transaction, {})[partition] = header.base_offset
 
     def left_out(self) -> tuple[Transaction, ...]:
-        """Those behind the cut, later ones of their producers, and those that wrote after their markers."""
+        """Return the transactions that wrote after the cut, later ones of the same producers, and those that
+        wrote after the commit marker of any of these.
+        """
         found, new = set(self._late), self._late
         epochs: dict[int, int] = {}
         markers: dict[Hashable, int] = {}

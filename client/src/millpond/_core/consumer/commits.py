@@ -11,12 +11,13 @@ if TYPE_CHECKING:
     from millpond._core.consumer.member import Partition, Position, Told
 
 BEAT_SECONDS: Final = 0.5
-"""Automatic commits leave at multiples of this on the wall clock. So those of many members arrive together,
-which saves their coordinator half of the work."""
+"""Automatic commits are sent at multiples of this on the wall clock. The commits of many members then arrive
+together, which saves their coordinator half of the work.
+"""
 
 
 def seconds_to_commit(interval: float, wall: float) -> float:
-    """How long to wait until the next automatic commit, where `wall` is now: no longer than the interval."""
+    """Seconds from the wall-clock time `wall` until the next automatic commit; at most `interval`."""
     if interval < 2 * BEAT_SECONDS:
         return interval
     return interval - (wall + interval) % BEAT_SECONDS
@@ -24,7 +25,7 @@ def seconds_to_commit(interval: float, wall: float) -> float:
 
 @dataclass(slots=True)
 class Commits:
-    """See the module."""
+    """The offsets of one commit request, and the callbacks that wait for its result."""
 
     offsets: dict[Partition, Position] = field(default_factory=dict)
     waiting: list[tuple[frozenset[Partition], Told]] = field(default_factory=list)
@@ -34,13 +35,13 @@ class Commits:
         return bool(self.offsets or self.waiting)
 
     def tell(self, error: MillpondError) -> None:
-        """Tell everyone who waits that nothing was committed."""
+        """Report to every waiting caller that nothing was committed."""
         for _, told in self.waiting:
             told(error)
 
 
 def together(*commits: Commits) -> Commits:
-    """All of them in one. Later offsets replace earlier ones."""
+    """Merge commits into one. Later offsets replace earlier ones."""
     made = Commits(may_wait=all(each.may_wait for each in commits))
     for each in commits:
         made.offsets |= each.offsets

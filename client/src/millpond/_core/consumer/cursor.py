@@ -37,7 +37,7 @@ class Cursor:
     fetch_offset: int
     """The next offset to fetch. Records between the two are in the buffer."""
     floating: bool
-    """Whether it starts at the first existing record. A later log start is then not a gap."""
+    """Whether the cursor starts at the first existing record. A later log start is then not a gap."""
     stop_at: int | None
     """The offset at which reading ends, if any."""
     holes: bool = True
@@ -48,41 +48,41 @@ class Cursor:
     """The session of its subscription, which is identified by `handle`."""
     handle: int = 0
     fetched_epoch: int | None = None
-    """The leader epoch of the last record before `fetch_offset`, or a later one whose records it has read.
-    None: not known. By it a leader notices that its log has lost some of them.
+    """The leader epoch of the last record before `fetch_offset`, or a later epoch whose records were read;
+    None if unknown. A leader uses it to detect that its log has lost records that were read.
     """
     read_epoch: int | None = None
-    """Likewise, for `next_offset`."""
+    """The same as `fetched_epoch`, for `next_offset`."""
     place: KnownLeader | None = None
     """The leader of its last subscription."""
     follows: bool = False
-    """Whether it is subscribed at a follower."""
+    """Whether the subscription is at a follower."""
     confirmed_in: int = -1
-    """The leader epoch in which the leader has served it, and so has all that it has read. Only then do
-    followers of that leader serve it.
+    """The epoch in which the leader has served this cursor, which proves that the leader has all records read
+    so far. Only then is the cursor moved to a follower of that leader.
     """
     nearest_at: float = 0.0
-    """When to try followers again, after one did not serve it. 0: now."""
+    """When to try followers again, after one failed to serve the partition. 0: now."""
     attached_at: float = 0.0
     retry_at: float = 0.0
     failures: int = 0
-    """Consecutive failures since it last received records."""
+    """Consecutive failures since records last arrived."""
     corrupt: int = 0
     """Consecutive batches with a wrong checksum."""
     trouble: MillpondError | None = None
-    """The error that prevents it from receiving records."""
+    """The error that prevents the cursor from receiving records."""
     troubled_at: float = 0.0
     """The time of the first such error."""
     halted: bool = False
-    """Whether an error of the partition is in the buffer. It is not subscribed again until that is raised."""
+    """Whether an error of the partition is in the buffer. Fetching stops until the error is raised."""
     paused: bool = False
-    """Whether the program wants no records of it for now."""
+    """Whether the program has paused the partition."""
     times: range | None = None
-    """The timestamps of what was decoded lie in here. Only kept for a topic that was made anew, whose records
-    have the same name and offsets as those of the former one.
+    """The range of the timestamps decoded so far. Only kept for a recreated topic, whose records cannot be
+    told from those of the former topic by name and offset.
     """
     compacted_to: int = 0
-    """Records that were left out may have successors up to here: a reader that stops earlier lacks keys."""
+    """Newer values of compacted records may lie up to here: a reader that stops earlier misses keys."""
     log_start: int = 0
     high_watermark: int = -1
     """The last value from the leader; -1 if there is none yet."""
@@ -107,7 +107,7 @@ class FetchFrom(NamedTuple):
     offset: int
     leader_epoch: int | None = None
     follows: int | None = None
-    """The epoch of the leader that this broker has to follow. None: it has to lead."""
+    """The epoch of the leader that this broker must be following. None: the broker must be the leader."""
 
 
 class FetchAsk(NamedTuple):
@@ -130,7 +130,7 @@ class FetchedPart(NamedTuple):
     diverged_at: int | None = None
     """The leader's log lacks records that were read, from this offset on."""
     compacted_to: int = 0
-    """See `Cursor`."""
+    """See `Cursor.compacted_to`."""
     hidden_offsets: int = 0
     """With OffsetOutOfRange: how many offsets before the log start were markers, or aborted."""
 
@@ -153,7 +153,7 @@ class Session:
     buffered_bytes: int = 0
     """The received bytes that are still in the buffer."""
     closing: bool = False
-    """Whether it has no subscriptions left. It gets no new ones."""
+    """Whether the session has no subscriptions left. It gets no new ones."""
     last_ping: int = 0
     pinged_at: float | None = None
     """The time of an unanswered ping."""

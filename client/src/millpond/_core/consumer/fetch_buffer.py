@@ -20,7 +20,7 @@ class FetchedBatch(NamedTuple):
     start: int
     stop: int | None
     unreadable: MillpondError | None = None
-    """Why it cannot be decoded, if that is already known."""
+    """Why the batch cannot be decoded, if that is already known."""
 
     @property
     def next_offset(self) -> int:
@@ -30,13 +30,13 @@ class FetchedBatch(NamedTuple):
 
     @property
     def leader_epoch(self) -> int | None:
-        """Of the leader that appended it, if that is known."""
+        """The epoch of the leader that appended the batch, if known."""
         epoch = self.batch.header.leader_epoch
         return epoch if epoch >= 0 else None
 
 
 class FetchedGap(NamedTuple):
-    """The log begins at `resumed_at`, and `skipped` unread records are gone. With 0, only markers were."""
+    """The log begins at `resumed_at`, and `skipped` unread records are gone (0: only markers are)."""
 
     cursor: Cursor
     generation: int
@@ -45,8 +45,8 @@ class FetchedGap(NamedTuple):
 
 
 class FetchedDivergence(NamedTuple):
-    """The log has lost records from `resumed_at` to `offset`, up to which they were read, and may have others
-    there.
+    """The log has lost the records from `resumed_at` to `offset`, which were already read. It may have other
+    records there now.
     """
 
     cursor: Cursor

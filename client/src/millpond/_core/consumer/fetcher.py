@@ -72,7 +72,7 @@ class Fetcher:
     def __init__(
         self, *, buffer_bytes: int, raise_on_gap: bool, jitter: Callable[[], float], rack: str = ""
     ) -> None:
-        """`rack`: read from replicas there, if there are any. Empty: only from leaders."""
+        """`rack`: prefer replicas in this rack. Empty: read only from leaders."""
         assert buffer_bytes > 0, "the buffer has room"
         self._rack = rack
         self.cursors: dict[TopicPartition, Cursor] = {}
@@ -140,10 +140,10 @@ class Fetcher:
         cursor.paused = True
 
     def go_on(self) -> None:
-        """Read on behind the ends at which reading has stopped."""
+        """Remove the `stop_at` limits, so that reading continues past them."""
         for cursor in self.cursors.values():
             if cursor.stop_at is not None:
-                # A batch may reach past the end: what lies behind it was not handed out.
+                # A batch may reach past the limit. Its records after the limit were not handed out.
                 cursor.fetch_offset = min(cursor.fetch_offset, max(cursor.stop_at, cursor.next_offset))
                 cursor.stop_at = None
 
@@ -196,7 +196,7 @@ class Fetcher:
         return opened
 
     def _replica(self, view: ClusterView, cursor: Cursor, leader: int, epoch: int, now: float) -> int:
-        """The broker to read from. A new leader is asked first whether it has what was read."""
+        """The broker to read from. A new leader must first confirm that it has the records read so far."""
         if not self._rack or cursor.confirmed_in != epoch or now < cursor.nearest_at:
             return leader
         cursor.nearest_at = 0.0
@@ -213,7 +213,7 @@ class Fetcher:
         return min(waiting, default=None)
 
     def overdue(self, now: float, patience_s: float) -> MillpondError | None:
-        """The error of a partition that has prevented it from receiving records for `patience_s` seconds.
+        """The error that has kept a partition from receiving records for `patience_s` seconds.
 
         It is returned once. Then the time starts again for all partitions that were overdue, so that a
         cluster that is down causes one error and not one for each partition.
@@ -433,7 +433,7 @@ class Fetcher:
         return self._gap(cursor, resumed_at, 0, log_start, header.next_offset)
 
     def _gap(self, cursor: Cursor, resumed_at: int, hidden: int, log_start: int, log_end: int) -> bool:
-        """`hidden`: how many of the missing offsets were no records."""
+        """Skip a gap, or halt and return False. `hidden`: missing offsets that held no visible record."""
         offset = cursor.fetch_offset
         skipped = resumed_at - offset - hidden
         if skipped and self._raise_on_gap:
@@ -448,9 +448,7 @@ class Fetcher:
         return True
 
     def _diverged(self, session: Session, cursor: Cursor, resumed_at: int) -> None:
-        """An unclean election or a truncation took records that were read. Continue with those that replaced
-        them.
-        """
+        """Continue at `resumed_at`: an unclean election or a truncation removed records already read."""
         del session.cursors[cursor.handle]
         cursor.session = None
         cursor.place = None

@@ -1,8 +1,8 @@
 """A member of a consumer group: what it asks of its coordinator, and which partitions it reads.
 
-The coordinator assigns partitions and takes them back (rules G2 to G7). `take` says what to send now; answers
-and changes come in through `answered` and `changed`; what they mean for the consumer lies in `events`. Times
-are seconds of whatever clock the member is told.
+The coordinator assigns partitions and revokes them (rules G2 to G7). `take` returns the requests to send now;
+`answered` and `changed` receive the coordinator's messages; the consumer reads the consequences from
+`events`. Times are seconds of the caller's clock.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from millpond._core.retry import Backoff
 from millpond.wire.errors import CommitFenced, MillpondError, OperationTimeout, UnknownMember
 
 HEARTBEAT_SECONDS: Final = 3.0
-"""At most; three heartbeats fit in a shorter session."""
+"""The longest interval between heartbeats. A short session lowers it, so that three fit in the session."""
 HEARTBEAT_ANSWER_SECONDS: Final = 5.0
-"""A coordinator that takes longer may hang: the member returns on another stream. Half a session at most."""
+"""The timeout of a heartbeat, capped at half a session. After it, the member reconnects on a new stream."""
 UNANSWERED_MAX: Final = 10
-"""Commits that are sent without asking for an answer, until one asks again."""
+"""The most commits in a row that are sent without asking for an answer."""
 ANSWER_SECONDS: Final = 10.0
-"""Likewise, for answers that wait until something is committed."""
+"""The timeout of all other requests, whose answers may have to wait for a commit."""
 RETRY: Final = Backoff(first_s=0.05, factor=2.0, max_s=1.0)
 
 Partition = tuple[bytes, int]
@@ -38,11 +38,11 @@ class Position(NamedTuple):
 
     next_offset: int
     leader_epoch: int | None = None
-    """Of the latest record that was read before it, if that is known. By it the next member notices that the
-    log has lost some of what was read.
+    """The epoch of the last record read before the offset, if known. The next member uses it to detect that
+    the log has lost records that were read.
     """
     note: str = ""
-    """What a client of another protocol keeps beside it."""
+    """Text that a client of another protocol stores with the offset."""
 
 
 OffsetsTold = Callable[[Mapping[Partition, Position]], None]
@@ -53,7 +53,7 @@ OffsetsTold = Callable[[Mapping[Partition, Position]], None]
 
 
 class Subscribed(NamedTuple):
-    """What the member reads: names, or those that its pattern matches in this version of the metadata."""
+    """A member's topics: given by name, or those that its pattern matches in this metadata version."""
 
     topics: tuple[str, ...]
     pattern: str = ""
@@ -61,7 +61,7 @@ class Subscribed(NamedTuple):
 
 
 class Join(NamedTuple):
-    """Join, return on another stream, or subscribe to something else."""
+    """Join the group, rejoin on a new stream, or change the subscription."""
 
     member_id: str
     previous_member_id: str
@@ -74,23 +74,23 @@ class Heartbeat(NamedTuple):
 
 
 class Commit(NamedTuple):
-    """Store the offsets at which the group goes on."""
+    """Store the offsets at which the group continues."""
 
     epoch: int
     offsets: Mapping[Partition, Position]
     may_wait: bool
-    """Nothing waits for the answer."""
+    """No caller waits for the answer, so the coordinator may delay the commit."""
 
 
 class Confirm(NamedTuple):
-    """Give up partitions that were taken back."""
+    """Confirm that the member has released revoked partitions."""
 
     epoch: int
     partitions: Sequence[Partition]
 
 
 class FetchOffsets(NamedTuple):
-    """Ask where the group goes on."""
+    """Ask for the group's committed offsets."""
 
     partitions: Sequence[Partition]
 
@@ -106,7 +106,7 @@ Request = Join | Heartbeat | Commit | Confirm | FetchOffsets | Leave
 
 
 class Assignment(NamedTuple):
-    """All that the member holds, and which of it is taken back."""
+    """All partitions that the member holds, and which of them are revoked."""
 
     epoch: int
     assigned: Sequence[Partition]
@@ -114,7 +114,7 @@ class Assignment(NamedTuple):
 
 
 class Change(NamedTuple):
-    """What comes, what is taken back, and what no longer exists."""
+    """Partitions that are newly assigned, are revoked, or no longer exist."""
 
     epoch: int
     assigned: Sequence[Partition] = ()
@@ -127,7 +127,7 @@ class Fenced(NamedTuple):
 
     partitions: Sequence[Partition] = ()
     is_renewed: bool = False
-    """The session is open as after a heartbeat."""
+    """Whether the commit renewed the session, as a heartbeat does."""
 
 
 Answer = Assignment | Fenced | Mapping[Partition, Position] | MillpondError | None
@@ -146,13 +146,13 @@ class StartReading(NamedTuple):
 
 
 class Revoke(NamedTuple):
-    """Stop handing out records of these, finish the one in hand, and call `release`."""
+    """Stop handing out records of these partitions, finish the current record, and call `release`."""
 
     partitions: Sequence[Partition]
 
 
 class PartitionsLost(NamedTuple):
-    """These are read by others now, or no longer exist: stop at once. Nothing of them can be committed."""
+    """Stop reading these partitions at once, without a commit: they are reassigned or deleted."""
 
     partitions: Sequence[Partition]
     is_fenced: bool
@@ -161,21 +161,21 @@ class PartitionsLost(NamedTuple):
 
 class _State(Enum):
     NEW = auto()
-    """Its offset is not known yet."""
+    """The partition's committed offset is not known yet."""
     READING = auto()
     REVOKED = auto()
-    """The consumer finishes with it."""
+    """The consumer is finishing its records of the partition."""
     RELEASED = auto()
-    """To be confirmed once everything of it is committed."""
+    """The release will be confirmed once the partition's offsets are committed."""
 
 
 @dataclass(slots=True, eq=False)
 class _Holding:
     state: _State = _State.NEW
     is_asked: bool = False
-    """Its offset was asked for."""
+    """Whether a FetchOffsets or Confirm request for the partition is in flight."""
     committed: Position | None = None
-    """What the group has stored, as far as this member knows."""
+    """The offset that the group has stored, as far as this member knows."""
 
 
 class _Sent(NamedTuple):
@@ -186,7 +186,7 @@ class _Sent(NamedTuple):
 
 
 class Member:
-    """One start of a consumer in its group. `draw_id` gives random ids, `jitter` fractions."""
+    """One consumer's membership in its group. `draw_id` returns random ids, `jitter` random fractions."""
 
     def __init__(
         self,
@@ -199,11 +199,11 @@ class Member:
     ) -> None:
         self.group = group
         self.events: deque[StartReading | Revoke | PartitionsLost] = deque()
-        """For the consumer, in order."""
+        """Events for the consumer, in order."""
         self.alive_until = 0.0
         """Records may be handed out until then (rule G7)."""
         self.failure: MillpondError | None = None
-        """Why the group refuses this member for good."""
+        """The error with which the group has permanently refused this member."""
         self.epoch = 0
         self.id = draw_id()
         self._previous = ""
@@ -212,20 +212,20 @@ class Member:
         self._session_s = session_s
         self._to = to
         self._joined_to: Subscribed | None = None
-        """What the group was told last under this id. None: the member has not joined."""
+        """The last subscription that the group accepted under this id. None: the member has not joined."""
         self._held: dict[Partition, _Holding] = {}
         self._dropped_at: dict[Partition, tuple[Position | None, ...]] = {}
-        """What the group may have stored for partitions when it dropped this member."""
+        """The offsets that the group may have stored for each partition when it dropped this member."""
         self._sent: dict[int, _Sent] = {}
         self._last_request = 0
         self._is_connected = False
         self._is_in_touch = False
-        """Its `join` on this stream was answered."""
+        """Whether the Join on the current stream was answered."""
         self._pending = Commits()
         self._committing: Commits | None = None
-        """On its way. There is one at a time, so that an older offset never follows a newer one."""
+        """The commit in flight. There is only one, so that an older offset never follows a newer one."""
         self._unanswered: list[Commits] = []
-        """Sent without asking for an answer. A later commit repeats them."""
+        """Commits sent without asking for an answer. A later commit repeats them."""
         self._questions: list[tuple[Sequence[Partition], OffsetsTold]] = []
         self._heartbeat_at = 0.0
         self._failures = 0
@@ -237,27 +237,27 @@ class Member:
 
     @property
     def is_joined(self) -> bool:
-        """Whether the group has accepted it under its present id."""
+        """Whether the group has accepted the member under its current id."""
         return self._joined_to is not None
 
     @property
     def needs_stream(self) -> bool:
-        """Whether to connect again: the stream that it had belongs to a member that is gone."""
+        """Whether the member needs a new stream, for instance because the group has dropped it."""
         return not self._is_connected
 
     def connected(self) -> None:
-        """There is a new stream to the coordinator."""
+        """Note that a new stream to the coordinator is open."""
         assert not self._sent, "requests belong to one stream"
         self._is_connected, self._is_in_touch = True, False
 
     def disconnected(self, *, is_unheard: bool = False) -> None:
-        """The stream is no more. What was on its way is asked again on the next one. `is_unheard`: the broker
-        carried out nothing of it.
+        """Note that the stream has ended. Requests in flight are repeated on the next one. `is_unheard`: the
+        broker carried out none of them.
         """
         if not (is_unheard or self.is_joined) and any(
             isinstance(sent.request, Join) for sent in self._sent.values()
         ):
-            self._draw_another_id()  # it may have joined, and an id that is in use cannot join
+            self._draw_another_id()  # the Join may have succeeded, and an id in use cannot join
         for sent in self._sent.values():
             for holding in sent.concerns:
                 holding.is_asked = False
@@ -277,7 +277,7 @@ class Member:
     # --- what is sent ----------------------------------------------------------------------------------
 
     def take(self, now: float) -> list[tuple[int, Request]]:
-        """Requests to send now, in this order."""
+        """Return the requests to send now, in order."""
         if not self._is_connected or self.has_left:
             return []
         if not self._is_in_touch:
@@ -310,7 +310,9 @@ class Member:
             yield self._send(Leave(), now)
 
     def _take_commit(self, now: float) -> tuple[int, Request]:
-        """Answers cost the coordinator as much as commits, and only every third keeps the session open."""
+        """Build the next commit. Answers cost the coordinator as much as commits do, so most commits that may
+        wait ask for none. One asks when the session is due to be renewed.
+        """
         may_wait = self._pending.may_wait and not self._is_leaving
         is_answer_due = now >= self._heartbeat_at - self._heartbeat_s / 3
         if may_wait and not is_answer_due and len(self._unanswered) < UNANSWERED_MAX:
@@ -322,7 +324,7 @@ class Member:
         return self._send(Commit(self.epoch, self._committing.offsets, may_wait), now)
 
     def _want_answer(self) -> None:
-        """Find out whether everything is committed."""
+        """Repeat the unanswered commits in one that asks for an answer."""
         if self._unanswered:
             self._repeat_unanswered()
             self._pending.may_wait = False
@@ -332,7 +334,7 @@ class Member:
         self._unanswered.clear()
 
     def wake_at(self, now: float) -> float:
-        """When there may be something to send, or to give up, by the passing of time alone."""
+        """The next time at which a request may be due or may time out, without any other event."""
         times = [now + self._heartbeat_s, *map(self._overdue_at, self._sent.values())]
         if self._is_in_touch:
             times.append(self._heartbeat_at)
@@ -347,7 +349,7 @@ class Member:
     def _heartbeat(self, now: float) -> list[tuple[int, Request]]:
         if now < self._heartbeat_at:
             return []
-        self._want_answer()  # to the latest commits, where none has followed
+        self._want_answer()  # for the latest commits, if no answered commit has followed them
         self._heartbeat_at = now + self._heartbeat_s
         return [self._send(Heartbeat(), now)]
 
@@ -375,10 +377,10 @@ class Member:
         on_its_way = self._committing is not None and partition in self._committing.offsets
         return on_its_way or partition in self._pending.offsets
 
-    # --- what comes ------------------------------------------------------------------------------------
+    # --- what is received ------------------------------------------------------------------------------
 
     def answered(self, request_id: int, answer: Answer, now: float) -> None:
-        """The coordinator answered a request."""
+        """Handle the coordinator's answer to a request."""
         sent = self._sent.pop(request_id, None)
         if sent is None:
             return
@@ -393,11 +395,11 @@ class Member:
             self._done(sent, answer, now)
 
     def changed(self, change: Change) -> None:
-        """The coordinator changed the assignment."""
+        """Handle a change of the assignment."""
         self.epoch = max(self.epoch, change.epoch)
         self._lose(change.removed, is_fenced=False)
         for partition in change.assigned:
-            self._held[partition] = _Holding()  # also where it held the partition before, and gave it up
+            self._held[partition] = _Holding()  # even if the member held the partition before
         self._revoke(change.revoked)
 
     def _done(self, sent: _Sent, answer: Answer, now: float) -> None:
@@ -446,7 +448,8 @@ class Member:
             holding = self._held.get(partition)
             given_up = holding is not None and holding.state in (_State.REVOKED, _State.RELEASED)
             if holding is None or (given_up and partition not in revoked):
-                # It came back while the member was away: others may have read on, so the offset is asked for.
+                # The partition was assigned while the member was disconnected. Other members may have
+                # advanced its offset, so the offset is fetched.
                 self._held[partition] = _Holding()
         self._revoke(assignment.revoked)
 
@@ -504,7 +507,7 @@ class Member:
             self.failure = error
 
     def _start_over(self) -> None:
-        """The group has dropped this member: it joins as another one."""
+        """Rejoin under a new id, after the group has dropped this member."""
         for partition, holding in self._held.items():
             if holding.state is not _State.NEW:
                 unstored = (*self._unanswered, self._committing, self._pending)
@@ -538,7 +541,7 @@ class Member:
             self.events.append(PartitionsLost(known, is_fenced))
 
     def _recommit(self) -> None:
-        """Offsets that were on their way are to be sent again, unless there are newer ones."""
+        """Queue the offsets in flight to be sent again, unless there are newer ones."""
         self._repeat_unanswered()
         if self._committing is not None:
             for partition in self._committing.offsets.keys() - self._held.keys():
@@ -548,7 +551,7 @@ class Member:
     # --- what the consumer says ------------------------------------------------------------------------
 
     def subscribe(self, to: Subscribed) -> None:
-        """Read other topics. A pattern that matches the same ones as before is nothing new."""
+        """Change the subscription. A newer metadata version alone is not a change."""
         if to._replace(metadata_version=0) != self._to._replace(metadata_version=0):
             self._to = to
 
@@ -560,8 +563,8 @@ class Member:
     def commit(
         self, offsets: Mapping[Partition, Position], told: Told | None = None, *, may_wait: bool = False
     ) -> None:
-        """Commit these with the next request. `told` hears of it: None, or what went wrong. Commits that
-        `may_wait` cost the coordinator less.
+        """Commit these offsets with the next request. `told` is called with None, or with the error. Commits
+        that `may_wait` cost the coordinator less.
         """
         if not all(map(self.holds, offsets)):
             if told is not None:
@@ -574,7 +577,7 @@ class Member:
             self._pending.waiting.append((frozenset(offsets), told))
 
     def release(self, partitions: Iterable[Partition]) -> None:
-        """The consumer has finished with partitions that were taken back, and has committed them."""
+        """Release revoked partitions, which the consumer has finished and committed."""
         self._want_answer()
         for partition in partitions:
             holding = self._held.get(partition)
@@ -587,7 +590,7 @@ class Member:
         return self._committing is None and not self._pending and not self._unanswered
 
     def ask(self, partitions: Sequence[Partition], told: OffsetsTold) -> None:
-        """Ask what the group has committed in these. If the stream breaks, there is no answer."""
+        """Ask for the committed offsets of these partitions. If the stream breaks, `told` is not called."""
         self._questions.append((partitions, told))
 
     def leave(self) -> None:

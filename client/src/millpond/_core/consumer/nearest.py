@@ -12,8 +12,8 @@ AGAIN_SECONDS: Final = 30.0
 
 
 def nearest(view: ClusterView, key: TopicPartition, rack: str) -> int | None:
-    """Return the broker in this rack that leads the partition, or one there that is in sync; None: there
-    is none. Partitions with several are spread over them.
+    """Return the leader if it is in this rack, or else an in-sync replica in the rack, or None. If the rack
+    has several in-sync replicas, partitions are spread over them.
     """
     partition = view.topics[key.topic].partitions[key.partition]
     found = [

@@ -20,7 +20,7 @@ SESSION_SECONDS_MAX: Final = 1800.0
 
 
 def checked_times(session_timeout: Duration, commit_interval: Duration) -> tuple[float, float]:
-    """Both in seconds. Raises InvalidConfig."""
+    """Check both durations and return them in seconds. Raises InvalidConfig."""
     session_timeout, commit_interval = in_seconds(session_timeout), in_seconds(commit_interval)
     check_number(session_timeout, "session_timeout")
     check_number(commit_interval, "commit_interval")
@@ -35,7 +35,7 @@ def checked_times(session_timeout: Duration, commit_interval: Duration) -> tuple
 
 
 def check_choice(name: str, value: object, choices: tuple[object, ...]) -> None:
-    """Raises ValueError."""
+    """Raise ValueError unless the value is one of the choices."""
     if value not in choices:
         words = " or ".join(repr(choice) for choice in choices)
         raise ValueError(f"{name}={value!r}; it takes {words}")
@@ -44,7 +44,7 @@ def check_choice(name: str, value: object, choices: tuple[object, ...]) -> None:
 def subscription_of(
     topics: tuple[str, ...], pattern: str | re.Pattern[str] | None, partitions: Sequence[int] | None
 ) -> Subscription:
-    """What to read. Raises TypeError, ValueError and InvalidConfig."""
+    """Build a subscription from a consumer's arguments. Raises TypeError, ValueError and InvalidConfig."""
     if isinstance(pattern, bytes) or (isinstance(pattern, re.Pattern) and isinstance(pattern.pattern, bytes)):
         raise TypeError("pattern must be a str, or made of one, not bytes")
     if not topics and pattern is None:
@@ -69,7 +69,7 @@ def subscription_of(
 
 
 def checked_start(start: Start) -> Start:
-    """Where to begin. Raises ValueError."""
+    """Check the `start` argument and return it. Raises ValueError."""
     if isinstance(start, datetime):
         milliseconds(start, "start")
     elif isinstance(start, int) and not isinstance(start, bool):

@@ -64,7 +64,7 @@ class RecordReader(Generic[K, V]):
         return self._cursor
 
     def handed_out_to(self, cursor: Cursor) -> int:
-        """As `position`, but before a record whose error is deferred until the next call."""
+        """The same as `position`, but before a record whose error is deferred until the next call."""
         return self._failed_at if cursor is self._deferred_of else self.position(cursor)
 
     def load(self, now: float) -> bool:
@@ -125,7 +125,7 @@ class RecordReader(Generic[K, V]):
             self._batch = self._cursor = None
 
     def pause(self, cursor: Cursor) -> None:
-        """Hand out no more records of a partition. Those that the program has got stay in hand."""
+        """Hand out no more records of a partition. Those that the program has received stay in hand."""
         self._fetcher.pause(cursor.key, self.position(cursor))
         if cursor is self._cursor:
             self._parts.clear()
@@ -171,7 +171,7 @@ class RecordReader(Generic[K, V]):
 
 
 def _widened(times: range, parts: Iterable[RecordBatch[Any, Any] | Refused]) -> range:
-    """The least range that has these times, and the timestamps of the parts."""
+    """The smallest range that covers `times` and the timestamps of the parts."""
     found = [times[0], times[-1]] if times else []
     for part in parts:
         found += part.timestamps if isinstance(part, RecordBatch) else [part.error.record.timestamp]

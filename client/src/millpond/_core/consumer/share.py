@@ -1,7 +1,8 @@
-"""A consumer's share of what its group reads: its partitions, how far it has got, and when it gives them up.
+"""A consumer's share of its group's partitions: which it reads, its progress, and when it releases them.
 
 A record is *in hand* from when it is handed out until the program asks for more. Then it counts as finished.
-It is *pending* until a transaction or the program itself has committed it: an abort goes back over those.
+A record is *pending* until a transaction or the program itself has committed it; an abort rewinds to the
+first pending record.
 """
 
 from __future__ import annotations
@@ -29,9 +30,9 @@ class InHand(enum.Enum):
 
 
 class Share:
-    """Which partitions a member reads, and the offsets at which the group goes on in them.
+    """The partitions that a member reads, and the offsets to commit for them.
 
-    `interrupt` is called when the program has to ask for its next record, although some lie ready.
+    `interrupt` is called to make the program ask for its next record, even though decoded ones are waiting.
     """
 
     def __init__(
@@ -56,19 +57,19 @@ class Share:
         """For each partition, the offset below which all records were processed."""
         self._uncommitted: dict[Partition, int] = {}
         self._kept: dict[Partition, int] = {}
-        """Where the pending records of each partition begin. Automatic commits do not move that."""
+        """The offset of the first pending record of each partition. Automatic commits do not move it."""
         self._floating: set[Partition] = set()
-        """Partitions in which that is wherever the log begins."""
+        """Partitions whose pending records begin at the log start, wherever that is."""
         self._loaded: dict[Partition, int] = {}
-        """The offset behind the latest records that were ready to be handed out. Markers may follow them."""
+        """The offset after the latest records that were ready to be handed out. Markers may follow them."""
         self.has_forfeited = False
-        """A partition has gone with pending records, which another member reads again."""
+        """Whether a partition was given up with pending records, which another member will read again."""
         self._dropped: dict[Partition, tuple[Cursor, int]] = {}
-        """Lost because the group dropped this member, and how far they were processed."""
+        """Partitions lost because the group dropped this member, and how far each was processed."""
         self._first_ids: dict[TopicPartition, bytes] = {}
-        """The id of each topic when this member first read there. Records and offsets do not name it."""
+        """The topic id at the first read of each partition. Records and offsets do not carry the id."""
         self._missed: set[Partition] = set()
-        """Of those, the ones with records that no commit has covered, until they are handed out again."""
+        """Dropped partitions with uncommitted records, until those records are handed out again."""
 
     # --- partitions ------------------------------------------------------------------------------------
 
@@ -83,7 +84,7 @@ class Share:
             cursor.times = range(0)
 
     def revoke(self, partitions: Iterable[Partition]) -> None:
-        """The group revokes these partitions: no more of their records are handed out."""
+        """Stop handing out records of partitions that the group has revoked."""
         for partition in partitions:
             cursor = self.reading.get(partition)
             if cursor is not None:
@@ -93,8 +94,8 @@ class Share:
         self._drop_rest()
 
     def lose(self, partitions: Sequence[Partition], *, is_fenced: bool = False) -> list[TopicPartition]:
-        """Other members read these partitions now, or their topic was deleted. Returns the names of those
-        that were read here.
+        """Forget partitions that other members read now, or whose topic was deleted. Returns those that were
+        being read here.
         """
         lost = []
         for partition in partitions:
@@ -115,12 +116,12 @@ class Share:
 
     @property
     def has_dropped(self) -> bool:
-        """Whether the group has revoked partitions that this member has not released yet."""
+        """Whether `take_dropped` has an offset to return for some partition."""
         return bool(self._dropped)
 
     @property
     def has_dropped_in_hand(self) -> bool:
-        """Whether the program is still processing records of partitions that the group has revoked."""
+        """Whether the program is still processing records of partitions lost when the member was dropped."""
         return any(self._is_in_hand(cursor) for cursor, _ in self._dropped.values())
 
     def take_dropped(self, partition: Partition) -> Position | None:
@@ -158,7 +159,7 @@ class Share:
         self.interrupt()
 
     def _drop_rest(self) -> None:
-        """Hand out nothing more of a batch whose partition was taken away, once nothing of it is in hand."""
+        """Discard the rest of a batch whose partition was taken away, once no record is in hand."""
         cursor = self._hand.cursor
         if cursor is None or self._in_hand is not InHand.NOTHING:
             return
@@ -174,27 +175,27 @@ class Share:
     # --- what is handed out ------------------------------------------------------------------------------
 
     def touch(self) -> None:
-        """The program received records from the reader."""
+        """Note that the program received records from the reader."""
         if self._hand.cursor is not None:
             self._touched[self._hand.cursor] = None
 
     def loaded(self) -> None:
-        """The reader has records of a partition for the program, or has raised the error of one."""
+        """Note that the reader has records of a partition ready, or has raised the error of a record."""
         hand, cursor = self._hand, self._hand.cursor
         if cursor is not None and self.reading.get(partition := _partition_of(cursor)) is cursor:
             self._loaded[partition] = hand.records[-1].offset + 1 if hand.records else hand.position(cursor)
 
     def handed_out(self, what: InHand) -> None:
-        """The program begins to process records."""
+        """Note that the program begins to process records."""
         self._in_hand = what
 
     def asked(self) -> None:
-        """The program asks for more records or ends, so the records in hand are finished."""
+        """Count the records in hand as finished, because the program asks for more or ends."""
         self.finish_all()
         self._empty_hand()
 
     def put_back(self) -> None:
-        """The program will not finish the records in hand. They are handed out again."""
+        """Rewind to the records in hand, which the program will not finish, to hand them out again."""
         if self._in_hand is InHand.NOTHING:
             return
         self.finish_others()
@@ -256,21 +257,21 @@ class Share:
         }
 
     def is_pending(self, partition: Partition) -> bool:
-        """Whether the program has got records of a partition that it has not committed."""
+        """Whether the program has received records of a partition that it has not committed."""
         cursor = self.reading.get(partition)
         if cursor is None:
             return False
-        # A revoked cursor stays behind.
+        # The cursor of a revoked partition no longer advances.
         position = max(self._hand.handed_out_to(cursor), self._finished[partition])
         return min(position, self._loaded.get(partition, 0)) > self._kept[partition]
 
     @property
     def has_pending(self) -> bool:
-        """Whether it has in any partition, also in one that is gone."""
+        """Whether any partition has pending records, including a partition that was given up."""
         return self.has_forfeited or any(map(self.is_pending, self._loaded))
 
     def overtaken(self) -> dict[Partition, Position]:
-        """Where pending records begin, in the partitions in which automatic commits may have passed them."""
+        """The offset of the first pending record, in partitions where automatic commits may be past it."""
         passed = (partition for partition, offset in self._finished.items() if offset > self._kept[partition])
         return {partition: Position(self._kept[partition]) for partition in passed}
 
@@ -280,12 +281,12 @@ class Share:
         return self.finished()
 
     def finished(self) -> dict[Partition, Position]:
-        """The offsets behind all finished records, in the partitions in which that is news."""
+        """The offset after the finished records, for each partition in which it has moved."""
         ahead = {each: offset for each, offset in self._finished.items() if offset > self._kept[each]}
         return self._positions(ahead | self._uncommitted)
 
     def keep(self, offsets: Mapping[Partition, Position]) -> None:
-        """A transaction or the program has committed these."""
+        """Note that a transaction or the program has committed these offsets."""
         for partition, position in offsets.items():
             if partition in self.reading:
                 self._kept[partition] = position.next_offset
@@ -334,8 +335,8 @@ class Share:
         return found
 
     def through(self, record: Record[Any, Any]) -> dict[Partition, Position]:
-        """Return the offset behind a record. Raises CommitFenced also if the partition was lost after the
-        record was handed out, and came back further on: the group would go back.
+        """Return the offset after a record. Raises CommitFenced as `chosen` does, and also if the partition
+        was lost and then reassigned at a later offset: the commit would move the group back.
         """
         found = self.chosen({TopicPartition(record.topic, record.partition): record.offset + 1})
         (partition,) = found
@@ -345,7 +346,7 @@ class Share:
         return found
 
     def unheard(self, offsets: Mapping[Cursor, int]) -> dict[TopicPartition, int]:
-        """Those of these offsets that may lie past the end of their logs, for all that this member knows."""
+        """Return those offsets that may lie past the end of their logs, as far as this member knows."""
         return {
             cursor.key: offset
             for cursor, offset in offsets.items()
@@ -353,13 +354,11 @@ class Share:
         }
 
     def has_pending_in(self, cursor: Cursor) -> bool:
-        """As `is_pending`."""
+        """The same as `is_pending`, for the partition of a cursor."""
         return self.is_pending(_partition_of(cursor))
 
     def moved(self, cursor: Cursor, *, keeps_pending: bool = False) -> None:
-        """The program has moved to another position, which is committed for the group as well.
-        `keeps_pending`: an abort still goes back to the pending records before that position.
-        """
+        """Note a seek by the program. The new position is committed for the group as well."""
         partition = _partition_of(cursor)
         if self.reading.get(partition) is cursor:
             self._finished[partition] = self._uncommitted[partition] = cursor.next_offset

@@ -15,7 +15,7 @@ from millpond.wire.record import TopicPartition
 Start = int | datetime | Literal["beginning", "end"]
 """Where a consumer begins in each partition."""
 FLAGS: Final = {"a": re.ASCII, "i": re.IGNORECASE, "m": re.MULTILINE, "s": re.DOTALL, "x": re.VERBOSE}
-"""Those of a pattern that change what it matches, as they are written within it."""
+"""The regex flags that change what a pattern matches, by their inline letters."""
 
 
 class Subscription(NamedTuple):
@@ -64,7 +64,7 @@ def _numbers(topic: TopicView, wanted: Sequence[int] | None) -> Sequence[int]:
 
 
 def subscribed(view: ClusterView, subscription: Subscription) -> Subscribed:
-    """The subscription as the group is told. Named topics are part of what a pattern matches."""
+    """The subscription in the form sent to the coordinator. Named topics are added to the pattern."""
     if subscription.pattern is None:
         return Subscribed(subscription.topics)
     matched = tuple(sorted(name for name in view.topics if subscription.matches(name)))

@@ -1,4 +1,4 @@
-"""A member of a group that others know by its id, such as a client of Kafka by way of a gateway."""
+"""A group member with a given id, such as that of a Kafka client behind a gateway."""
 
 from __future__ import annotations
 
@@ -17,9 +17,10 @@ from millpond.wire.errors import UnknownMember
 
 
 class KnownMember(Member):
-    """It does not start over when the group has dropped it, but fails with UnknownMember.
+    """A member that fails with UnknownMember when the group drops it, instead of rejoining.
 
-    With `is_returning` it goes on for a member of another process, which may still read what that had.
+    With `is_returning` it takes over a membership from another process. The client behind that membership may
+    still be reading its partitions.
     """
 
     def __init__(
@@ -39,11 +40,11 @@ class KnownMember(Member):
 
     @property
     def is_starting(self) -> bool:
-        """Whether it has partitions of which it does not know yet where to begin."""
+        """Whether the member has partitions whose starting offsets it does not know yet."""
         return any(holding.state is _State.NEW for holding in self._held.values())
 
     def disconnected(self, *, is_unheard: bool = False) -> None:
-        super().disconnected(is_unheard=is_unheard or self._is_returning)  # it can return again
+        super().disconnected(is_unheard=is_unheard or self._is_returning)  # a rejoin can be repeated
 
     def _join(self) -> Join:
         join = super()._join()
@@ -52,7 +53,7 @@ class KnownMember(Member):
     def _joined(self, join: Join, assignment: Assignment, sent_at: float, now: float) -> None:
         if self._is_returning:
             self._is_returning = False
-            for partition in assignment.revoked:  # to be given up once that is said
+            for partition in assignment.revoked:  # the client must still release these
                 self._held[partition] = _Holding(_State.READING)
         super()._joined(join, assignment, sent_at, now)
 

@@ -1,7 +1,7 @@
 """A fetcher that hands out encoded batches by partition, for gateways.
 
-Their clients ask for some partitions at a time, each from an offset that they choose. What is asked for next
-is mostly what follows, so subscriptions stay, and fetch ahead.
+A gateway's clients request a few partitions at a time, at offsets of their choice. The next request usually
+continues where the last one ended, so subscriptions are kept open, and fetch ahead.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from millpond.wire.record import TopicPartition
 
 
 class PartitionBuffer(FetchBuffer):
-    """What was fetched of each partition."""
+    """A fetch buffer with one queue per partition."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -42,11 +42,11 @@ class PartitionBuffer(FetchBuffer):
             self.bytes += len(item.batch.data)
 
     def of(self, cursor: Cursor) -> Collection[Fetched]:
-        """What there is of a partition."""
+        """The buffered items of a partition."""
         return self._by_cursor.get(cursor, ())
 
     def take(self, cursor: Cursor) -> Fetched:
-        """Remove and return the oldest item of a partition, which has one."""
+        """Remove and return the oldest item of a partition. There must be one."""
         items = self._by_cursor[cursor]
         item = items.popleft()
         if not items:
@@ -57,7 +57,7 @@ class PartitionBuffer(FetchBuffer):
 
 
 class PartitionFetcher(Fetcher):
-    """See the module. Call `want` for each partition, then `take`, and `keep` now and then."""
+    """Fetches for a gateway. Call `want` for each partition, then `take`, and `keep` now and then."""
 
     buffer: PartitionBuffer
 
@@ -111,8 +111,8 @@ class PartitionFetcher(Fetcher):
         return size
 
     def take(self, key: TopicPartition, bytes_max: int) -> list[Batch]:
-        """The next batches of a partition, up to this many bytes, but one in any case. An empty list means
-        that there is nothing yet. Raises what prevents reading on.
+        """Return the next batches of a partition, up to `bytes_max` but at least one; none if nothing has
+        arrived yet. Raises the error that prevents further reading.
         """
         cursor = self.cursors[key]
         batches: list[Batch] = []
@@ -120,7 +120,7 @@ class PartitionFetcher(Fetcher):
             item = next(iter(items))
             if not isinstance(item, FetchedBatch):
                 if batches:
-                    break  # it comes with the next call
+                    break  # the next call handles this item
                 self._begin_again(cursor)
                 if isinstance(item, FetchedError):
                     raise item.error
@@ -141,14 +141,14 @@ class PartitionFetcher(Fetcher):
         return batches
 
     def _begin_again(self, cursor: Cursor) -> None:
-        """Subscribe a partition again, from where it is on."""
+        """Subscribe to a partition again, at its current position."""
         self._drop(cursor)
         self.seek(cursor.key, cursor.next_offset)
         self.replan = True
 
     def keep(self, wanted: Collection[TopicPartition], since: float) -> None:
-        """Stop reading partitions that nobody has wanted since then. If the buffer is half full, this goes
-        for all but the `wanted` ones, which would get no room otherwise.
+        """Stop reading partitions that were last requested before `since`. If the buffer is half full, also
+        stop those with buffered data, to make room. Partitions in `wanted` are always kept.
         """
         is_full = self.buffer.bytes >= self._buffer_limit // 2
         for key, at in list(self._wanted_at.items()):

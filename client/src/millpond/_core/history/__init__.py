@@ -1,1 +1,1 @@
-"""Histories: what clients did and were told, and what must not be in them."""
+"""Histories of clients' operations and their results, and a checker for anomalies in them."""

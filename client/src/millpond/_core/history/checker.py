@@ -1,7 +1,7 @@
-"""Judges a history: every way in which a log may have broken its word, by name.
+"""Checks a history for violations of the log's guarantees, and names each one.
 
-The names are those of Jepsen's Kafka workload where it has one. What every partition really has is pieced
-together from what was read and what was acknowledged; the check takes one pass for that, and one over it.
+The names are those of Jepsen's Kafka workload where it has one. The first pass reconstructs each partition's
+content from the reads and acknowledgements; the second checks the history against that content.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from millpond._core.history.transactions import Transactions
 
 
 class Anomaly(NamedTuple):
-    """Something that must not be."""
+    """One violation of a guarantee."""
 
     name: str
     partition: str
@@ -38,22 +38,22 @@ class Anomaly(NamedTuple):
 
 @dataclass
 class _Partition:
-    """What is known of one."""
+    """What a history reveals about one partition."""
 
     name: str
     is_kept: bool = True
     is_deleted: bool = False
     trimmed_to: int = 0
-    """Records before it may be gone."""
+    """Records before this offset may be gone."""
     gaps: list[Gap] = field(default_factory=list)
     at: dict[int, str] = field(default_factory=dict)
     """Values by offset, as first read or acknowledged."""
     offsets: dict[str, int] = field(default_factory=dict)
-    """Offsets by value, likewise."""
+    """Offsets by value, as first read or acknowledged."""
     read: dict[str, int] = field(default_factory=dict)
     """The values that were read, each with its highest offset."""
     sends: list[Send] = field(default_factory=list)
-    """What became of them, in that order."""
+    """Completed sends, in order of completion."""
     invoked: dict[str, int] = field(default_factory=dict)
     """Values in the order in which they were sent."""
     polls: list[Poll | Assign | Gap] = field(default_factory=list)
@@ -64,7 +64,7 @@ class _Partition:
 
 
 def check(history: Sequence[Operation]) -> list[Anomaly]:
-    """Everything that is wrong with it."""
+    """Return all anomalies in a history."""
     partitions: dict[str, _Partition] = {}
     found: list[Anomaly] = []
     transactions = Transactions(history)
@@ -184,7 +184,7 @@ def _torn(transactions: Transactions, partitions: Mapping[str, _Partition]) -> I
 
 
 def _unordered_sends(partition: _Partition) -> Iterator[Anomaly]:
-    """Acknowledged sends of one process, in the order in which it sent them, go forward in the log."""
+    """Find acknowledged sends of one process whose offsets are not in the order of sending."""
     if not partition.is_kept:
         return
     latest: dict[str, tuple[int, str]] = {}
@@ -233,7 +233,7 @@ def _step(partition: _Partition, poll: Poll, expected: int, offset: int, within:
 
 
 def _gaps(partition: _Partition) -> Iterator[Anomaly]:
-    """Nothing is gone but what was trimmed."""
+    """Find gaps that no trim explains."""
     for gap in partition.gaps:
         if gap.resumed_at > partition.trimmed_to:
             told = f"{gap.process} lost {gap.offset} to {gap.resumed_at}, trimmed to {partition.trimmed_to}"
@@ -241,7 +241,7 @@ def _gaps(partition: _Partition) -> Iterator[Anomaly]:
 
 
 def _high_watermarks(partition: _Partition) -> Iterator[Anomaly]:
-    """Within one subscription, which is at one broker in one leader epoch."""
+    """Find high watermarks that move back within one subscription (one broker, one leader epoch)."""
     latest: dict[str, int] = {}
     for poll in partition.polls:
         if isinstance(poll, Poll) and poll.session:

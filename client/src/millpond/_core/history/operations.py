@@ -1,8 +1,8 @@
-"""What clients did and what they were told, one operation a line: what the checker judges.
+"""The operations of a history: clients' requests and their results, one per line, for the checker.
 
 A send or a transaction is `invoke`d and then `ok`, `fail` (it has no effect, and never will have) or `info`
-(nobody knows). Values are unique within a partition. The simulator, a real cluster and programs of users
-write the same lines: docs/reference/history.md has them.
+(its outcome is unknown). Values are unique within a partition. The simulator, a real cluster and programs of
+users write the same lines: docs/reference/history.md describes them.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ INFO: Final = "info"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Send:
-    """Records of one batch. `offset` of the first of them, once it is known."""
+    """A send of one batch. `offset` is that of the first record, once it is known."""
 
     time: float
     process: str
@@ -33,13 +33,13 @@ class Send:
     offset: int | None = None
     error: str = ""
     transaction: str = ""
-    """The one that it is part of. It counts if that does."""
+    """The transaction that the send is part of. The send takes effect only if that commits."""
     f: str = "send"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Poll:
-    """Records in the order in which they came, and the high watermark that came with them. `session`: of one
+    """Records in the order received, and the high watermark that came with them. `session` identifies one
     subscription at one broker, whose high watermark never moves back.
     """
 
@@ -48,18 +48,18 @@ class Poll:
     partition: str
     records: tuple[tuple[int, str], ...]
     high_watermark: int = -1
-    """-1: nobody has noted it."""
+    """-1 if it was not recorded."""
     session: str = ""
     transaction: str = ""
-    """The one that the reader has open."""
+    """The transaction that the reader has open."""
     isolation: str = "committed"
-    """Or "uncommitted", which may bring what is aborted."""
+    """"committed", or "uncommitted", which may return aborted records."""
     f: str = "poll"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Assign:
-    """A process reads from there on."""
+    """A process begins to read at `offset`."""
 
     time: float
     process: str
@@ -70,7 +70,7 @@ class Assign:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Refused:
-    """A reader was told that its offset, which was told it before, is none."""
+    """A reader's offset was refused as out of range, although a broker had given it that offset."""
 
     time: float
     process: str
@@ -82,7 +82,7 @@ class Refused:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Gap:
-    """A reader was told that records from `offset` to `resumed_at` are gone, and goes on there."""
+    """A reader was told that records from `offset` to `resumed_at` are gone, and continues after them."""
 
     time: float
     process: str
@@ -94,7 +94,7 @@ class Gap:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Trim:
-    """It was asked, or is, to forget what lies before the offset."""
+    """Deletion of the records before `offset` was requested, or is about to be."""
 
     time: float
     process: str
@@ -105,7 +105,7 @@ class Trim:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Delete:
-    """It was asked, or is, to delete the partition: what it had does not count as lost from then on."""
+    """Deletion of the partition was requested, or is about to be. Its records no longer count as lost."""
 
     time: float
     process: str
@@ -115,7 +115,7 @@ class Delete:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Transaction:
-    """It begins, with kind `invoke`, or ends. Its name is unique."""
+    """A transaction begins (kind `invoke`) or ends. Its name is unique."""
 
     time: float
     process: str
@@ -127,7 +127,7 @@ class Transaction:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Crash:
-    """A client ended where it stood."""
+    """A client has ended abruptly."""
 
     time: float
     process: str
@@ -136,8 +136,8 @@ class Crash:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
-    """Of a partition. `is_kept`: what was acknowledged with acks=all may never be lost, as flush=commit has
-    it, and no unclean election.
+    """The settings of a partition. `is_kept`: records acknowledged with acks=all must never be lost, which
+    holds with flush=commit and without unclean elections.
     """
 
     partition: str
@@ -167,7 +167,7 @@ _CHOICES: Final = {
 
 
 def to_lines(history: Iterable[Operation]) -> Iterator[str]:
-    """One JSON object each."""
+    """Encode each operation as one line of JSON."""
     return (json.dumps(asdict(operation)) for operation in history)
 
 
@@ -232,7 +232,7 @@ _TYPES: Final[dict[str, tuple[str, Callable[[object], bool]]]] = {
         lambda value: type(value) is list and all(map(_is_record, value)),
     ),
 }
-"""What JSON a field takes, by its annotation."""
+"""The JSON values that a field accepts, by the field's annotation."""
 
 
 def _tuples(value: object) -> object:

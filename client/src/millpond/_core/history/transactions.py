@@ -1,4 +1,4 @@
-"""Transactions in a history: what became of each, and who has read from whom."""
+"""The transactions in a history: the outcome of each, and which read records written by which."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from millpond._core.history.operations import FAIL, INFO, INVOKE, OK, Operation,
 
 
 class Transactions:
-    """See the module. A transaction whose end nobody has noted may have been committed, or not."""
+    """Indexes a history by transaction. One without a recorded end may or may not have committed."""
 
     def __init__(self, history: Iterable[Operation]) -> None:
         self.acknowledged: Final[dict[str, list[Send]]] = defaultdict(list)
-        """What brokers have taken of those that are not aborted."""
+        """The acknowledged sends of each transaction that was not aborted."""
         self._outcomes: dict[str, str] = {}
         self._polls: list[Poll] = []
         self._writers: dict[tuple[str, str], str] = {}
@@ -37,7 +37,7 @@ class Transactions:
         return self._outcomes.get(send.transaction, INFO)
 
     def resolve(self, operation: Operation) -> Operation:
-        """A send of a transaction has become what the transaction has."""
+        """Give an acknowledged send in a transaction the outcome of that transaction."""
         if isinstance(operation, Send) and operation.transaction and operation.kind == OK:
             outcome = self._outcome(operation)
             error = operation.error or f"{operation.transaction} was aborted"
@@ -45,7 +45,7 @@ class Transactions:
         return operation
 
     def reads(self) -> Iterator[tuple[str, str, str]]:
-        """What is wrong with reads within transactions: name, partition and details."""
+        """Yield the anomalies of reads within transactions: name, partition and details."""
         read_from: dict[str, dict[str, tuple[str, str]]] = defaultdict(dict)
         for poll in self._polls:
             for _, value in poll.records:
@@ -59,8 +59,8 @@ class Transactions:
 
 
 def _cycles(read_from: dict[str, dict[str, tuple[str, str]]]) -> Iterator[tuple[str, str, str]]:
-    """Each has read from the next one, so each was committed after it. Writes alone may cross:
-    transactions that are open at the same time have no order.
+    """Find a cycle in which each transaction read from the next, and so must have committed after it. Writes
+    alone may interleave: transactions that are open at the same time have no order.
     """
     done: set[str] = set()
     for first in list(read_from):

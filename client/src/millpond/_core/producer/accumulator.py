@@ -43,8 +43,8 @@ BATCH_MARGIN_BYTES: Final = 256
 OPEN_SECONDS_MAX: Final = 1.0
 """How long an open batch accepts records. All records of a batch have the deadline of the first."""
 STICKY_SECONDS: Final = 0.1
-"""How long records without a key stay with a partition whose batches are under way: those that come meanwhile
-leave together. Elsewhere each would cost a message, and three brokers a replicated write. It has to be
+"""How long records without a key stay with a partition that has batches in flight, so that records sent
+meanwhile share a batch. In other partitions each would cost a message and a replicated write. This must span
 many round trips, since each change of partition begins with a message of one record.
 """
 
@@ -65,7 +65,7 @@ class AccumulatorOptions:
 
 
 class RoomWaiter:
-    """A task or thread that waits for room. Once `granted`, it owns the bytes, unless it `only_look`s."""
+    """A task or thread that waits for room. Once `granted`, it owns the bytes, unless `only_look` is set."""
 
     def __init__(self, size_bytes: int, wake: Callable[[], None], *, only_look: bool) -> None:
         self.size_bytes = size_bytes
@@ -247,7 +247,7 @@ class Accumulator:
         return bool(self._waiters)
 
     def grant(self) -> None:
-        """Grant room to waiters while there is any. One that only looks ends the round, as it sends next."""
+        """Grant room to waiters while there is any. An `only_look` waiter ends the round: it sends next."""
         while self._waiters and self._waiters[0].size_bytes <= self.free_bytes:
             waiter = self._waiters.popleft()
             waiter.granted = True
@@ -480,7 +480,8 @@ class TopicIntake:
         if queue is None or (
             queue.open is None and not (queue.in_flight and now - self._sticky_since < STICKY_SECONDS)
         ):
-            # In turn, so that each gets its share; from a random one on, so that producers do not all meet.
+            # Partitions take turns, so that each gets its share. The first is random, so that producers do
+            # not all choose the same one.
             self._turn = self.accumulator.choose(len(self._leaders)) if self._turn is None else self._turn + 1
             number = self._leaders[self._turn % len(self._leaders)]
             queue = self._sticky = self.accumulator.queue(self.view, number)

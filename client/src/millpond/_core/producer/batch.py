@@ -177,7 +177,7 @@ class PendingBatch:
 
     @property
     def trouble(self) -> MillpondError | None:
-        """Why it is not acknowledged yet, if that is known."""
+        """Why the batch is not acknowledged yet, if that is known."""
         queue = self.queue
         if self.last_error is None and queue.broker is None:
             return NotLeader(topic=queue.topic, partition=queue.partition)

@@ -1,4 +1,4 @@
-"""A transaction as the tasks inside it see it: tables have its own changes, before anybody else does."""
+"""A transaction's view of tables: the tasks inside it see its changes before the commit."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ class TableDraft:
     """What one transaction has read of a table, and has changed. A value of None is a key that is missing."""
 
     def __init__(self, table: Any, below: Mapping[Any, Any]) -> None:
-        """`below`: changes that come before its own in the same commit."""
+        """`below`: changes that precede this draft's in the same commit."""
         self.table = table
         self.changed: dict[Any, Any] = {}
         self._below = below
         self._read: dict[Any, Any] = {}
         """The value that each key had when it was first looked up."""
         self._read_all_at: int | None = None
-        """The version of the table when all of it was first looked at."""
+        """The version of the table when its keys were first listed."""
         self._copies: dict[Any, tuple[Any, Any]] = {}
 
     def get(self, key: Any, values: Mapping[Any, Any]) -> Any:
@@ -52,7 +52,7 @@ class TableDraft:
         ]
 
     def is_stale(self, values: Mapping[Any, Any], version: int, changed: Mapping[Any, Any]) -> bool:
-        """Whether something has changed since it was read, or is about to be `changed`."""
+        """Whether anything that was read has changed since, or differs from the pending `changed` values."""
         is_unseen = bool(changed) and changed is not self._below
         if self._read_all_at is not None and (is_unseen or self._read_all_at != version):
             return True
@@ -60,7 +60,7 @@ class TableDraft:
 
 
 class Draft(Scope):
-    """See the module. `producer` stands for the one whose transaction it is."""
+    """The table drafts of one transaction. `producer` identifies the transaction's producer."""
 
     def __init__(self, producer: object, below: Draft | None = None) -> None:
         self.producer = producer
@@ -68,7 +68,7 @@ class Draft(Scope):
         self._below = below
 
     def of(self, table: object) -> TableDraft:
-        """What the transaction knows of a table."""
+        """Return the transaction's draft of a table, created if needed."""
         if (known := self.tables.get(id(table))) is not None:
             return known
         below = {} if self._below is None else self._below.of(table).changed
@@ -76,7 +76,7 @@ class Draft(Scope):
 
 
 def current_draft(producer: object = None) -> Draft | None:
-    """The innermost transaction that the caller is in, of any producer or of this one."""
+    """The draft of the caller's innermost open transaction; with `producer`, only of that producer."""
     for scope in reversed(entered()):
         if scope.is_open and isinstance(scope, Draft) and producer in (None, scope.producer):
             return scope
@@ -84,10 +84,10 @@ def current_draft(producer: object = None) -> Draft | None:
 
 
 def copied(value: T) -> T:
-    """A value that does not change if the program changes this one, as far as it can be copied."""
+    """Return a deep copy of a value, or the value itself if it cannot be copied."""
     try:
         return bytes(value) if isinstance(value, memoryview) else deepcopy(value)  # type: ignore[return-value]  # sent alike
-    except Exception:  # the program's own type, with a lock in it, for instance
+    except Exception:  # copying runs the program's code, and fails for a value with a lock, for instance
         return value
 
 
@@ -95,5 +95,5 @@ def differs(old: object, new: object) -> bool:
     """Whether two values of a table are not the same."""
     try:
         return old is not new and bool(old != new)
-    except Exception:  # arrays, for instance
+    except Exception:  # comparing runs the program's code, and fails for arrays, for instance
         return True

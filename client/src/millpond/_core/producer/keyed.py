@@ -1,8 +1,8 @@
 """Records with an idempotency key, which are written once, however often and by whomever they are sent.
 
-Brokers recognise a batch that is sent again by its producer id and its sequence (rule 17). Producers draw
-their ids. Here both come from what a caller repeats: the id from the idempotency key, the sequence from the
-records. So brokers take every attempt for the same batch, also if it comes from another process.
+Brokers recognise a batch that is sent again by its producer id and its sequence (rule 17). Ordinary producers
+choose random ids. Here the id is derived from the idempotency key, and the sequence from the records. So
+brokers treat every attempt as the same batch, even one from another process.
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ class IdempotencyKey:
         self.identity: Final = Identity(KEYED_ID_MIN | int.from_bytes(digest[:8], "big") >> 2, 0)
 
     def partition(self, partitions: int) -> int:
-        """The partition of records that could go to any."""
+        """The partition for records that name no partition and have no key."""
         return partition_for(self.identity.producer_id.to_bytes(8, "big"), partitions)
 
     def of(self, records: Columns) -> IdempotencyKey:
-        """The key with a sequence that depends on the records, so that other records are told apart."""
+        """Return this key with a sequence derived from the records, to tell different records apart."""
         headers = records.headers and [_without(TRACE_HEADERS, each) for each in records.headers]
         if headers != records.headers and not any(headers or ()):
             headers = None  # the same records without a trace may have no column of headers
@@ -53,7 +53,7 @@ class IdempotencyKey:
 
 
 def _without(names: Sequence[str], headers: Headers) -> Headers:
-    """Headers without some that differ at every attempt."""
+    """Return the headers without those in `names`, which differ at every attempt."""
     return Headers.from_items(tuple(item for item in headers.multi_items() if item[0] not in names))
 
 
@@ -81,7 +81,7 @@ class KeyedQueue(PartitionQueue):
 
     def sequence(self, batch: PendingBatch) -> None:
         """Assign the sequence of the key."""
-        batch.separations = SEPARATIONS_MAX  # it is sent whole, or its sequence would mean other records
+        batch.separations = SEPARATIONS_MAX  # never split: a sequence covers the whole batch
         super().sequence(batch)
 
     def refused(self, batch: PendingBatch, error: MillpondError) -> bool:

@@ -68,7 +68,7 @@ class PartitionQueue:
         self.number = 0
         """Tells queues of the same partition apart."""
         self.check_waiter: Callable[[], None]
-        """The accumulator's check, set by it."""
+        """`Accumulator.check_waiter`; the accumulator sets it."""
         self.open: PendingBatch | None = None
         self.ready: deque[PendingBatch] = deque()
         """Closed batches without a sequence number, in order. Settled ones are skipped. Bounded by the
@@ -105,7 +105,7 @@ class PartitionQueue:
 
     @property
     def idle(self) -> bool:
-        """Whether it has no records."""
+        """Whether the queue has no records."""
         return not self.in_flight and not self.has_ready and not self.open
 
     @property
@@ -331,6 +331,6 @@ class PartitionQueue:
 
 
 def _may_pass(error: MillpondError) -> bool:
-    """Whether the queue tries again by itself. A full queue is for the program to know."""
+    """Whether the queue retries after this error. QueueFull is not retried, but reported to the program."""
     is_behind = isinstance(error, UnknownTopic | UnknownPartition)  # or the topic was deleted
     return is_behind or (error.retriable and not isinstance(error, QueueFull))

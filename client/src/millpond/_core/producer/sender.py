@@ -43,11 +43,12 @@ from millpond.wire.errors import (
 )
 
 MESSAGE_BYTES: Final = 384 << 10
-"""A message gets no further batch once it has this size, so it exceeds it by one batch at most. If one held
-all batches that a partition may have in flight, client and broker would take turns instead of both working.
+"""A message gets no further batch once it has this size, so it exceeds it by one batch at most. If one
+message held all batches that a partition may have in flight, client and broker would take turns instead of
+both working.
 """
 NAGLE_MESSAGES: Final = 2
-"""One that the broker processes, and one that is under way meanwhile."""
+"""One message that the broker is processing, and one that is under way meanwhile."""
 SMALL_BYTES: Final = 16 << 10
 """Below this size, a message costs client and brokers about the same whatever is in it."""
 NAGLE_SECONDS: Final = 0.005
@@ -66,7 +67,7 @@ class SenderOptions:
 
     codec: Codec = Codec.NONE
     linger: float | None = None
-    """Seconds that a batch waits for more records. None: adaptive, see the module."""
+    """Seconds that a batch waits for more records. None: adaptive, as the module docstring describes."""
     max_in_flight: int = IN_FLIGHT_MAX
     """The limit of unanswered batches per partition."""
     delivery_timeout: float = 120.0
@@ -374,8 +375,8 @@ class Sender:
         return False
 
     def _is_void(self, queue: PartitionQueue) -> bool:
-        """Whether a transaction cannot go on in this partition, where something of it was lost. It has one
-        identity only, and cannot be committed any more: its other batches fail as well.
+        """Whether a transaction has lost a batch in this partition. A transaction has only one identity, so
+        it cannot continue or commit: the queue's other batches are failed here.
         """
         if not self.options.is_transactional:
             return False
@@ -469,7 +470,7 @@ class Sender:
                 self._retire_if_idle(batch.queue)
 
     def _retire_if_idle(self, queue: PartitionQueue) -> bool:
-        """Returns whether the queue has served its purpose, and is gone."""
+        """Deactivate an idle queue. Returns True if the queue was removed, as an idle KeyedQueue is."""
         if not queue.idle or queue.open is not None:
             return False
         self.accumulator.active.pop(queue, None)
@@ -579,7 +580,7 @@ class Sender:
             self._end(queue, error_of)
 
     def refused(self, error: Unauthenticated) -> None:
-        """Fail all unsettled batches, because a broker does not know this client. Later ones are sent."""
+        """Fail all unsettled batches, because authentication failed. Later ones are sent."""
 
         def error_of(batch: PendingBatch) -> MillpondError:
             outcome = Outcome.UNKNOWN if batch.unknown else Outcome.NOT_WRITTEN

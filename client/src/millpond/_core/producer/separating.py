@@ -42,7 +42,8 @@ def separate(batch: PendingBatch, error: MillpondError) -> tuple[list[PendingBat
     refused = [index for index in range(batch.count) if _is_about(error, columns, index)]
     if refused:
         known = set(refused)
-        # An error has room for some positions only. The others are found in pieces that it has room for.
+        # An error can list only a limited number of positions. Split the batch into pieces small enough for
+        # an error to list all of theirs.
         size = refused[-1] + 1 if _is_cut(error) else batch.count
         pieces = [range(start, min(start + size, batch.count)) for start in range(0, batch.count, size)]
         groups = [[index for index in piece if index not in known] for piece in pieces]

@@ -13,11 +13,11 @@ from millpond.wire.errors import MillpondError
 
 
 class TransactionWrites:
-    """See the module. A transaction is committed whole or not at all, so that one failure decides it."""
+    """Tracks one open transaction. It commits whole or not at all, so one failed batch dooms it."""
 
     def __init__(self) -> None:
         self.scope = Scope()
-        """Who may write in it."""
+        """The tasks and threads that may write in the transaction."""
         self.followed: set[str] = set()
         """Topics that tables of this program follow."""
         self.kept: dict[PendingBatch, Batch] = {}
@@ -25,36 +25,36 @@ class TransactionWrites:
         self.partitions: dict[tuple[bytes, int], None] = {}
         """Topic ids and numbers of all partitions that an attempt was sent to."""
         self.records: dict[tuple[bytes, int], int] = {}
-        """How many of them are acknowledged, in each partition."""
+        """The number of acknowledged records in each partition."""
         self.error: MillpondError | None = None
-        """Why it cannot be committed: the first error of a batch."""
+        """The first error of a batch, which prevents the commit."""
         self.reason = ""
-        """Why the cluster had aborted it before its producer did."""
+        """Why the cluster aborted the transaction, if it did so before the producer."""
         self.is_ending = False
-        """It takes no more records."""
+        """Whether the transaction accepts no more records."""
         self.groups: dict[str, None] = {}
-        """Consumer groups that have offsets in it."""
+        """Consumer groups that have offsets in the transaction."""
         self.messages: dict[Receipt, str] = {}
-        """Messages of work queues that are settled with it, and their topics."""
+        """Messages of work queues that the transaction settles, and their topics."""
         self.scheduled: dict[bytes, None] = {}
-        """The ids of the topics for which it schedules or cancels messages."""
+        """The ids of the topics for which the transaction schedules or cancels messages."""
         self.has_joined = False
-        """Brokers know of these messages."""
+        """Whether brokers know that `messages` belong to the transaction."""
         self.is_in_doubt = False
-        """It may have been committed, or not."""
+        """Whether the outcome of the commit is unknown."""
 
     def __bool__(self) -> bool:
-        """Whether a broker may know something of it."""
+        """Whether a broker may know of the transaction."""
         return bool(self.partitions or self.groups or self.has_joined or self.scheduled)
 
     def sending(self, batch: PendingBatch, encoded: Batch) -> None:
-        """An attempt to write a batch begins."""
+        """Note an attempt to write a batch."""
         self.partitions[batch.queue.topic_id, batch.queue.partition] = None
         if batch.queue.topic in self.followed:
             self.kept[batch] = encoded
 
     def settled(self, batch: PendingBatch) -> None:
-        """A batch was acknowledged, or has failed."""
+        """Note that a batch was acknowledged, or has failed."""
         if batch.error is not None:
             self.failed(batch.error)
         else:
@@ -75,7 +75,7 @@ class TransactionWrites:
         records[key] = records.get(key, 0) + len(batch)
 
     def failed(self, error: MillpondError) -> None:
-        """A batch was not written."""
+        """Note that a batch was not written."""
         self.error = self.error or error
 
     def queues(self) -> dict[tuple[str, bytes, int], list[Receipt]]:
@@ -86,7 +86,7 @@ class TransactionWrites:
         return found
 
     def by_topic(self) -> Mapping[bytes, list[int]]:
-        """The numbers of the partitions, by topic id. A topic that it only schedules for has none."""
+        """The numbers of the partitions, by topic id. A topic with only scheduled messages has none."""
         ordered = groupby(sorted(self.partitions), key=lambda partition: partition[0])
         written = {topic_id: [number for _, number in of_it] for topic_id, of_it in ordered}
         return {topic_id: [] for topic_id in self.scheduled} | written

@@ -1,7 +1,7 @@
-"""Which messages of a partition may begin if those with the same key are to be handled one after the other.
+"""Decides which messages of a partition may start, if those with the same key must run one at a time.
 
-A message may begin once all before it with the same key are settled. Different keys do not wait for each
-other. A message that failed holds up its key until it has come again and was settled, or is a dead letter.
+A message may start once all earlier ones with the same key are settled. Different keys do not wait for each
+other. A failed message blocks its key until it is redelivered and settled, or becomes a dead letter.
 """
 
 from __future__ import annotations
@@ -21,27 +21,27 @@ class _Row(Generic[T]):
 
     def __init__(self) -> None:
         self.offsets: list[int] = []
-        """In order."""
+        """The offsets of the unsettled messages, in order."""
         self.here: dict[int, tuple[float, T]] = {}
-        """Messages that have not begun, with the time before which they must not."""
+        """Messages that have not started, each with its earliest start time."""
         self.at_work: int | None = None
-        """The one message that has begun, until its outcome counts."""
+        """The offset of the one message that has started, until it is settled or its failure is durable."""
 
 
 class KeyOrder(Generic[T]):
-    """See the module. Messages are named by their offset."""
+    """The unsettled messages of one partition, queued by key. Messages are identified by offset."""
 
     def __init__(self) -> None:
         self._rows: dict[Hashable, _Row[T]] = {}
         self._keys: dict[int, Hashable] = {}
-        """Of all unsettled messages, by offset."""
+        """The keys of all unsettled messages, by offset."""
         self._changed: dict[Hashable, None] = {}
-        """Keys whose first message may have become free."""
+        """Keys whose first message may now be able to start."""
         self._later: list[tuple[float, int]] = []
         """A heap of times and offsets of messages that wait for their next attempt."""
 
     def add(self, offset: int, key: Hashable, message: T, begin_at: float = 0.0) -> None:
-        """A message came, for the first time or again. It must not begin before `begin_at`."""
+        """Add a delivered or redelivered message. It must not start before `begin_at`."""
         row = self._rows.get(key)
         if row is None:
             row = self._rows[key] = _Row()
@@ -52,7 +52,7 @@ class KeyOrder(Generic[T]):
         self._changed[key] = None
 
     def begin(self, now: float) -> list[T]:
-        """Messages that may begin now, which they do by this."""
+        """Return the messages that may start, and mark them as started."""
         while self._later and self._later[0][0] <= now:
             _, offset = heapq.heappop(self._later)
             if offset in self._keys:
@@ -64,7 +64,7 @@ class KeyOrder(Generic[T]):
                 continue
             first = row.offsets[0]
             if first not in row.here:
-                continue  # it failed, and comes again
+                continue  # the message failed, and will be redelivered
             begin_at, message = row.here[first]
             if begin_at > now:
                 heapq.heappush(self._later, (begin_at, first))
@@ -76,11 +76,11 @@ class KeyOrder(Generic[T]):
         return begun
 
     def begins_at(self) -> float | None:
-        """When `begin` has something to do by the passing of time alone."""
+        """The next time at which `begin` has something to do without any other event."""
         return self._later[0][0] if self._later else None
 
     def settled(self, offset: int) -> None:
-        """A message is done, or a dead letter, or not this worker's any more."""
+        """Remove a message that is done, has become a dead letter, or is no longer leased to this worker."""
         if offset not in self._keys:
             return
         key = self._keys.pop(offset)
@@ -95,18 +95,18 @@ class KeyOrder(Generic[T]):
             del self._rows[key]
 
     def failed(self, offset: int) -> None:
-        """It is durable that a message was not handled. It comes again."""
+        """Note that a message's nack or release is durable. The message will be redelivered."""
         if offset in self._keys:
             row = self._rows[self._keys[offset]]
             if row.at_work == offset:
                 row.at_work = None
-            if row.here:  # others wait for it, or it is back already
+            if row.here:  # later messages wait for it, or it was redelivered already
                 self._changed[self._keys[offset]] = None
-            else:  # another worker may get it. If this one does, it comes before others with its key.
+            else:  # another worker may get the message; if this one does, it arrives first of its key
                 self.settled(offset)
 
     def reset(self) -> list[T]:
-        """The broker begins again with all messages that are not at work. Those that have not begun."""
+        """Remove and return the messages that have not started. The broker will deliver them again."""
         dropped = []
         for key, row in list(self._rows.items()):
             dropped += [message for _, message in row.here.values()]

@@ -1,7 +1,7 @@
-"""One priority of a worker's topics: its streams to brokers, and the messages that came by them.
+"""One priority of a worker's topics: its streams to brokers, and the messages received on them.
 
-There is a stream to each broker that leads partitions. After a broken one the lane names what it holds on the
-next, and sends outcomes again that were not answered, so that nothing is done twice.
+There is a stream to each broker that leads partitions. After a stream breaks, the lane lists its leases on
+the next one and resends unanswered outcomes, so that no message is handled twice.
 """
 
 from __future__ import annotations
@@ -27,24 +27,26 @@ from millpond.wire.header import BatchHeader, parse_header
 from millpond.wire.record import TopicPartition
 
 PING_SECONDS: Final = 3.0
-"""Between two pings, by which brokers know that the worker lives."""
+"""The interval between pings, which tell brokers that the worker is alive."""
 IDLE_PING_SECONDS: Final = 4.0
-"""The same on a stream from which it holds no messages. Pings are all that idle workers cost a broker."""
+"""The interval on a stream from which the worker holds no messages. An idle worker costs a broker nothing but
+its pings.
+"""
 SILENT_SECONDS: Final = 8.0
-"""Without an answer to a ping, after which a stream is given up."""
+"""A stream is given up after this time without an answer from its broker."""
 HUNGRY_SECONDS: Final = 0.02
-"""Without a message, after which all brokers are asked."""
+"""After this time without a message, all brokers are asked for messages."""
 REFILL: Final = 0.25
-"""Of what a broker may send, the least by which its credit grows: many small leases cost much."""
+"""The smallest grant of credit, as a fraction of the window, since many small leases are expensive."""
 MANY: Final = 1_000
-"""Messages that are asked of all brokers at once, each for its part."""
+"""With room for this many messages, all brokers are asked at once, each for its share."""
 CREDIT_MAX: Final = 10_000
-"""Messages that a broker may still send. It ignores more, and the worker would wait for them."""
+"""The most credit on one stream. A broker ignores more, and the worker would wait for it in vain."""
 RETRY_SECONDS: Final = 0.1
-"""After a partition was refused."""
+"""The pause before a partition is subscribed again after a refusal or a broken stream."""
 
 SUSPECT_DEATHS: Final = 2
-"""Of workers, after which a message is handled alone (rule Q6)."""
+"""A message is handled alone after this many workers have died with it (rule Q6)."""
 
 ORDERS: Final = ("none", "key", "strict")
 
@@ -58,33 +60,33 @@ class Partition:
     key: TopicPartition
     topic_id: bytes
     begin: int | None = None
-    """Where a group begins that was never here; None: at the log start."""
+    """The offset at which a new group begins; None: at the log start."""
     is_redriven: bool = False
-    """Only dead letters are wanted that are to be tried again."""
+    """Whether to take only dead letters that were redriven."""
     has_letters: bool = False
-    """Its messages are dead letters."""
+    """Whether the partition belongs to a dead-letter topic."""
     broker: int | None = None
-    """None: there is no subscription at present."""
+    """The broker of the current subscription; None if there is none."""
     handle: int = 0
     retry_at: float = 0.0
     leases: dict[int, Lease] = field(default_factory=dict)
-    """By ticket, until all outcomes are durable."""
+    """Leases by ticket, until all their outcomes are durable."""
     outcomes: list[Outcome] = field(default_factory=list)
-    """To be sent."""
+    """Outcomes that are not sent yet."""
     is_awaited: bool = False
     """Whether to tell the broker that a caller is waiting for an outcome."""
     batches: list[RecordBatch[Any, Any]] = field(default_factory=list)
-    """Those that came last, in order."""
+    """The most recently received batches, in order."""
     keys: dict[int, bytes | None] = field(default_factory=dict)
-    """Their raw keys by offset, where an order needs them: deserialized ones may have no hash."""
+    """The raw keys of `batches` by offset, for order by key: deserialized keys may not be hashable."""
     order: KeyOrder[Message[Any, Any]] | None = None
     order_name: str = "none"
     earlier: Sequence[Lease] = ()
-    """Those that came before the order changed. Nothing begins in the new one until they are settled."""
+    """Leases from before the order changed. No message starts in the new order until they are settled."""
 
 
 class WorkStart(NamedTuple):
-    """Take messages of a partition. `held`: tickets, starts and ends."""
+    """A subscription to a partition. `held`: the ticket, start and end of each range still leased."""
 
     handle: int
     topic_id: bytes
@@ -102,7 +104,7 @@ class Request(NamedTuple):
     outcomes: Sequence[tuple[int, int, Outcome]] = ()
     ping: int = 0
     revoke: bool = False
-    """Credit that the broker had does not count any more."""
+    """Whether to cancel the broker's remaining credit."""
     is_awaited: bool = False
     """Whether a caller is waiting for an outcome in this or an earlier request to become durable."""
 
@@ -111,7 +113,7 @@ class Request(NamedTuple):
 
 
 class Leased(NamedTuple):
-    """Messages from a broker."""
+    """A lease from a broker: the messages from `start` up to `end`."""
 
     handle: int
     ticket: int
@@ -120,20 +122,20 @@ class Leased(NamedTuple):
     failures: int
     batches: bytes
     wait_s: float = 0.0
-    """Before which they must not begin."""
+    """How long the messages must wait before they start."""
     deaths: int = 0
-    """How many workers died that had them."""
+    """How many workers have died while holding these messages."""
     ttl_ms: int = 0
-    """The time after which they have expired, by their timestamps; 0: never."""
+    """The time to live of the messages, counted from their timestamps; 0: unlimited."""
     is_last: bool = False
     """A failure of this attempt is final."""
     order: str = "none"
-    """That of the queue, unless the worker's is stricter."""
+    """The queue's ordering. "none" leaves the choice to the worker."""
 
 
 class Settled(NamedTuple):
-    """An outcome is durable, but for messages in `lost`, which the worker no longer had. Those in `dead` are
-    dead letters now.
+    """A broker's confirmation that an outcome is durable, except for the ranges in `lost`, whose lease had
+    ended. The ranges in `dead` are dead letters now.
     """
 
     number: int
@@ -149,16 +151,16 @@ class Stream:
     broker: int
     heard_at: float
     partitions: dict[int, Partition] = field(default_factory=dict)
-    """By handle."""
+    """The subscribed partitions, by handle."""
     sent: dict[int, tuple[Partition, Outcome]] = field(default_factory=dict)
     """Outcomes without an answer, by number."""
     credit: int = 0
     """Messages that the broker may still send."""
     is_revoked: bool = False
-    """The broker is to be told that it may send none."""
+    """Whether the next request must cancel the broker's credit."""
     start: list[Partition] = field(default_factory=list)
     asked_at: float = 0.0
-    """When it got credit after it had used up all of it."""
+    """When the broker was last given credit while it had none."""
     pinged_at: float = 0.0
 
     @property
@@ -172,7 +174,7 @@ class Stream:
 
 
 class Lane:
-    """See the module."""
+    """The streams, partitions and ready messages of one priority."""
 
     def __init__(
         self,
@@ -187,17 +189,17 @@ class Lane:
         self.priority = priority
         self.weight = weight
         self.turn = self.ask_turn = 0.0
-        """They grow by the weight while other lanes are taken from, or asked; the greatest is next."""
+        """Weighted round-robin counters, for taking and for asking. The lane with the highest is next."""
         self.has_backlog = False
-        """Whether brokers probably have more messages than they may send."""
+        """Whether brokers probably have more messages than credit."""
         self.ready: Final = Ready()
-        """Messages that may begin."""
+        """Messages that may start."""
         self.suspects: deque[Message[Any, Any]] = deque()
-        """Likewise, but several workers have died with them."""
+        """Messages that may start, but with which several workers have died."""
         self.streams: dict[int, Stream] = {}
         self.partitions: dict[tuple[bytes, int], Partition] = {}
         self.asked: Stream | None = None
-        """The broker that was asked last while there was a backlog."""
+        """The stream that was last given credit while it had none."""
         self.hungry_since = 0.0
         self._reading = reading
         self._inbox = inbox
@@ -206,9 +208,9 @@ class Lane:
         """Whether some partition has an order: that of the worker, or that of its queue."""
         self._is_keyless_free = not keyless_order
         self._arrivals: deque[tuple[float, int]] = deque()
-        """When messages came, and how many had come by then."""
+        """(time, total number of messages received by then), for each arrival."""
         self.taken = 0
-        """Messages that were taken from `ready`."""
+        """The number of messages taken from `ready`."""
         self._came = 0
         self._numbers = 0
 
@@ -221,8 +223,8 @@ class Lane:
         now: float,
         begin: Mapping[tuple[bytes, int], int] | None = None,
     ) -> list[Stream]:
-        """Follow the metadata. New streams to be opened. `topics`: by name, whether only dead letters are
-        wanted that are to be tried again.
+        """Subscribe to partitions at their leaders, and return the new streams to open. `topics` maps each
+        name to whether only redriven dead letters are wanted.
         """
         wanted = {}
         for name in topics:
@@ -257,7 +259,7 @@ class Lane:
         return self._numbers
 
     def _drop(self, partition: Partition) -> None:
-        """Its topic was deleted."""
+        """Drop a partition whose topic was deleted."""
         for lease in partition.leases.values():
             lease.drop()
         self.ready.drop(lambda lease: lease.partition is partition)
@@ -268,17 +270,17 @@ class Lane:
             stream.sent = {number: sent for number, sent in stream.sent.items() if sent[0] is not partition}
 
     def lost(self, stream: Stream, now: float) -> None:
-        """A stream has ended. What it had is named on the next one, and outcomes are sent again."""
+        """Handle the end of a stream. The next stream reclaims its leases and resends its outcomes."""
         del self.streams[stream.broker]
         if self.asked is stream:
             self.asked = None
-        if not self.streams:  # other priorities must not wait for its turn
+        if not self.streams:  # other priorities must not wait for this lane's turn
             self.has_backlog = False
         for partition in stream.partitions.values():
             self._detach(stream, partition, now)
 
     def ended(self, stream: Stream, handle: int, now: float) -> None:
-        """A broker delivers nothing of a partition any more."""
+        """Handle a subscription that the broker has ended."""
         partition = stream.partitions.pop(handle, None)
         if partition is not None:
             self._detach(stream, partition, now)
@@ -290,9 +292,9 @@ class Lane:
             if of is partition:
                 del stream.sent[number]
                 partition.outcomes.append(outcome)
-                partition.is_awaited = True  # it may be, and is late already
+                partition.is_awaited = True  # a caller may be waiting, and the outcome is late already
         if partition.order is not None:
-            for message in partition.order.reset():  # what is not named never reached the worker
+            for message in partition.order.reset():  # the broker redelivers what is not reclaimed
                 self._forget(message)
 
     def _forget(self, message: Message[Any, Any]) -> None:
@@ -312,11 +314,11 @@ class Lane:
 
     @property
     def credit(self) -> int:
-        """Messages that brokers may still send."""
+        """The number of messages that brokers may still send."""
         return sum([stream.credit for stream in self.streams.values()])
 
     def request(self, stream: Stream, room: int, now: float) -> Request:
-        """What to send now. `room`: messages that brokers may send."""
+        """Return the next request of a stream. `room`: how many messages the lane can accept."""
         start, stream.start = stream.start, []
         starts = [
             WorkStart(
@@ -351,13 +353,13 @@ class Lane:
         return Request(starts, credit, outcomes, ping, revoke, is_awaited)
 
     def revoke(self) -> None:
-        """Brokers may send nothing more for now."""
+        """Cancel the credit of all brokers."""
         for stream in self.streams.values():
             stream.credit, stream.is_revoked = 0, True
 
     def _may_ask(self, stream: Stream, now: float) -> bool:
-        """With a backlog, brokers are asked in turn: those that have sent all they could, one at a time. One
-        that does not answer soon has nothing.
+        """Whether a broker may get credit now. With a backlog, brokers that have used up their credit take
+        turns. One that does not answer within HUNGRY_SECONDS is assumed to have no messages.
         """
         if not self.has_backlog or stream.credit:
             return True
@@ -366,18 +368,19 @@ class Lane:
             return False
         return all(other.credit or other.asked_at >= stream.asked_at for other in self.streams.values())
 
-    # --- what comes -----------------------------------------------------------------------------------
+    # --- what is received -----------------------------------------------------------------------------
 
     def leased(self, stream: Stream, leased: Leased, now: Now) -> None:
-        """Messages came."""
+        """Handle a lease from a broker."""
         partition = stream.partitions.get(leased.handle)
-        # Some may have been on their way when the credit was revoked.
+        # Messages may have been in flight when the credit was revoked.
         stream.credit = max(0, stream.credit - (leased.end - leased.start))
         if partition is None:
             return
         order = self._order if leased.order == "none" else leased.order
         if order != partition.order_name:
-            # A broker ends the subscription when the setting changes, so that nothing waits for its turn.
+            # A broker ends the subscription when the setting changes, so no message is still queued in the
+            # old order.
             partition.order = None if order == "none" else KeyOrder()
             partition.order_name, partition.earlier = order, list(partition.leases.values())
             self.is_ordered = any(each.order is not None for each in self.partitions.values())
@@ -407,7 +410,7 @@ class Lane:
                     offset = message.offset + lease.shift
                     key = None if order == "strict" else partition.keys.get(offset, message.key)
                     if key is None and order == "key" and self._is_keyless_free:
-                        key = offset  # no other message has it
+                        key = offset  # a key that no other message has
                     partition.order.add(offset, key, message, now.s + leased.wait_s)
         if found < end - start:  # offsets without a record, as compaction leaves them, are done
             there = {offset for batch in partition.batches for offset in batch.offsets}
@@ -419,7 +422,7 @@ class Lane:
         self._arrived(now.s)
 
     def begin(self, partition: Partition, now: float) -> None:
-        """With an order: messages that may begin now are ready."""
+        """In an ordered partition, move the messages that may start to `ready` or `suspects`."""
         assert partition.order is not None, "there is an order"
         if partition.earlier and any(lease.left for lease in partition.earlier):
             return
@@ -428,14 +431,14 @@ class Lane:
             (self.suspects if lease_of(message).is_suspect else self.ready).append(message)
 
     def _arrived(self, now: float) -> None:
-        """Note how old messages are."""
+        """Record the arrival time of the messages that have just become ready."""
         came = self._came
         self._came = self.taken + len(self.ready)
         if self._came > came:
             self._arrivals.append((now, self._came))
 
     def waits_since(self, now: float) -> float:
-        """When the first ready message came."""
+        """When the oldest ready message arrived."""
         while self._arrivals and self._arrivals[0][1] <= self.taken:
             self._arrivals.popleft()
         return self._arrivals[0][0] if self._arrivals and self.ready else now
@@ -457,7 +460,7 @@ class Lane:
     # --- what becomes of messages ---------------------------------------------------------------------
 
     def answered(self, stream: Stream, settled: Settled, now: float) -> None:
-        """Outcomes are durable."""
+        """Handle a broker's confirmation that an outcome is durable."""
         found = stream.sent.pop(settled.number, None)
         if found is None:
             return
@@ -494,8 +497,8 @@ def _readable(partition: Partition, batch: Batch, reading: Reading) -> list[Reco
 
 
 def _with_all_offsets(part: RecordBatch[Any, Any], header: BatchHeader) -> RecordBatch[Any, Any]:
-    """A batch that cannot be decoded is one bad record for a consumer. Here each of its messages has failed:
-    those without a record would count as done.
+    """Expand an undecodable batch from one bad record to one for each offset, since offsets without a record
+    would count as done.
     """
     error = part.errors.get(0)
     if not isinstance(error, CorruptBatch | UnsupportedFormat):

@@ -1,4 +1,4 @@
-"""Messages that a worker got together, and which of their outcomes are durable."""
+"""Leases: messages that a worker received together, and which of their outcomes are durable."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ class Loop(Protocol):
     """The event loop, as leases need it."""
 
     def new_future(self) -> Any:
-        """Something to await."""
+        """Create a future."""
 
     def wait(self, awaitable: Callable[[], Awaitable[None]], timeout: float | None) -> None:
-        """Wait in another thread. Raises TimeoutError."""
+        """Block a thread other than the loop's until the awaitable is done. Raises TimeoutError."""
 
 
 class Inbox:
@@ -35,9 +35,9 @@ class Inbox:
         """`wake` may be called in any thread."""
         self.loop = loop
         self.messages: deque[Message[Any, Any]] = deque()
-        """All but those that are acknowledged."""
+        """Messages with an outcome other than ack."""
         self.leases: deque[Lease] = deque()
-        """With messages that are."""
+        """Leases with newly acknowledged messages."""
         self._wake = wake
         self.is_woken = False
         """Whether `wake` was called since messages were collected last."""
@@ -87,21 +87,21 @@ class Lease:
         self.end = end
         self.failures = failures
         self.is_last = False
-        """A failure of this attempt is final."""
+        """Whether a failure of this attempt is final."""
         self.shift = 0
-        """From the offset of a message to that in `partition`: a dead letter has the offset that it had."""
+        """The offset in `partition` minus the message's. A redriven dead letter has its original offset."""
         self.is_suspect = False
-        """Several workers have died with these messages."""
+        """Whether several workers have died with these messages."""
         self.left = end - start
-        """Messages without a durable outcome."""
+        """The number of messages without a durable outcome."""
         self._inbox = inbox
         self.is_named = False
-        """It is in the inbox."""
+        """Whether the lease is in `Inbox.leases`."""
         self._acknowledged: list[int] = []
-        """Offsets, until they are collected."""
+        """Acknowledged offsets, until they are collected."""
         self._durable = Ranges()
         self._lost: Ranges | None = None
-        """Outcomes that came too late."""
+        """Offsets whose outcomes arrived after the lease had ended."""
         self._waiting: dict[int, Any] | None = None
         """Futures by offset."""
 
@@ -112,7 +112,7 @@ class Lease:
 
     def settle(self, message: Message[Any, Any]) -> None:
         """Implements `Holder`."""
-        # What is to be collected comes first, so that nobody collects without it and lets it lie.
+        # Store the outcome before signalling, so that a concurrent `collect` cannot miss it.
         if message.outcome is _ACK:
             self._acknowledged.append(message[2])
             if self.is_named:
@@ -139,7 +139,7 @@ class Lease:
         """Implements `Holder`."""
         offset = message.offset + self.shift
         waiting = None if self._waiting is None else self._waiting.get(offset)
-        if waiting is None or waiting.cancelled():  # with the task that waited before
+        if waiting is None or waiting.cancelled():  # cancelled with the task that awaited it
             waiting = self._inbox.loop.new_future()
             if self._lost is not None and offset in self._lost:
                 waiting.set_exception(LeaseLost(id=message.id))
@@ -159,7 +159,7 @@ class Lease:
         self._inbox.loop.wait(lambda: self.settled(message), timeout)
 
     def answered(self, start: int, end: int, lost: Sequence[tuple[int, int]] = ()) -> None:
-        """The outcomes of these messages are durable, but for those in `lost`."""
+        """Note that the outcomes from `start` up to `end` are durable, except for the ranges in `lost`."""
         self.left -= end - start
         self._durable.add(start, end)
         for each in lost:
@@ -180,13 +180,13 @@ class Lease:
                 future.set_result(None)
 
     def drop(self) -> None:
-        """The messages are gone, with their topic."""
+        """Mark all unsettled messages as lost, because their topic was deleted."""
         for start, end in self.held:
             self.answered(start, end, [(start, end)])
 
 
 class Outcome(NamedTuple):
-    """Of messages in a row."""
+    """One verdict for consecutive messages of a lease."""
 
     lease: Lease
     start: int

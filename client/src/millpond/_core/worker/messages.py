@@ -18,58 +18,58 @@ V = TypeVar("V")
 
 
 class Verdict(StrEnum):
-    """What became of a message. A member equals its text: `message.outcome == "ack"`."""
+    """The outcome of a message. A member equals its text: `message.outcome == "ack"`."""
 
     ACK = "ack"
     NACK = "nack"
     RELEASE = "release"
     REJECT = "reject"
     EXPIRE = "expire"
-    """It was past its time to live, and no handler got it."""
+    """The message was past its time to live, and no handler got it."""
 
 
 _ACK: Final = Verdict.ACK
 
 DELAY_SECONDS_MAX: Final = 100 * 365 * 86_400
 REASON_CHARACTERS_MAX: Final = 1000
-"""Brokers keep no more."""
+"""Brokers store no more of a reason than this."""
 
 
 class Holder(Protocol):
-    """What a message belongs to: it takes the outcome, and knows when that is durable."""
+    """The lease of a message: it accepts the outcome, and knows when the outcome is durable."""
 
     failures: int
     is_last: bool
 
     def settle(self, message: Message[Any, Any]) -> None:
-        """The message has an outcome. May be called in any thread."""
+        """Accept the outcome that was set on a message. May be called in any thread."""
 
     def receipt(self, message: Message[Any, Any]) -> Receipt:
         """The receipt by which others can settle the message."""
 
     def settled(self, message: Message[Any, Any]) -> Awaitable[None]:
-        """Until the outcome is durable. Raises LeaseLost."""
+        """Wait until the outcome is durable. Raises LeaseLost."""
 
     def wait(self, message: Message[Any, Any], timeout: float | None) -> None:
-        """As `settled`, in a thread without an event loop. Raises TimeoutError."""
+        """The same as `settled`, for a thread without an event loop. Raises TimeoutError."""
 
 
 class Message(Record[K, V], Generic[K, V]):
-    """A record that this worker alone has, until it settles it: with `ack`, `nack`, `reject` or `release`.
+    """A record leased to this worker until it is settled with `ack`, `nack`, `reject` or `release`.
 
-    `with message:` or `async with message:` acknowledges at the end, and takes an exception for a failure.
+    `with message:` or `async with message:` acknowledges at the end, and treats an exception as a failure.
     """
 
     lease: Holder
     outcome: Verdict | None = None
-    """What the handler said: "ack", "nack", "reject" or "release"; None: nothing yet."""
+    """The handler's verdict: "ack", "nack", "reject" or "release"; None until there is one."""
     delay: float | None = None
-    """What `nack` or `release` were given."""
+    """The delay passed to `nack` or `release`."""
     reason: str = ""
-    """What `nack` or `reject` were given."""
+    """The reason passed to `nack` or `reject`."""
     bad: MillpondError | None = None
     expires_at: float | None = None
-    """By the clock of the event loop."""
+    """When the message expires, on the clock of the event loop."""
 
     @property
     def error(self) -> MillpondError | None:
@@ -78,48 +78,49 @@ class Message(Record[K, V], Generic[K, V]):
 
     @property
     def id(self) -> str:
-        """The same at every attempt."""
+        """The message's id, which is the same at every attempt."""
         return f"{self.topic}-{self.partition}-{self.offset}"
 
     @property
     def attempt(self) -> int:
-        """1 at first. Attempts count that failed, or whose worker died."""
+        """The number of this attempt, from 1. Earlier attempts count if they failed or their worker died."""
         return self.lease.failures + 1
 
     @property
     def is_last_attempt(self) -> bool:
-        """Whether the message does not come again if this attempt fails."""
+        """Whether a failure of this attempt is final, so that the message is not retried."""
         return self.lease.is_last
 
     def ack(self) -> Settlement:
-        """It is done, and is never delivered again. Takes effect at once; await the result to know that it is
-        durable.
+        """Mark the message as done, so that it is never delivered again. Takes effect at once; await the
+        result to know that it is durable.
         """
-        if self.outcome is None:  # without a call in between, no other thread comes between the two lines
+        if self.outcome is None:  # no call between test and assignment, so no thread switch either
             self.outcome = _ACK
             self.lease.settle(self)
         return Settlement(self)
 
     def nack(self, delay: Duration | None = None, reason: str | BaseException = "") -> Settlement:
-        """It has failed: it comes again after `delay` seconds, by default those of `retries`. This and the
-        next two raise TypeError and ValueError for their arguments, and then settle nothing.
+        """Mark the attempt as failed. The message is redelivered after `delay` seconds, by default as
+        `retries` says. `nack`, `reject` and `release` raise TypeError or ValueError for an invalid argument,
+        and then settle nothing.
         """
         return self._settle(Verdict.NACK, None if delay is None else delay_of(delay), checked_reason(reason))
 
     def reject(self, reason: str | BaseException) -> Settlement:
-        """It is not to be tried again: it goes to the dead letters, `<topic>.dlq`."""
+        """Move the message to the dead letters, `<topic>.dlq`, without further attempts."""
         return self._settle(Verdict.REJECT, None, checked_reason(reason))
 
     def release(self, delay: Duration = 0.0) -> Settlement:
-        """Give it back without a failure, for this worker or another one."""
+        """Give the message back, for this worker or another one, without counting a failure."""
         return self._settle(Verdict.RELEASE, delay_of(delay), "")
 
     def committed(self) -> None:
-        """A transaction has acknowledged it."""
+        """Note that a transaction has acknowledged the message."""
         self.lease.settle(self)
 
     def expire(self) -> None:
-        """It is past its time to live. Workers do this before a handler gets it."""
+        """Settle the message as past its time to live. Workers call this before a handler gets it."""
         self._settle(Verdict.EXPIRE, None, "")
 
     def _settle(self, verdict: Verdict, delay: float | None, reason: str) -> Settlement:
@@ -158,21 +159,21 @@ class RemoteFailure(Exception):
 
 
 def reason_of(error: BaseException) -> str:
-    """What is told of a handler's exception."""
+    """Format a handler's exception as the reason of a failure."""
     try:
         text = str(error)
-    except BaseException:  # the program's own
+    except BaseException:  # the program's `__str__` may raise anything
         text = "(its text cannot be made)"
     return safe_text(text if isinstance(error, RemoteFailure) else f"{type(error).__name__}: {text}")
 
 
 def safe_text(text: str) -> str:
-    """A text that can be sent and stored: half of a surrogate pair is written as its escape."""
+    """Escape lone surrogates, so that the text can be sent and stored."""
     return str.encode(text, errors="backslashreplace").decode()
 
 
 def checked_reason(reason: str | BaseException | None) -> str:
-    """A reason that a program has given. Raises TypeError."""
+    """Convert the `reason` argument to text. Raises TypeError."""
     if isinstance(reason, BaseException):
         return reason_of(reason)
     if reason is not None and not isinstance(reason, str):
@@ -181,7 +182,7 @@ def checked_reason(reason: str | BaseException | None) -> str:
 
 
 def delay_of(delay: Duration) -> float:
-    """The seconds of a delay that a program has given. Raises TypeError and ValueError."""
+    """Convert the `delay` argument to seconds. Raises TypeError and ValueError."""
     found = seconds(delay, "delay")
     if not 0 <= found <= DELAY_SECONDS_MAX:
         raise ValueError(f"delay must be from 0 seconds to a hundred years, not {delay}")
@@ -189,7 +190,7 @@ def delay_of(delay: Duration) -> float:
 
 
 def reply_of(result: object, error: BaseException | None) -> tuple[bytes | None, str | None]:
-    """The value of a reply to a request, or else the reason why it has failed."""
+    """Return (value, None) for the reply to a request, or (None, reason) if the request has failed."""
     if error is not None:
         return None, reason_of(error)[:REASON_CHARACTERS_MAX]
     if result is None or isinstance(result, bytes | bytearray | memoryview):
@@ -198,8 +199,8 @@ def reply_of(result: object, error: BaseException | None) -> tuple[bytes | None,
 
 
 class Settlement:
-    """The outcome of a message on its way. Await it to know that it is durable, or call `result` in a thread
-    without an event loop; both raise LeaseLost.
+    """An outcome that is being sent to the broker. Await it to know that it is durable, or call `result` in a
+    thread without an event loop; both raise LeaseLost.
     """
 
     __slots__ = ("_message",)
@@ -211,6 +212,6 @@ class Settlement:
         return self._message.lease.settled(self._message).__await__()
 
     def result(self, timeout: Duration | None = None) -> None:
-        """Wait until it is durable, in any thread but that of the event loop. Raises TimeoutError."""
+        """Block until the outcome is durable, in any thread but the event loop's. Raises TimeoutError."""
         timeout = in_seconds(timeout)
         self._message.lease.wait(self._message, timeout)

@@ -1,7 +1,7 @@
-"""What a worker has on its desk: messages to be handled, by priority, and outcomes to be sent.
+"""A worker's buffers: messages to be handled, by priority, and outcomes to be sent.
 
-`Prefetcher` says how many messages to ask for and which one is next. `Lane` has the streams by which they
-come. Times are seconds of the clock that it is told.
+`Prefetcher` decides how many messages to ask for and which one is next. `Lane` has the streams on which they
+arrive. Times are seconds of the caller's clock.
 """
 
 from __future__ import annotations
@@ -19,22 +19,22 @@ from millpond._core.worker.ranges import in_a_row
 from millpond._core.worker.ready import Now, lease_of
 
 AHEAD_SECONDS: Final = 0.2
-"""What cannot begin within this time is given back, so that other workers get it."""
+"""Messages that cannot start within this time are released, so that other workers get them."""
 SOON_SECONDS: Final = 5.0
-"""What handlers begin within this time at their pace is kept. What is given back has to be leased one by one,
-and a process that is short of time for a moment must not do that to thousands. The pace of handlers that hang
-falls to nothing within a second or two.
+"""Messages that handlers will start within this time, at their current pace, are kept. Released messages must
+be leased again one by one, so a brief stall must not release thousands. The pace of handlers that hang falls
+to zero within a second or two.
 """
 HOLD_SECONDS: Final = 30.0
-"""For handlers to finish before a suspected message begins all the same."""
+"""How long a suspected message waits for other handlers to finish before it starts anyway."""
 AHEAD_MAX: Final = 20_000
-"""Messages that are taken ahead of the handlers."""
+"""The most messages that are prefetched."""
 
 PLAIN: Final = {"normal": 1.0}
 
 
 class Prefetcher:
-    """See the module. `wake` is called when there are outcomes to send, in any thread."""
+    """Prefetches messages for a worker. `wake` is called, in any thread, when there are outcomes to send."""
 
     def __init__(
         self,
@@ -47,7 +47,7 @@ class Prefetcher:
         order: str = "none",
         keyless_order: bool = True,
     ) -> None:
-        """`weights`: of the priorities to take from, the most urgent first."""
+        """`weights`: the weight of each priority to take from, the most urgent first."""
         self.concurrency = concurrency
         self.inbox = Inbox(loop, wake)
         self.lanes = [
@@ -55,20 +55,20 @@ class Prefetcher:
             for priority, weight in weights.items()
         ]
         self.is_paused = False
-        """No more messages are wanted."""
+        """Whether no more messages are wanted."""
         self.asked = 0
-        """Messages that the program waits for, also beyond `concurrency`."""
+        """The number of messages that the program waits for, which may exceed `concurrency`."""
         self.waiting = 0
         """How many handlers or loops wait for a message."""
         self._is_forgotten = False
-        """Messages were given back since the program has last taken one, or waited for one."""
+        """Whether messages were released since the program last waited for one. Prefetching stops then."""
         self._others = 0
-        """Messages that were taken, but for those that `Lane.taken` has."""
+        """The number of messages taken that no `Lane.taken` counts."""
         self._settled = 0
         self.outcomes: Counter[str] = Counter()
-        """Of all messages, by their verdicts."""
+        """The number of messages with each verdict."""
         self._pace = 0.0
-        """Messages a second, lately."""
+        """The recent rate of messages taken, per second."""
         self._paced = 0
         self._paced_at = 0.0
         self._only: Lane | None = None
@@ -78,14 +78,14 @@ class Prefetcher:
         self._alone: Message[Any, Any] | None = None
         """The suspected message that was taken last. Nothing else begins before it has an outcome."""
         self._held_since: float | None = None
-        """Since when nothing begins because a suspected message is next."""
+        """Since when other messages are held back because a suspected message is next."""
         self._favourite: Lane | None = None
-        """Of the lanes with a backlog, the one that is asked next by slow handlers."""
+        """The lane with a backlog that is asked next, when handlers are too slow to ask for all lanes."""
 
     # --- what handlers do -----------------------------------------------------------------------------
 
     def take(self, clock: Callable[[], float]) -> Message[Any, Any] | None:
-        """The next message for a handler. `clock` is asked if it may have expired."""
+        """Return a handler's next message, or None. `clock` is called only if the message can expire."""
         if self.has_suspects:
             return self._take_carefully(clock)
         while True:
@@ -104,8 +104,8 @@ class Prefetcher:
             message.expire()
 
     def _take_carefully(self, clock: Callable[[], float]) -> Message[Any, Any] | None:
-        """A message that several workers have died with is handled when nothing else is, so that it takes no
-        other one along.
+        """Take a message while there are suspects. A suspect is handled alone, so that no other message is
+        affected if it kills this worker too.
         """
         if self._alone is not None and self._alone.outcome is None:
             return None
@@ -125,7 +125,7 @@ class Prefetcher:
         return self._alone
 
     def _next_lane(self) -> Lane | None:
-        """Lanes with messages take turns by their weights."""
+        """Choose among the lanes with ready messages, by weighted round robin."""
         lanes = [lane for lane in self.lanes if lane.ready]
         if len(lanes) <= 1:
             self._only = lanes[0] if lanes else None
@@ -137,31 +137,31 @@ class Prefetcher:
         return best
 
     def leased(self, stream: Stream, leased: Leased, now: Now) -> None:
-        """Messages came."""
+        """Handle a lease from a broker."""
         stream.lane.leased(stream, leased, now)
         self._only = None
         self.has_suspects = self.has_suspects or bool(stream.lane.suspects)
-        if self.is_paused:  # they were on their way, and others must not wait for them
+        if self.is_paused:  # the messages were in flight; other workers must not wait for them
             self._release_all(stream.lane)
 
     @property
     def ready(self) -> int:
-        """Messages that may begin."""
+        """The number of messages that may start."""
         return sum([len(lane.ready) + len(lane.suspects) for lane in self.lanes])
 
     @property
     def _taken(self) -> int:
-        """Messages that the program got, or that were settled without it."""
+        """The number of messages that the program got, or that were settled without it."""
         return self._others + sum([lane.taken for lane in self.lanes])
 
     @property
     def working(self) -> int:
-        """Messages that the program has and has not settled."""
+        """The number of messages that the program has taken and not settled."""
         return self._taken - self._settled
 
     def give_back(self, now: float, *, all_of_them: bool = False) -> None:
-        """Release what waits for a handler for too long, but for what handlers begin soon at their pace:
-        others would get it no earlier.
+        """Release messages that have waited too long for a handler. Keep those that handlers will start soon
+        at their current pace, since other workers would get them no earlier.
         """
         self._measure(now)
         soon = self._pace * SOON_SECONDS
@@ -177,7 +177,7 @@ class Prefetcher:
                 self._release_next(lane)
 
     def _release_next(self, lane: Lane) -> None:
-        self._paced += 1  # it says nothing of the pace
+        self._paced += 1  # a released message does not count towards the pace
         lane.taken += 1
         lane.ready.popleft().release()
 
@@ -195,7 +195,7 @@ class Prefetcher:
     # --- outcomes -------------------------------------------------------------------------------------
 
     def collect(self, now: float) -> None:
-        """Take the outcomes that handlers gave. Those in a row with the same lease go together."""
+        """Collect the outcomes that handlers gave. Consecutive equal outcomes of a lease are merged."""
         self.inbox.is_woken = False
         self._collect_acknowledged()
         messages = self.inbox.messages
@@ -243,7 +243,7 @@ class Prefetcher:
         return any(lane.is_ordered for lane in self.lanes)
 
     def begin(self, now: float) -> None:
-        """With an order: messages whose time or turn has come are ready."""
+        """In ordered partitions, make the messages ready whose time or turn has come."""
         self._only = None
         for lane in self.lanes:
             for partition in lane.partitions.values():
@@ -252,7 +252,7 @@ class Prefetcher:
             self.has_suspects = self.has_suspects or bool(lane.suspects)
 
     def begins_at(self) -> float | None:
-        """When `begin` has something to do by the passing of time alone."""
+        """The next time at which `begin` has something to do without any other event."""
         times = [
             at
             for lane in self.lanes
@@ -265,7 +265,7 @@ class Prefetcher:
     # --- what is asked for ----------------------------------------------------------------------------
 
     def request(self, stream: Stream, now: float) -> Request:
-        """What to send on a stream now."""
+        """Return the next request of a stream."""
         self.collect(now)
         return stream.lane.request(stream, self._room(stream.lane, now), now)
 
@@ -277,10 +277,10 @@ class Prefetcher:
         self.inbox.wake()
 
     def _room(self, lane: Lane, now: float) -> int:
-        """Messages that brokers may send for a lane: what handlers can begin soon.
+        """How many messages brokers may send for a lane: as many as handlers can start soon.
 
-        Lanes that have messages share what is taken ahead by their weights. If that is less than one message,
-        those with a backlog are asked in turn, and others may always send one.
+        Lanes that have messages share the prefetch by their weights. If a share is less than one message, the
+        lanes with a backlog are asked in turn, and the other lanes may always receive one.
         """
         self._measure(now)
         if self.waiting or self.asked:
@@ -310,7 +310,7 @@ class Prefetcher:
             self._paced, self._paced_at = self._taken, now
 
     def _next_asked(self) -> Lane:
-        """Lanes with a backlog take turns by their weights; there is one."""
+        """Choose among the lanes with a backlog, by weighted round robin. There must be one."""
         if self._favourite is None or not self._favourite.has_backlog:
             lanes = [lane for lane in self.lanes if lane.has_backlog]
             for lane in lanes:
@@ -321,7 +321,7 @@ class Prefetcher:
 
     @property
     def pace(self) -> float:
-        """Messages a second, lately."""
+        """The recent rate of messages taken, per second."""
         return self._pace
 
     @property

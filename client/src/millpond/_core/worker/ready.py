@@ -1,6 +1,6 @@
-"""Messages that may begin. They are made a few at a time, shortly before a handler gets them.
+"""The queue of messages that may start. `Message` objects are created a few at a time, as they are needed.
 
-Thousands of them that wait as objects would keep Python's garbage collector busy.
+Thousands of waiting objects would keep Python's garbage collector busy.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from millpond.wire.companions import EXPIRES
 from millpond.wire.record import NO_HEADERS, Record, mark_steering
 
 TOGETHER: Final = 250
-"""Messages that are made at once."""
+"""How many `Message` objects are created at once."""
 
 
 class Now(NamedTuple):
@@ -29,7 +29,7 @@ class Now(NamedTuple):
 
 
 class Part(NamedTuple):
-    """Records of a batch, from index `first` to `last`, which came at `now`."""
+    """Records of a batch, from index `first` up to `last`, which arrived at `now`."""
 
     batch: RecordBatch[Any, Any]
     first: int
@@ -37,10 +37,10 @@ class Part(NamedTuple):
     lease: Lease
     now: Now
     ttl_ms: int = 0
-    """The time after which they have expired, by their timestamps; 0: never."""
+    """The time to live of the messages, counted from their timestamps; 0: unlimited."""
 
     def messages(self) -> list[Message[Any, Any]]:
-        """All of them."""
+        """Create the messages of this part."""
         made = _messages(self.batch, self.first, self.last, self.lease, self.now)
         if self.ttl_ms:
             _expire_after(made, self.ttl_ms, self.now)
@@ -48,35 +48,35 @@ class Part(NamedTuple):
 
 
 class Ready:
-    """See the module."""
+    """A queue of messages: objects at the front, followed by parts of batches that are not converted yet."""
 
     __slots__ = ("_parts", "_unmade", "made", "may_expire")
 
     def __init__(self) -> None:
         self.made: Final[deque[Message[Any, Any]]] = deque()
-        """The first ones. `fill` makes more when there is none."""
+        """The messages at the front. `fill` creates more when it is empty."""
         self.may_expire = False
-        """Some messages have a time after which they are not to begin."""
+        """Whether some messages may have an expiry time."""
         self._parts: deque[Part] = deque()
         self._unmade = 0
-        """Messages in parts."""
+        """The number of messages in `_parts`."""
 
     def __len__(self) -> int:
         return len(self.made) + self._unmade
 
     def add(self, part: Part) -> None:
-        """Messages came."""
+        """Add the records of a part at the end."""
         self._parts.append(part)
         self._unmade += part.last - part.first
         self.may_expire = self.may_expire or part.ttl_ms > 0 or part.batch.has_headers
 
     def append(self, message: Message[Any, Any]) -> None:
-        """One that was made before: with an order. It overtakes those in parts, which have none."""
+        """Add a message of an ordered partition. It overtakes those in parts, which are unordered."""
         self.may_expire = self.may_expire or message.expires_at is not None
         self.made.append(message)
 
     def fill(self) -> bool:
-        """Make the next ones. Whether there are any."""
+        """Create the next messages. Returns whether there were any."""
         if not self._parts:
             return False
         part = self._parts.popleft()
@@ -88,7 +88,7 @@ class Ready:
         return True
 
     def popleft(self) -> Message[Any, Any]:
-        """Take the first one out; there is one."""
+        """Remove and return the first message. There must be one."""
         if not self.made:
             self.fill()
         return self.made.popleft()
@@ -126,7 +126,7 @@ def _messages(
     )
     rows: Iterable[tuple[Any, ...]] = columns
     if lease.partition.is_redriven and first < last:
-        (letter,) = columns  # what was opened again is leased one by one
+        (letter,) = columns  # redriven dead letters are leased one by one
         rows = [record := revived(Record(*letter))]
         lease.shift = lease.start - record.offset
     made: list[Message[Any, Any]] = list(map(tuple.__new__, repeat(Message), rows))
@@ -142,7 +142,7 @@ def _messages(
 
 
 def _expire_after(messages: Iterable[Message[Any, Any]], ttl_ms: int, now: Now) -> None:
-    """The queue has a time to live, beside that of single messages."""
+    """Apply the queue's time to live, unless a message's own ends earlier."""
     for message in messages:
         expires_at = now.s + (message.timestamp + ttl_ms - now.ms) / 1000
         message.expires_at = min(expires_at, message.expires_at or expires_at)

@@ -1,4 +1,4 @@
-"""Messages that are part of a trace. All others cost nothing."""
+"""Messages that are part of a trace. Other messages pay nothing for tracing."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ FAILURES: Final = (Verdict.NACK, Verdict.REJECT)
 
 
 class MessageInTrace(Message[K, V]):
-    """A message whose handler, and whose `with` block, go on with its trace. Also if that is not recorded:
-    otherwise they would begin traces of their own, against the decision of the sender.
+    """A message whose handler and `with` block continue its trace, even one that is not sampled. Otherwise
+    they would begin traces of their own, against the decision of the sender.
     """
 
     trace: TraceContext
@@ -81,7 +81,7 @@ def traced(
         if message is None or message[6] is NO_HEADERS or (context := context_in(message[6])) is None:
             return message
         span = tracer.delivered(message, group=group, attempt=message.attempt)
-        # It stays the same object, which others refer to, and has the same attributes.
+        # Change the class in place, because others already refer to this object.
         message.__class__ = MessageInTrace if span is None else TracedMessage
         assert isinstance(message, MessageInTrace), "it is one now"
         message.trace, message.around = context if span is None else span.context, tracer.around
