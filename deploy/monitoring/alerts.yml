@@ -14,7 +14,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          runbook_url: docs/operate/operations.md#runbook
+          runbook_url: docs/operate/runbook.md#brokers-and-replicas
           summary: "{{ $labels.instance }} does not answer"
           description: Other brokers lead its partitions now. If one more broker fails, records may be refused.
 
@@ -23,7 +23,7 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          runbook_url: docs/operate/operations.md#runbook
+          runbook_url: docs/operate/runbook.md#brokers-and-replicas
           summary: No broker controls the cluster
           description: Leaders and topics cannot change until more than half of the voters run and reach each other.
 
@@ -32,7 +32,7 @@ groups:
         for: 30s
         labels: {severity: warning}
         annotations:
-          runbook_url: docs/operate/operations.md#runbook
+          runbook_url: docs/operate/runbook.md#brokers-and-replicas
           summary: "{{ $labels.instance }} has no contact with the controller"
           description: It is cut off, or no majority of the voters is running. Its metadata are {{ $value }} s old.
 
@@ -41,7 +41,7 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          runbook_url: docs/operate/operations.md#runbook
+          runbook_url: docs/operate/runbook.md#brokers-and-replicas
           summary: "{{ $value }} partitions have no leader"
           description: They can be neither written nor read. Start the brokers that hold their in-sync replicas.
 
@@ -50,7 +50,7 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          runbook_url: docs/operate/operations.md#runbook
+          runbook_url: docs/operate/runbook.md#brokers-and-replicas
           summary: "{{ $value }} partitions have too few replicas in sync"
           description: They refuse records with NOT_ENOUGH_REPLICAS until enough replicas are in sync again.
 
@@ -59,7 +59,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          runbook_url: docs/operate/operations.md#runbook
+          runbook_url: docs/operate/runbook.md#brokers-and-replicas
           summary: "{{ $value }} partitions are under-replicated"
           description: No records are lost, but fewer failures can be tolerated. A broker is down, slow or catching up.
 
@@ -68,7 +68,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          runbook_url: docs/operate/operations.md#runbook
+          runbook_url: docs/operate/runbook.md#brokers-and-replicas
           summary: "{{ $value }} topics catch up slowly, and nothing is being moved"
           description: A rebalance with --throttle was interrupted. Replicas that were away take longer to return.
 
@@ -77,7 +77,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          runbook_url: docs/operate/operations.md#runbook
+          runbook_url: docs/operate/runbook.md#brokers-and-replicas
           summary: "{{ $value }} brokers are fenced"
           description: They are not running, or the controller receives no heartbeats from them.
 
@@ -85,7 +85,7 @@ groups:
         expr: millpond_trouble{kind="disk_full"} > 0
         labels: {severity: critical}
         annotations:
-          runbook_url: docs/operate/operations.md#runbook
+          runbook_url: docs/operate/runbook.md#disks
           summary: The disk of {{ $labels.instance }} is full
           description: Its partitions refuse records with STORAGE_FULL until there is space. Records can still be read.
 
@@ -94,7 +94,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          runbook_url: docs/operate/operations.md#runbook
+          runbook_url: docs/operate/runbook.md#disks
           summary: The disk of {{ $labels.instance }} is full within four hours
           description: If it goes on like in the last hour. Its partitions then refuse records with STORAGE_FULL.
 
@@ -102,7 +102,7 @@ groups:
         expr: millpond_trouble{kind=~"open_files|disk_hangs|log_failed|log_damaged|records_lost"} > 0
         labels: {severity: critical}
         annotations:
-          runbook_url: docs/operate/operations.md#runbook
+          runbook_url: docs/operate/runbook.md#disks
           summary: "{{ $labels.instance }} has a problem with its disk or its logs: {{ $labels.kind }}"
           description: Its log, /readyz and `millpond cluster status` name the affected partitions and the reason.
 
@@ -110,7 +110,7 @@ groups:
         expr: millpond_trouble{kind="clock"} > 0
         labels: {severity: critical}
         annotations:
-          runbook_url: docs/operate/operations.md#clocks
+          runbook_url: docs/operate/runbook.md#clocks
           summary: The clock of {{ $labels.instance }} disagrees with the other brokers, or has jumped
           description: Its log and /readyz say by how much. An hour after a jump, retention goes by the new time.
 
@@ -119,7 +119,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          runbook_url: docs/operate/operations.md#runbook
+          runbook_url: docs/operate/runbook.md#brokers-and-replicas
           summary: "{{ $labels.instance }} cannot be reached at the address that it advertises"
           description: Clients connect to that address and fail. Correct broker.advertise.
 
@@ -127,7 +127,7 @@ groups:
         expr: millpond_trouble{kind="certificate"} > 0
         labels: {severity: warning}
         annotations:
-          runbook_url: docs/operate/operations.md#runbook
+          runbook_url: docs/operate/runbook.md#brokers-and-replicas
           summary: The certificate of {{ $labels.instance }} expires within two weeks, has expired, or cannot be replaced
           description: Its log and /readyz name the file and the reason. Once it has expired, no client connects.
 
@@ -135,7 +135,7 @@ groups:
         expr: increase(millpond_sync_failures_total[10m]) > 0
         labels: {severity: critical}
         annotations:
-          runbook_url: docs/operate/operations.md#runbook
+          runbook_url: docs/operate/runbook.md#disks
           summary: The disk of {{ $labels.instance }} failed to sync
           description: No record was acknowledged without a successful sync. Check the disk before it fails again.
 
@@ -145,7 +145,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          runbook_url: docs/operate/operations.md#runbook
+          runbook_url: docs/operate/runbook.md#disks
           summary: The disk of {{ $labels.instance }} is slow
           description: One sync in a hundred takes more than {{ $value }} s, which delays producers.
 
@@ -155,7 +155,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          runbook_url: docs/operate/operations.md#runbook
+          runbook_url: docs/operate/runbook.md#brokers-and-replicas
           summary: "{{ $labels.instance }} is overloaded"
           description: All requests are delayed, and heartbeats too. After three seconds the broker is considered dead.
 
@@ -164,7 +164,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          runbook_url: docs/operate/operations.md#runbook
+          runbook_url: docs/operate/runbook.md#disks
           summary: "{{ $labels.instance }} is slowing producers down"
           description: Its disk or its followers are slower than the producers (limits.produce_bytes_max).
 
@@ -176,7 +176,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          runbook_url: docs/operate/operations.md#runbook
+          runbook_url: docs/operate/runbook.md#groups-queues-and-schedules
           summary: Group {{ $labels.group }} falls further and further behind in {{ $labels.topic }}
           description: It reads less than producers send, or nothing. Records that retention deletes first are never read.
 
@@ -185,7 +185,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          runbook_url: docs/operate/operations.md#runbook
+          runbook_url: docs/operate/runbook.md#groups-queues-and-schedules
           summary: "{{ $value }} members of group {{ $labels.group }} make no progress"
           description: They are alive and keep their partitions, but commit nothing. `millpond group describe` names them.
 
@@ -200,7 +200,7 @@ groups:
         for: 30s
         labels: {severity: warning}
         annotations:
-          runbook_url: docs/operate/operations.md#runbook
+          runbook_url: docs/operate/runbook.md#groups-queues-and-schedules
           summary: Messages of {{ $labels.topic }} have failed for good
           description: >-
             Group {{ $labels.group }} could not handle them. `millpond queue peek {{ $labels.topic }} --state dead` has
@@ -211,7 +211,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          runbook_url: docs/operate/operations.md#runbook
+          runbook_url: docs/operate/runbook.md#groups-queues-and-schedules
           summary: Group {{ $labels.group }} begins nothing new in {{ $value }} partitions of {{ $labels.topic }}
           description: >-
             10,000 of their messages are in work or wait for a retry. `millpond queue describe {{ $labels.topic }}` has
@@ -224,7 +224,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          runbook_url: docs/operate/operations.md#runbook
+          runbook_url: docs/operate/runbook.md#groups-queues-and-schedules
           summary: Group {{ $labels.group }} has more and more to do in {{ $labels.topic }}
           description: >-
             Its workers finish less than is sent, and the oldest message has waited for more than ten minutes.
@@ -237,7 +237,7 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations:
-          runbook_url: docs/operate/operations.md#runbook
+          runbook_url: docs/operate/runbook.md#groups-queues-and-schedules
           summary: Group {{ $labels.group }} has had no workers on {{ $labels.topic }} for {{ $value }} days
           description: After 30 days, retention deletes messages that it has not handled.
 
@@ -246,7 +246,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          runbook_url: docs/operate/operations.md#runbook
+          runbook_url: docs/operate/runbook.md#groups-queues-and-schedules
           summary: Messages that were scheduled for {{ $labels.topic }} are {{ $value }} s late
           description: They are sent once the topic takes them. `millpond scheduled list {{ $labels.topic }}` says why not.
 
@@ -255,7 +255,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          runbook_url: docs/operate/operations.md#runbook
+          runbook_url: docs/operate/runbook.md#groups-queues-and-schedules
           summary: A transaction has held up consumers of {{ $labels.topic }} for {{ $value }} s
           description: They wait until it ends. `millpond transaction list` names its producer.
 
@@ -263,6 +263,6 @@ groups:
         expr: sum by (job, topic) (millpond_scheduled_set_aside) > 0
         labels: {severity: warning}
         annotations:
-          runbook_url: docs/operate/operations.md#runbook
+          runbook_url: docs/operate/runbook.md#groups-queues-and-schedules
           summary: "{{ $labels.topic }} does not take {{ $value }} messages that were scheduled for it"
           description: They are due, and wait alone. `millpond scheduled list {{ $labels.topic }}` has the reasons.

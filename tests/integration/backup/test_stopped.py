@@ -33,7 +33,7 @@ def data_of(cluster, broker=1):
 
 def commands(target, data):
     """The commands of the manual, with these places."""
-    block = re.search(r"## A stopped data directory\n.*?```\n(.*?)```", MANUAL.read_text(), re.DOTALL)
+    block = re.search(r"## A stopped data directory\n.*?```sh\n(.*?)```", MANUAL.read_text(), re.DOTALL)
     places = {"/mnt/backups": str(target), "/var/lib/millpond": str(data)}
     return [
         [places.get(word, word) for word in shlex.split(line, comments=True)]

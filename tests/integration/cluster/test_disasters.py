@@ -15,13 +15,13 @@ from millpond.errors import InternalError
 from millpond.testing import LocalCluster
 from tests.integration.cluster.conftest import HEALED_SECONDS, controller_of, healed
 
-RUNBOOK = Path(__file__).parents[3] / "docs/operate/operations.md"
+RUNBOOK = Path(__file__).parents[3] / "docs/operate/runbook.md"
 VALUES = sorted(b"%d" % number for number in range(300))
 
 
 def commands_under(heading):
     """The lines of the runbook's first block of commands under a heading, as words."""
-    block = re.search(rf"^#+ {heading}\n.*?```\n(.*?)```", RUNBOOK.read_text(), re.DOTALL | re.MULTILINE)
+    block = re.search(rf"^#+ {heading}\n.*?```sh\n(.*?)```", RUNBOOK.read_text(), re.DOTALL | re.MULTILINE)
     return [shlex.split(line, comments=True) for line in block[1].splitlines()]
 
 

@@ -1,6 +1,4 @@
-"""Clusters that grow, and whose voters are replaced, while records are written: docs/operate/operations.md,
-tried.
-"""
+"""Clusters that grow, and whose voters are replaced, while records are written: docs/operate/scaling.md."""
 
 from __future__ import annotations
 

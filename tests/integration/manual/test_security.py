@@ -1,4 +1,4 @@
-"""The page "Securing a cluster": its commands run as they stand there, one after the other, in one shell."""
+"""The page "Security": its commands run as they stand there, one after the other, in one shell."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pathlib import Path
 from millpond._local.ports import is_taken
 
 PAGE = Path(__file__).parents[3] / "docs/operate/security.md"
-COMMANDS = re.findall(r"^```\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL)
+COMMANDS = re.findall(r"^```sh\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL)
 PORTS = re.compile(r"127\.0\.0\.1:7(?=\d70|\d71|\d72|\$)")
 """The first digit of every port of the page."""
 READY = "until [ -s data-1/admin-token ] && grep -q ready broker-*.ready; do sleep 0.1; done\n"

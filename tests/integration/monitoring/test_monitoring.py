@@ -18,11 +18,12 @@ from prometheus_client.parser import text_string_to_metric_families
 from millpond.errors import MillpondError
 from millpond.testing import LocalCluster
 from millpond_broker.core.cluster.internal_topics import GROUPS, QUEUES, SCHEDULED, TRANSACTIONS
+from tests.architecture.test_manual import anchors
 
 ROOT = Path(__file__).parents[3]
 DASHBOARD = ROOT / "deploy" / "monitoring" / "dashboard.json"
 ALERTS = ROOT / "deploy" / "monitoring" / "alerts.yml"
-OPERATIONS = ROOT / "docs/operate/operations.md"
+RUNBOOK = ROOT / "docs/operate/runbook.md"
 
 OF_PROMETHEUS: Final = frozenset({"job", "instance"})
 """Labels that a scrape adds; and `up`, which it makes."""
@@ -224,11 +225,13 @@ def _scrapes_when(cluster: LocalCluster, holds: Callable[[list[str]], bool], bro
 
 
 def test_every_alert_says_what_to_do_and_is_in_the_runbook() -> None:
-    runbook = OPERATIONS.read_text()
+    runbook = RUNBOOK.read_text()
     for rule in _alerts():
         assert rule["labels"]["severity"] in ("warning", "critical")
         assert {"summary", "description", "runbook_url"} == rule["annotations"].keys()
         assert f"`{rule['alert']}`" in runbook, rule["alert"]
+        page, _, heading = rule["annotations"]["runbook_url"].partition("#")
+        assert (ROOT / page, heading in anchors(RUNBOOK)) == (RUNBOOK, True), rule["alert"]
 
 
 def test_the_dashboard_has_what_grafana_needs_of_one() -> None:

@@ -365,15 +365,15 @@ _TOLD: Final = {
     ),
     "open_files": ("out of file descriptors", "raise the limit of open files (ulimit -n), and restart it"),
     "disk_hangs": ("whose disk does not finish writing", "check the disk and the system log of that machine"),
-    "log_failed": ("whose disk failed", 'see "When a disk fails" in the manual on disks'),
-    "log_damaged": ("with a damaged log", 'see "When a disk fails" in the manual on disks'),
+    "log_failed": ("whose disk failed", 'see "When a disk fails" in the runbook'),
+    "log_damaged": ("with a damaged log", 'see "When a disk fails" in the runbook'),
     "records_lost": (
         "that lost records",
         "when that is dealt with, clear it: millpond topic trim TOPIC --partition N --before OFFSET{b}",
     ),
     "clock": (
         "whose clock is wrong, or has jumped",
-        'set it right; see "Clocks" in the manual on operations',
+        'set it right; see "Clocks" in the runbook',
     ),
     "address_unreachable": (
         "that cannot be reached at the address that they advertise",

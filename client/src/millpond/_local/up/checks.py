@@ -43,7 +43,7 @@ _IGNORED: Final = frozenset({"lost+found"})
 """Belongs to the file system, if the directory is its mount point."""
 
 _OURS_AT_HOME: Final = frozenset({"data", CONFIG, CONFIG + BESIDE, LOG, f"{LOG}.1"})
-_MANUAL: Final = "docs/operate/operations.md, 'A broker of `millpond up` is lost'"
+_MANUAL: Final = "docs/operate/runbook.md, 'A broker of `millpond up` is lost'"
 
 
 class _ConfiguredCluster(NamedTuple):
