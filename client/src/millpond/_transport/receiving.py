@@ -11,15 +11,13 @@ from millpond._core.queue_lanes import revived
 from millpond._core.receipts import Receipt
 from millpond._core.retry import Deadline
 from millpond._transport.connection import Connection
+from millpond._transport.retry import Retry, leader_of
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.batch import decode_batch, parse_batch
 from millpond.wire.errors import (
     CorruptBatch,
     MillpondError,
-    NotLeader,
     OperationTimeout,
-    UnknownPartition,
-    UnknownTopic,
     UnsupportedFormat,
 )
 from millpond.wire.header import parse_header
@@ -241,22 +239,8 @@ async def _ask(
     *,
     wait_s: float = 0.0,
 ) -> Any:
-    """Ask the leader, and the next one if it moves. Raises the last error at the deadline."""
-    failures = 0
-    while True:
-        leader = connection.view.leader(*partition)
-        try:
-            if leader is None:
-                raise NotLeader(topic=partition.topic, partition=partition.partition)
-            seconds = min(ATTEMPT_SECONDS, connection.left_s(deadline)) + wait_s
-            return await connection.link(leader.id).call(QUEUES, method, request, seconds)
-        except MillpondError as error:
-            is_there = partition.topic in connection.view.topics
-            is_behind = isinstance(error, UnknownTopic | UnknownPartition) and is_there
-            if not (error.retriable or is_behind or isinstance(error, OperationTimeout)):
-                raise
-            failures += 1
-            try:
-                await connection.pause(failures, deadline, method)
-            except OperationTimeout:
-                raise error from None
+    """Return the leader's answer, waiting for a failover until the deadline. `wait_s`: of a long poll."""
+    known = connection.view.topics.get(partition.topic)
+    topics = [] if known is None else [known]
+    retry = Retry(connection, deadline, attempt_s=ATTEMPT_SECONDS, extra_s=wait_s, topics=topics)
+    return await retry.call_routed(lambda view: leader_of(view, partition), QUEUES, method, request)

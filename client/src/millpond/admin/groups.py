@@ -15,15 +15,10 @@ from millpond._core.timestamps import milliseconds
 from millpond._transport.admin import groups as calls
 from millpond._transport.admin import transactions
 from millpond._transport.admin.metadata import catch_up
-from millpond._transport.admin.offsets import (
-    OffsetAnswer,
-    OffsetQuestion,
-    check_partition,
-    list_offsets,
-    pause_or_raise,
-)
+from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, check_partition, list_offsets
 from millpond._transport.connection import Connection
-from millpond.wire.errors import GroupNotEmpty, InvalidRequest, UnknownPartition, UnknownTopic
+from millpond._transport.retry import Retry
+from millpond.wire.errors import GroupNotEmpty, InvalidRequest
 from millpond.wire.names import check_group_name
 from millpond.wire.record import TopicPartition
 
@@ -230,23 +225,8 @@ class GroupAdmin:
         }
         if not dry_run:
             wanted = {(view.topic_id, key.partition): offset for key, offset in offsets.items()}
-            await self._reset(group, view, wanted, deadline)
+            await calls.reset_offsets(self._connection, group, view, wanted, deadline)
         return dict(sorted(offsets.items()))
-
-    async def _reset(
-        self, group: str, topic: TopicView, offsets: Mapping[calls.Partition, int], deadline: Deadline
-    ) -> None:
-        request = calls.reset_request(group, offsets)
-        failures = 0
-        while True:
-            try:
-                await calls.ask_coordinator(self._connection, "ResetOffsets", group, request, deadline)
-            except (UnknownTopic, UnknownPartition) as error:
-                # A topic that was just created, maybe again: the coordinator may not have heard of it yet.
-                failures += 1
-                await pause_or_raise(self._connection, error, failures, deadline, [topic])
-            else:
-                return
 
     async def delete_group(self, group: str, *, timeout: Duration | None = None) -> None:
         """Delete a group without members, and its offsets. Raises UnknownGroup and GroupNotEmpty."""
@@ -296,7 +276,7 @@ class GroupAdmin:
         """The transactions that begin at these offsets. Brokers are asked once and may refuse: the lag is
         worth having without the names.
         """
-        answers, _ = await transactions.list_once(self._connection, deadline)
+        answers, _ = await transactions.list_once(self._connection, Retry(self._connection, deadline))
         ids = {
             each.transaction.producer_id: each.transactional_id
             for answer in answers.values()

@@ -10,7 +10,7 @@ from typing import Any
 from millpond._core.durations import Duration
 from millpond._transport.admin.schemas import ask
 from millpond._transport.connection import Connection
-from millpond.wire.errors import SchemaProtected, UnknownSchema
+from millpond.wire.errors import Outcome, SchemaProtected, UnknownSchema
 from millpond.wire.schemas import Kind
 
 
@@ -179,12 +179,11 @@ class SchemaAdmin:
         if version == 0:  # which would be another one if the call had to be repeated
             version = (await self.get_schema(subject, timeout=timeout)).version
         request = {"subject": subject, "version": version, "permanent": permanent}
-        unanswered: list[str] = []
         try:
-            answer = await self._ask_registry("Delete", request, timeout, unanswered)
+            answer = await self._ask_registry("Delete", request, timeout)
         except (SchemaProtected, UnknownSchema) as error:
             is_done = isinstance(error, UnknownSchema) or error.by.endswith("_deleted")
-            if unanswered and is_done:  # by an attempt whose answer was lost
+            if error.outcome is Outcome.UNKNOWN and is_done:  # by an attempt whose answer was lost
                 return () if version is None else (version,)
             raise
         return tuple(answer.versions)
@@ -214,15 +213,8 @@ class SchemaAdmin:
         request = {"subject": subject or "", "compatibility": compatibility, "mode": mode, "force": force}
         return _settings(await self._ask_registry("ChangeSettings", request, timeout))
 
-    async def _ask_registry(
-        self,
-        method: str,
-        request: dict[str, Any],
-        timeout: Duration | None,
-        unanswered: list[str] | None = None,
-    ) -> Any:
-        deadline = self._connection.deadline(timeout)
-        return await ask(self._connection, method, request, deadline, unanswered)
+    async def _ask_registry(self, method: str, request: dict[str, Any], timeout: Duration | None) -> Any:
+        return await ask(self._connection, method, request, self._connection.deadline(timeout))
 
 
 def _fields(schema: Schema | str | Mapping[str, Any]) -> dict[str, Any]:

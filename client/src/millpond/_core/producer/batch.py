@@ -7,6 +7,7 @@ results stays.
 
 from __future__ import annotations
 
+import copy
 import enum
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
@@ -414,6 +415,6 @@ def _index_of(stamp: tuple[int, int]) -> int:
 
 def copy_of(error: MillpondError) -> MillpondError:
     """Return a new error with the same facts and cause, to be raised once."""
-    made = type(error)(**error.facts())
+    made = copy.copy(error)
     made.__cause__ = error.__cause__
     return made

@@ -11,8 +11,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from millpond._core.retry import Deadline
-from millpond._transport.admin.offsets import ATTEMPT_SECONDS, OffsetAnswer, OffsetQuestion, list_offsets
+from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, list_offsets
 from millpond._transport.connection import Connection
+from millpond._transport.retry import ATTEMPT_SECONDS
 from millpond.wire.errors import OperationTimeout
 from millpond.wire.record import TopicPartition
 

@@ -4,35 +4,44 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from functools import partial
 from typing import Any, Final, NamedTuple
 
-from millpond._core.cluster_view import ClusterView
+from millpond._core.cluster_view import ClusterView, TopicView
 from millpond._core.retry import Deadline
-from millpond._transport.admin.offsets import Attempts
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.membership import GROUPS, GROUPS_TOPIC, coordinator_of
+from millpond._transport.retry import Retry
 from millpond.v1 import groups_pb2
-from millpond.wire.errors import BrokerNotReady, MillpondError, OperationTimeout
+from millpond.wire.errors import BrokerNotReady, MillpondError
 
 Partition = tuple[bytes, int]
-NO_COORDINATOR: Final = BrokerNotReady(reason="consumer groups have no coordinator now")
+NO_COORDINATOR: Final = "consumer groups have no coordinator now"
 
 
 async def ask_coordinator(
     connection: Connection, method: str, group: str, request: Any, deadline: Deadline
 ) -> Any:
-    """The coordinator's answer. Its fail-over is waited for, until the deadline."""
-    failures, attempts = 0, Attempts(connection, deadline)
-    while True:
-        error: MillpondError = NO_COORDINATOR
-        broker = coordinator_of(connection.view, group)
-        if broker is not None:
-            try:
-                return await _ask(connection, broker, method, request, attempts.seconds)
-            except MillpondError as failed:
-                error = failed
-                attempts.failed(error)
-        failures = await pause(connection, error, failures, deadline, method)
+    """Return the answer of a group's coordinator, waiting for its failover until the deadline."""
+    return await Retry(connection, deadline).call_routed(
+        partial(_coordinator, group), GROUPS, method, request
+    )
+
+
+async def reset_offsets(
+    connection: Connection, group: str, topic: TopicView, offsets: Mapping[Partition, int], deadline: Deadline
+) -> None:
+    """Set a group's offsets in one topic, which may be too new for the coordinator's metadata."""
+    retry = Retry(connection, deadline, topics=[topic])
+    await retry.call_routed(
+        partial(_coordinator, group), GROUPS, "ResetOffsets", reset_request(group, offsets)
+    )
+
+
+def _coordinator(group: str, view: ClusterView) -> int:
+    if (broker := coordinator_of(view, group)) is None:
+        raise BrokerNotReady(reason=NO_COORDINATOR)
+    return broker
 
 
 async def list_groups(
@@ -45,7 +54,7 @@ async def list_groups(
     found: dict[str, groups_pb2.GroupListing] = {}
     asked: set[int] = set()
     heard: set[Leadership] = set()
-    failures, attempts = 0, Attempts(connection, deadline)
+    retry, request = Retry(connection, deadline), groups_pb2.ListGroupsRequest()
     while True:
         running = {broker.id for broker in connection.view.brokers.values() if broker.state == "running"}
         led = _leaderships(connection.view)
@@ -53,12 +62,10 @@ async def list_groups(
         if not waiting:
             if not whole or _are_led(connection.view, running):
                 return [found[name] for name in sorted(found)]
-            failures = await pause(connection, NO_COORDINATOR, failures, deadline, "ListGroups")
+            await retry.pause(BrokerNotReady(reason=NO_COORDINATOR))
             continue
-        request, seconds = groups_pb2.ListGroupsRequest(), attempts.seconds
         answers = await asyncio.gather(
-            *(_ask(connection, broker, "ListGroups", request, seconds) for broker in waiting),
-            return_exceptions=True,
+            *(retry.call(broker, GROUPS, "ListGroups", request) for broker in waiting), return_exceptions=True
         )
         error: MillpondError | None = None
         for broker, answer in zip(waiting, answers, strict=True):
@@ -71,8 +78,7 @@ async def list_groups(
                 heard |= {leadership for leadership in led if leadership.broker == broker}
                 found |= {listing.group: listing for listing in answer.groups}
         if error is not None:
-            attempts.failed(error)
-            failures = await pause(connection, error, failures, deadline, "ListGroups")
+            await retry.pause(error)
 
 
 class Leadership(NamedTuple):
@@ -96,23 +102,6 @@ def _leaderships(view: ClusterView) -> set[Leadership]:
         for each in (() if topic is None else topic.partitions)
         if each.leader is not None
     }
-
-
-async def _ask(connection: Connection, broker: int, method: str, request: Any, seconds: float) -> Any:
-    return await connection.link(broker).call(GROUPS, method, request, seconds)
-
-
-async def pause(
-    connection: Connection, error: MillpondError, failures: int, deadline: Deadline, what: str
-) -> int:
-    """Wait before the next attempt; raise `error` where another cannot help, or comes too late."""
-    if not (error.retriable or isinstance(error, OperationTimeout)):
-        raise error
-    try:
-        await connection.pause(failures + 1, deadline, what)
-    except OperationTimeout:
-        raise error from None
-    return failures + 1
 
 
 def partitions_of(topics: Any) -> list[Partition]:

@@ -2,34 +2,26 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from millpond._core.cluster_view import TopicView
 from millpond._core.retry import Deadline
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
+from millpond._transport.retry import ATTEMPT_SECONDS, Answers, Retry, ask_each_leader
 from millpond.v1 import offsets_pb2
 from millpond.wire.errors import (
     ClusterUnavailable,
     MillpondError,
-    NotLeader,
     OffsetOutOfRange,
     OperationTimeout,
     UnknownPartition,
-    UnknownTopic,
 )
 from millpond.wire.record import TopicPartition
 
 OFFSETS: Final = offsets_pb2.DESCRIPTOR.services_by_name["OffsetService"]
-
-ATTEMPT_SECONDS: Final = 3.0
-"""How long a leader may take to answer at first. By then the view has the new leader if the old one hangs."""
-DOUBLINGS_MAX: Final = 4
-
-T = TypeVar("T")
 
 
 class OffsetQuestion(NamedTuple):
@@ -93,28 +85,6 @@ class OffsetAnswer(NamedTuple):
         return self.high_watermark if self.offset is None else self.offset
 
 
-class Attempts:
-    """How long each attempt of a call may take. After one without an answer the next has more time, because a
-    broker on a machine that is short of processor time might otherwise never answer soon enough. Errors that
-    come at once, as during a fail-over, do not count: the broker that is asked next may hang.
-    """
-
-    def __init__(self, connection: Connection, deadline: Deadline) -> None:
-        self._connection = connection
-        self._deadline = deadline
-        self._late = 0
-
-    @property
-    def seconds(self) -> float:
-        """For the next one."""
-        patience = ATTEMPT_SECONDS * 2 ** min(self._late, DOUBLINGS_MAX)
-        return min(patience, self._connection.left_s(self._deadline))
-
-    def failed(self, error: MillpondError | None) -> None:
-        """Note how one has ended."""
-        self._late += isinstance(error, OperationTimeout)
-
-
 def check_partition(topic: TopicView, partition: int) -> None:
     """Raise UnknownPartition unless the topic has this partition."""
     if not 0 <= partition < len(topic.partitions):
@@ -133,94 +103,36 @@ async def list_offsets(
         TopicPartition(question.topic.name, question.partition): question for question in questions
     }
     answers: dict[TopicPartition, OffsetAnswer] = {}
-    failures, attempts = 0, Attempts(connection, deadline)
+    retry = Retry(connection, deadline)
     reason: MillpondError | None = None
     while open_questions:
-        seconds = attempts.seconds
+        seconds = retry.seconds
         found, error = await ask_leaders(connection, open_questions, seconds)
-        attempts.failed(error)
         if reason is not None and seconds < ATTEMPT_SECONDS and isinstance(error, OperationTimeout):
-            error = reason  # an attempt of some milliseconds says nothing
+            error = reason  # an attempt that the deadline cut short says less than the previous one
         reason = error
         answers |= found
         for answered in found:
             del open_questions[answered]
         if open_questions:
             assert error is not None, "every unanswered question has an error"
-            failures += 1
-            topics = [question.topic for question in open_questions.values()]
-            await pause_or_raise(connection, error, failures, deadline, topics)
+            retry.topics = [question.topic for question in open_questions.values()]
+            await retry.pause(error)
     return answers
-
-
-async def pause_or_raise(
-    connection: Connection,
-    error: MillpondError,
-    failures: int,
-    deadline: Deadline,
-    topics: Iterable[TopicView],
-) -> None:
-    """Wait before the next attempt, or raise `error` if a retry cannot help or would be too late.
-
-    Raises UnknownTopic if one of the topics was deleted. UnknownTopic and UnknownPartition from a leader can
-    be retried if the client knows the topic, because the leader's metadata may be behind.
-    """
-    partitions, is_same = {}, True
-    for topic in topics:
-        if (now := connection.view.topics.get(topic.name)) is None:
-            raise UnknownTopic(topic=topic.name)
-        is_same &= now.topic_id == topic.topic_id
-        partitions[topic.name] = len(now.partitions)
-    match error:
-        case UnknownTopic():
-            may_help = is_same
-        case UnknownPartition(topic=name, partition=number):
-            may_help = is_same and number < partitions.get(name, 0)
-        case _:
-            may_help = error.retriable or isinstance(error, OperationTimeout)
-    if not may_help:
-        raise error
-    try:
-        await connection.pause(failures, deadline, "asking the leaders")
-    except OperationTimeout:
-        raise error from None
-
-
-def by_leader(
-    connection: Connection, partitions: Mapping[TopicPartition, T]
-) -> tuple[dict[int, dict[TopicPartition, T]], MillpondError | None]:
-    """Group partitions by the broker id of their leader. Also returns the error of one without a leader."""
-    groups: dict[int, dict[TopicPartition, T]] = {}
-    error = None
-    for partition, item in partitions.items():
-        leader = connection.view.leader(*partition)
-        if leader is None:
-            error = NotLeader(topic=partition.topic, partition=partition.partition)
-        else:
-            groups.setdefault(leader.id, {})[partition] = item
-    return groups, error
 
 
 async def ask_leaders(
     connection: Connection, questions: Mapping[TopicPartition, OffsetQuestion], seconds: float
-) -> tuple[dict[TopicPartition, OffsetAnswer], MillpondError | None]:
+) -> Answers[OffsetAnswer]:
     """Ask each known leader once. Returns the answers, and one of the errors if there were any."""
-    groups, error = by_leader(connection, questions)
-    answers: dict[TopicPartition, OffsetAnswer] = {}
-    results = await asyncio.gather(
-        *(_ask(connection, broker, group, seconds) for broker, group in groups.items())
+    return await ask_each_leader(
+        connection.view, questions, lambda broker, group: _ask(connection, broker, group, seconds)
     )
-    for answered, failed in results:
-        answers |= answered
-        # An error that cannot be retried takes precedence, so that the caller gets it at once.
-        if failed is not None and (error is None or not failed.retriable):
-            error = failed
-    return answers, error
 
 
 async def _ask(
     connection: Connection, broker: int, group: Mapping[TopicPartition, OffsetQuestion], seconds: float
-) -> tuple[dict[TopicPartition, OffsetAnswer], MillpondError | None]:
+) -> Answers[OffsetAnswer]:
     request = offsets_pb2.ListOffsetsRequest(
         queries=[
             offsets_pb2.OffsetQuery(
@@ -242,8 +154,6 @@ async def _ask(
     except ClusterUnavailable as error:  # only the leader is unreachable, so name it
         first = next(iter(group))
         return {}, ClusterUnavailable(tried=error.tried, leader_of=f"{first.topic}-{first.partition}")
-    except MillpondError as error:
-        return {}, error
     answers: dict[TopicPartition, OffsetAnswer] = {}
     failed = None
     for partition, told in zip(group, response.offsets, strict=False):

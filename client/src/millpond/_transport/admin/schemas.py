@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-import random
 import time
 from typing import Any, Final
 
 from google.protobuf.message_factory import GetMessageClass
 
+from millpond._core.cluster_view import ClusterView
 from millpond._core.retry import Deadline
 from millpond._transport.connection import Connection
+from millpond._transport.retry import Retry, find_coordinator, is_transient
 from millpond.v1 import schemas_pb2 as pb
-from millpond.wire.errors import BrokerNotReady, MillpondError, OperationTimeout, Outcome, caused
+from millpond.wire.errors import BrokerNotReady, MillpondError, OperationTimeout, caused
 from millpond.wire.schemas import SCHEMAS_TOPIC
 
 SCHEMAS: Final = pb.DESCRIPTOR.services_by_name["SchemaService"]
@@ -23,35 +24,11 @@ ATTEMPT_NOW_SECONDS: Final = 2.0
 PAUSE_NOW_SECONDS: Final = 0.05
 
 
-async def ask(
-    connection: Connection,
-    method: str,
-    fields: dict[str, Any],
-    deadline: Deadline,
-    unanswered: list[str] | None = None,
-) -> Any:
-    """The answer to a request with these fields. A fail-over is waited for, until the deadline. If an answer
-    may have been lost, its error is added to `unanswered`.
-    """
+async def ask(connection: Connection, method: str, fields: dict[str, Any], deadline: Deadline) -> Any:
+    """Send a request with these fields to the registry, waiting for its failover until the deadline."""
     request = GetMessageClass(SCHEMAS.methods_by_name[method].input_type)(**fields)
-    failures = 0
-    while True:
-        try:
-            link = connection.link(_registry(connection))
-            return await link.call(
-                SCHEMAS, method, request, min(ATTEMPT_SECONDS, connection.left_s(deadline))
-            )
-        except MillpondError as error:
-            if not (error.retriable or isinstance(error, OperationTimeout)):
-                raise
-            is_unknown = isinstance(error, OperationTimeout) or error.outcome is Outcome.UNKNOWN
-            if unanswered is not None and is_unknown:
-                unanswered.append(str(error))
-            failures += 1
-            try:
-                await connection.pause(failures, deadline, "asking about schemas")
-            except OperationTimeout:
-                raise error from None
+    retry = Retry(connection, deadline, attempt_s=ATTEMPT_SECONDS)
+    return await retry.call_routed(_registry, SCHEMAS, method, request)
 
 
 def ask_now(connection: Connection, method: str, fields: dict[str, Any], timeout: float) -> Any:
@@ -73,20 +50,14 @@ def ask_now(connection: Connection, method: str, fields: dict[str, Any], timeout
                     SCHEMAS, method, request, min(left, ATTEMPT_NOW_SECONDS)
                 )
             except MillpondError as failed:
-                if not (failed.retriable or isinstance(failed, OperationTimeout)):
+                if not is_transient(failed):
                     raise
                 error = failed
         time.sleep(PAUSE_NOW_SECONDS)
     raise caused(OperationTimeout(what="asking about schemas", timeout=timeout), error)
 
 
-def _registry(connection: Connection) -> int:
-    """Before the topic exists, this is any running broker, which makes it. Raises BrokerNotReady."""
-    view = connection.view
-    if SCHEMAS_TOPIC not in view.topics:
-        running = [broker.id for broker in view.brokers.values() if broker.state == "running"]
-        if running:
-            return random.choice(running)  # noqa: S311 - spreads requests, guards nothing
-    elif (leader := view.leader(SCHEMAS_TOPIC, 0)) is not None:
-        return leader.id
-    raise BrokerNotReady(reason=f"{SCHEMAS_TOPIC}-0 has no leader now")
+def _registry(view: ClusterView) -> int:
+    if (broker := find_coordinator(view, SCHEMAS_TOPIC, 0)) is None:
+        raise BrokerNotReady(reason=f"{SCHEMAS_TOPIC}-0 has no leader now")
+    return broker

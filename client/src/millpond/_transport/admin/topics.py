@@ -7,15 +7,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
 from millpond._core.cluster_view import BrokerView, ClusterView, PartitionView, TopicView
 from millpond._core.retry import Deadline
 from millpond._transport.admin.metadata import current, newest
-from millpond._transport.admin.offsets import by_leader, pause_or_raise
 from millpond._transport.connection import ATTEMPT_SECONDS, NOTHING, Connection
 from millpond._transport.convert import broker_of, topic_of
+from millpond._transport.retry import Answers, Retry
 from millpond.v1 import admin_pb2, metadata_pb2
 from millpond.wire.errors import MillpondError, NotLeader, TopicExists, UnknownTopic
 from millpond.wire.record import TopicPartition
@@ -243,47 +244,19 @@ async def trim_topic(
 
     The request is repeated at each leader until it answers. Trimming twice has no further effect.
     """
-    waiting = {TopicPartition(topic.name, partition): offset for partition, offset in before.items()}
-    log_starts: dict[int, int] = {}
-    failures = 0
-    while waiting:
-        groups, error = by_leader(connection, waiting)
-        results = await asyncio.gather(
-            *(_trim(connection, broker, topic, group, deadline) for broker, group in groups.items())
-        )
-        for trimmed, failed in results:
-            log_starts |= trimmed
-            if failed is not None and (error is None or not failed.retriable):
-                error = failed
-        waiting = {key: offset for key, offset in waiting.items() if key.partition not in log_starts}
-        if waiting:
-            assert error is not None, "every partition that was not trimmed has an error"
-            failures += 1
-            await pause_or_raise(connection, error, failures, deadline, [topic])
-    return log_starts
+    retry = Retry(connection, deadline, attempt_s=ATTEMPT_SECONDS, topics=[topic])
 
-
-async def _trim(
-    connection: Connection,
-    broker: int,
-    topic: TopicView,
-    group: Mapping[TopicPartition, int],
-    deadline: Deadline,
-) -> tuple[dict[int, int], MillpondError | None]:
-    request = admin_pb2.TrimTopicRequest(
-        topic_id=topic.topic_id,
-        partitions=[
+    async def trim(broker: int, offsets: Mapping[TopicPartition, int]) -> Answers[int]:
+        partitions = [
             admin_pb2.TrimPartition(partition=key.partition, before_offset=offset)
-            for key, offset in group.items()
-        ],
-    )
-    try:
-        link = connection.link(broker)
-        seconds = min(ATTEMPT_SECONDS, connection.left_s(deadline))
-        response = await link.call(ADMIN, "TrimTopic", request, seconds)
-    except MillpondError as error:
-        return {}, error
-    return dict(response.log_starts), None
+            for key, offset in offsets.items()
+        ]
+        request = admin_pb2.TrimTopicRequest(topic_id=topic.topic_id, partitions=partitions)
+        response = await retry.call(broker, ADMIN, "TrimTopic", request)
+        return {TopicPartition(topic.name, number): at for number, at in response.log_starts.items()}, None
+
+    offsets = {TopicPartition(topic.name, number): offset for number, offset in before.items()}
+    return {key.partition: start for key, start in (await retry.call_leaders(offsets, trim)).items()}
 
 
 async def compact_topic(
@@ -293,28 +266,21 @@ async def compact_topic(
 
     Leaders work side by side. One that changes meanwhile is asked again. Then the other replicas follow.
     """
-    waiting = {TopicPartition(topic.name, partition): partition for partition in partitions}
-    results: dict[int, admin_pb2.CompactedPartition] = {}
+    retry = Retry(connection, deadline, attempt_s=math.inf, topics=[topic])
     leaders: dict[int, int] = {}
-    failures = 0
-    while waiting:
-        groups, error = by_leader(connection, waiting)
-        answers = await asyncio.gather(
-            *(
-                _compact(connection, broker, topic, group, deadline, dry_run=dry_run)
-                for broker, group in groups.items()
-            )
+
+    async def compact(
+        broker: int, group: Mapping[TopicPartition, int]
+    ) -> Answers[admin_pb2.CompactedPartition]:
+        request = admin_pb2.CompactTopicRequest(
+            topic_id=topic.topic_id, partitions=group.values(), dry_run=dry_run
         )
-        for broker, (compacted, failed) in zip(groups, answers, strict=True):
-            results |= compacted
-            leaders |= dict.fromkeys(compacted, broker)
-            if failed is not None and (error is None or not failed.retriable):
-                error = failed
-        waiting = {key: number for key, number in waiting.items() if number not in results}
-        if waiting:
-            assert error is not None, "every partition that was not compacted has an error"
-            failures += 1
-            await pause_or_raise(connection, error, failures, deadline, [topic])
+        response = await retry.call(broker, ADMIN, "CompactTopic", request)
+        leaders.update((part.partition, broker) for part in response.partitions)
+        return {TopicPartition(topic.name, part.partition): part for part in response.partitions}, None
+
+    numbers = {TopicPartition(topic.name, number): number for number in partitions}
+    results = {key.partition: part for key, part in (await retry.call_leaders(numbers, compact)).items()}
     if not dry_run:
         ends = {number: result.stable_end for number, result in results.items()}
         await _compact_followers(connection, topic, ends, leaders, deadline)
@@ -350,15 +316,14 @@ async def _compact_follower(
     request = admin_pb2.CompactTopicRequest(
         topic_id=topic.topic_id, partitions=[number], stable_ends={number: end}
     )
-    failures = 0
+    retry = Retry(connection, deadline, attempt_s=math.inf, topics=[topic], is_in_doubt=True)
     while broker in _partition(connection, topic, number).replicas:
         try:
-            await connection.link(broker).call(ADMIN, "CompactTopic", request, connection.left_s(deadline))
+            await retry.call(broker, ADMIN, "CompactTopic", request)
         except MillpondError as error:
             is_in_sync = broker in _partition(connection, topic, number).isr
             if is_in_sync and not isinstance(error, NotLeader):
-                failures += 1
-                await pause_or_raise(connection, error, failures, deadline, [topic])
+                await retry.pause(error)
                 continue
             why = "is of an older version" if is_in_sync else "is not in sync"
             _log.warning("%s-%d was not compacted on broker %d, which %s", topic.name, number, broker, why)
@@ -371,23 +336,3 @@ def _partition(connection: Connection, topic: TopicView, number: int) -> Partiti
     if found is None or found.topic_id != topic.topic_id:
         raise UnknownTopic(topic=topic.name)
     return found.partitions[number]
-
-
-async def _compact(
-    connection: Connection,
-    broker: int,
-    topic: TopicView,
-    group: Mapping[TopicPartition, int],
-    deadline: Deadline,
-    *,
-    dry_run: bool,
-) -> tuple[dict[int, admin_pb2.CompactedPartition], MillpondError | None]:
-    request = admin_pb2.CompactTopicRequest(
-        topic_id=topic.topic_id, partitions=group.values(), dry_run=dry_run
-    )
-    try:
-        link = connection.link(broker)
-        response = await link.call(ADMIN, "CompactTopic", request, connection.left_s(deadline))
-    except MillpondError as error:
-        return {}, error
-    return {part.partition: part for part in response.partitions}, None

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final, Literal, NamedTuple
 
-from millpond._core.cluster_view import TopicView
 from millpond._core.retry import Deadline
-from millpond._transport.admin.offsets import Attempts, by_leader, pause_or_raise
 from millpond._transport.connection import Connection
+from millpond._transport.retry import Answers, Retry
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.errors import MillpondError
 from millpond.wire.record import TopicPartition
@@ -132,34 +132,15 @@ def _queue(connection: Connection, group: str, key: TopicPartition) -> dict[str,
 async def _ask(
     connection: Connection, method: str, requests: Mapping[TopicPartition, Any], deadline: Deadline
 ) -> dict[TopicPartition, Any]:
-    """The answers of all leaders. Fail-overs are waited for, until the deadline."""
-    topics: list[TopicView] = [connection.view.topics[name] for name in {key.topic: None for key in requests}]
-    answers: dict[TopicPartition, Any] = {}
-    failures, attempts = 0, Attempts(connection, deadline)
-    while waiting := {key: request for key, request in requests.items() if key not in answers}:
-        groups, error = by_leader(connection, waiting)
-        results = await asyncio.gather(
-            *(_ask_leader(connection, broker, method, group, attempts) for broker, group in groups.items())
-        )
-        for found, failed in results:
-            answers |= found
-            if failed is not None and (error is None or not failed.retriable):
-                error = failed
-        if len(answers) < len(requests):
-            assert error is not None, "every partition without an answer has an error"
-            failures += 1
-            attempts.failed(error)
-            await pause_or_raise(connection, error, failures, deadline, topics)
-    return answers
+    """Send each request to the leader of its partition, waiting for failovers until the deadline."""
+    topics = [connection.view.topics[name] for name in {key.topic: None for key in requests}]
+    retry = Retry(connection, deadline, topics=topics)
+    return await retry.call_leaders(requests, partial(_ask_leader, retry, method))
 
 
 async def _ask_leader(
-    connection: Connection,
-    broker: int,
-    method: str,
-    requests: Mapping[TopicPartition, Any],
-    attempts: Attempts,
-) -> tuple[dict[TopicPartition, Any], MillpondError | None]:
+    retry: Retry, method: str, broker: int, requests: Mapping[TopicPartition, Any]
+) -> Answers[Any]:
     answers: dict[TopicPartition, Any] = {}
     waiting = iter(requests.items())
     errors: list[MillpondError] = []
@@ -169,7 +150,7 @@ async def _ask_leader(
             if errors:
                 return
             try:
-                answers[key] = await connection.link(broker).call(QUEUES, method, request, attempts.seconds)
+                answers[key] = await retry.call(broker, QUEUES, method, request)
             except MillpondError as error:
                 errors.append(error)
 

@@ -13,13 +13,13 @@ from millpond._core.backup.snapshot import GroupPosition, QueueProgress
 from millpond._core.cluster_view import TopicView
 from millpond._core.retry import Deadline
 from millpond._transport.admin.groups import ask_coordinator, group_request, list_groups
-from millpond._transport.admin.offsets import Attempts, pause_or_raise
 from millpond._transport.admin.schemas import ask as ask_registry
 from millpond._transport.backup.outage import Outage
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.membership import GROUPS_TOPIC
+from millpond._transport.retry import Retry, leader_of
 from millpond.v1 import backup_pb2 as pb
-from millpond.wire.errors import MillpondError, NotLeader, UnknownGroup, UnknownTopic, UnsupportedFormat
+from millpond.wire.errors import UnknownGroup, UnknownTopic, UnsupportedFormat
 from millpond.wire.record import TopicPartition
 from millpond.wire.schedules import SCHEDULED_TOPIC
 
@@ -46,20 +46,12 @@ async def ask_leader(
     """The answer of a partition's leader, which has `seconds` for it, or by default more after each time-out.
     Fail-overs are waited for until the deadline, by default the client's time-out. Raises UnknownTopic.
     """
-    deadline, failures = deadline or connection.deadline(None), 0
-    topic, attempts = topic_of(connection, key.topic), Attempts(connection, deadline)
-    while True:
-        error: MillpondError = NotLeader(topic=key.topic, partition=key.partition)
-        leader = connection.view.leader(*key)
-        if leader is not None:
-            try:
-                wait_s = attempts.seconds if seconds is None else seconds
-                return await connection.link(leader.id).call(BACKUP, method, request, wait_s)
-            except MillpondError as failed:
-                error = failed
-        failures += 1
-        attempts.failed(error)
-        await pause_or_raise(connection, error, failures, deadline, [topic])
+    deadline, topics = deadline or connection.deadline(None), [topic_of(connection, key.topic)]
+    if seconds is None:
+        retry = Retry(connection, deadline, topics=topics)
+    else:
+        retry = Retry(connection, deadline, attempt_s=0.0, extra_s=seconds, topics=topics)
+    return await retry.call_routed(lambda view: leader_of(view, key), BACKUP, method, request)
 
 
 class StoredTopic(NamedTuple):

@@ -8,7 +8,8 @@ from typing import Final
 
 from millpond._core.retry import Deadline
 from millpond._transport.connection import Connection
-from millpond.wire.errors import MillpondError, OperationTimeout
+from millpond._transport.retry import is_transient
+from millpond.wire.errors import MillpondError
 from millpond.wire.record import TopicPartition
 
 SHORT_SECONDS: Final = 3.0
@@ -26,7 +27,7 @@ class Outage:
 
     def look(self, error: MillpondError) -> None:
         """Note what is down, if that could be the cause of this error."""
-        if not (error.retriable or isinstance(error, OperationTimeout)):
+        if not is_transient(error):
             return
         view = self._connection.view
         for name, topic in view.topics.items():
@@ -52,5 +53,5 @@ class Outage:
         except MillpondError as error:
             self.look(error)
             is_down = (self.affects(each) if isinstance(each, str) else each in self.down for each in needed)
-            if not (error.retriable or isinstance(error, OperationTimeout)) or not any(is_down):
+            if not is_transient(error) or not any(is_down):
                 raise

@@ -11,11 +11,11 @@ import grpc.aio
 
 from millpond._core.backup.batches import rest_of
 from millpond._core.cluster_view import TopicView
-from millpond._transport.admin.offsets import pause_or_raise
 from millpond._transport.channel import WRITE_ERRORS, Link, read_within
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.stream import FETCH, HALF_CLOSE_SECONDS, status_of
 from millpond._transport.convert import error_of
+from millpond._transport.retry import Retry
 from millpond.v1 import fetch_pb2 as pb
 from millpond.wire.batch import parse_batch
 from millpond.wire.errors import MillpondError, NotLeader, OffsetOutOfRange, OperationTimeout
@@ -84,7 +84,7 @@ class RecordReader:
         Raises Diverged; OffsetOutOfRange if retention has removed what is next; and what goes on for longer
         than the client's time-out.
         """
-        failures, deadline = 0, self._connection.deadline(None)
+        retry = Retry(self._connection, self._connection.deadline(None), topics=[self._topic])
         while self.offset < self._end or not self._has_begun:
             try:
                 if (taken := await self._take()) is not None:
@@ -93,13 +93,8 @@ class RecordReader:
                 raise
             except (MillpondError, TimeoutError) as error:
                 await self._close()
-                failures += 1
-                reason = (
-                    error
-                    if isinstance(error, MillpondError)
-                    else OperationTimeout(what="Fetch", timeout=SILENT_SECONDS)
-                )
-                await pause_or_raise(self._connection, reason, failures, deadline, [self._topic])
+                silent = OperationTimeout(what="Fetch", timeout=SILENT_SECONDS)
+                await retry.pause(error if isinstance(error, MillpondError) else silent)
         return None
 
     async def _take(self) -> Taken | None:

@@ -13,17 +13,17 @@ from google.protobuf.message import Message
 from millpond._core.backup.snapshot import GroupPosition, QueueProgress
 from millpond._transport.admin.access import ACCESS
 from millpond._transport.admin.groups import ask_coordinator
-from millpond._transport.admin.offsets import Attempts
 from millpond._transport.admin.rights import RIGHTS
 from millpond._transport.admin.topics import ADMIN
 from millpond._transport.backup.calls import ask_leader
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
 from millpond._transport.producer.scheduling import BYTES_MAX, MESSAGES_MAX, SCHEDULES, coordinator_of
+from millpond._transport.retry import Retry
 from millpond.v1 import access_pb2, admin_pb2, groups_pb2, rights_pb2, schedules_pb2
 from millpond.v1 import backup_pb2 as pb
 from millpond.wire.companions import LAST_RUN
-from millpond.wire.errors import InvalidRequest, MillpondError, OperationTimeout, OutOfOrderSequence
+from millpond.wire.errors import InvalidRequest, OutOfOrderSequence
 from millpond.wire.record import TopicPartition
 from millpond.wire.schedules import partition_of
 
@@ -169,18 +169,10 @@ def _requests(
 
 
 async def _ask(connection: Connection, partition: int, request: schedules_pb2.ScheduleRequest) -> Any:
-    deadline, failures = connection.deadline(None), 0
-    attempts = Attempts(connection, deadline)
-    while True:
-        try:
-            link = connection.link(coordinator_of(connection, partition))
-            return await link.call(SCHEDULES, "Schedule", request, attempts.seconds)
-        except MillpondError as error:
-            if not (error.retriable or isinstance(error, OperationTimeout)):
-                raise
-            failures += 1
-            attempts.failed(error)
-            await connection.pause(failures, deadline, "scheduling")
+    retry = Retry(connection, connection.deadline(None), timeout_of="scheduling")
+    return await retry.call_routed(
+        lambda _: coordinator_of(connection, partition), SCHEDULES, "Schedule", request
+    )
 
 
 # --- everything else -----------------------------------------------------------------------------------

@@ -12,8 +12,9 @@ from millpond._core.consumer.reader import RecordReader
 from millpond._core.consumer.share import Share
 from millpond._core.retry import Deadline
 from millpond._transport.admin.ends import find_ends
-from millpond._transport.admin.offsets import ATTEMPT_SECONDS, OffsetQuestion, ask_leaders
+from millpond._transport.admin.offsets import OffsetQuestion, ask_leaders
 from millpond._transport.connection import Connection
+from millpond._transport.retry import ATTEMPT_SECONDS
 from millpond.wire.record import TopicPartition
 
 POLL_SECONDS: Final = 0.1

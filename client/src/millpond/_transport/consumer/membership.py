@@ -22,6 +22,7 @@ from millpond._core.retry import Backoff, Deadline
 from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
+from millpond._transport.retry import find_coordinator
 from millpond._transport.tasks import Tasks, end
 from millpond.v1 import groups_pb2
 from millpond.wire.errors import (
@@ -39,7 +40,6 @@ from millpond.wire.errors import (
     UnsupportedFormat,
     caused,
 )
-from millpond.wire.partitioner import partition_for
 
 GROUPS: Final = groups_pb2.DESCRIPTOR.services_by_name["GroupService"]
 GROUPS_TOPIC: Final = "__groups"
@@ -59,15 +59,8 @@ _log: Final = logging.getLogger("millpond")
 
 
 def coordinator_of(view: ClusterView, group: str) -> int | None:
-    """Return the broker that coordinates the group. Before the internal topic exists, this is any running
-    broker, which creates the topic. None if there is no such broker.
-    """
-    topic = view.topics.get(GROUPS_TOPIC)
-    if topic is None:
-        running = [broker.id for broker in view.brokers.values() if broker.state == "running"]
-        return random.choice(running) if running else None  # noqa: S311 - spreads requests, guards nothing
-    leader = view.leader(GROUPS_TOPIC, partition_for(view.full_name(group).encode(), len(topic.partitions)))
-    return None if leader is None else leader.id
+    """Return the broker that coordinates the group, or None if there is none now."""
+    return find_coordinator(view, GROUPS_TOPIC, group)
 
 
 class Membership:

@@ -17,12 +17,9 @@ from typing import Any, Final, NamedTuple
 from millpond._transport.connection import Connection
 from millpond._transport.producer.ending import TRANSACTIONS
 from millpond._transport.producer.transactional import ATTEMPT_SECONDS, coordinator_of
+from millpond._transport.retry import Retry
 from millpond.v1 import transactions_pb2 as pb
 from millpond.wire.errors import (
-    ClientClosed,
-    MillpondError,
-    OperationTimeout,
-    Outcome,
     ProducerFenced,
     TransactionAborted,
 )
@@ -131,27 +128,12 @@ class TransactionDelegate:
         )
 
     async def _call(self, method: str, request: Any, timeout: float | None) -> Any:
-        """The coordinator's answer. Its fail-over is waited for."""
-        connection = self._connection
-        deadline = connection.deadline(timeout)
-        failures, may_have_arrived = 0, False
-        while True:
-            try:
-                broker = coordinator_of(connection.view, self.id)
-                seconds = min(ATTEMPT_SECONDS, connection.left_s(deadline))
-                return await connection.link(broker).call(TRANSACTIONS, method, request, seconds)
-            except (ClientClosed, ProducerFenced):
-                raise
-            except MillpondError as error:
-                if not (error.retriable or isinstance(error, OperationTimeout)):
-                    raise
-                may_have_arrived |= error.outcome is Outcome.UNKNOWN
-                failures += 1
-                try:
-                    await connection.pause(failures, deadline, "the coordinator of a transaction")
-                except OperationTimeout as late:
-                    late.outcome = Outcome.UNKNOWN if may_have_arrived else Outcome.NOT_WRITTEN
-                    raise late from error
+        """Return the coordinator's answer, waiting for its failover."""
+        deadline, what = self._connection.deadline(timeout), "the coordinator of a transaction"
+        retry = Retry(self._connection, deadline, attempt_s=ATTEMPT_SECONDS, timeout_of=what)
+        return await retry.call_routed(
+            lambda view: coordinator_of(view, self.id), TRANSACTIONS, method, request
+        )
 
 
 def _instance_of(first: TransactionName) -> str:

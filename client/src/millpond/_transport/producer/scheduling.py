@@ -11,12 +11,14 @@ import random
 from collections import deque
 from typing import Any, Final
 
+from millpond._core.cluster_view import ClusterView
 from millpond._core.producer.partition_queue import Identity
 from millpond._core.retry import Deadline
 from millpond._core.schedule_times import When
 from millpond._transport.connection import RETRY, Connection
 from millpond._transport.convert import error_of
 from millpond._transport.producer import pipeline
+from millpond._transport.retry import ATTEMPT_SECONDS, Retry, find_coordinator, is_transient
 from millpond.v1 import schedules_pb2 as pb
 from millpond.wire.companions import PRIORITIES
 from millpond.wire.errors import (
@@ -34,8 +36,6 @@ from millpond.wire.schedules import PARTITIONS, SCHEDULED_TOPIC, partition_of
 
 SCHEDULES: Final = pb.DESCRIPTOR.services_by_name["ScheduleService"]
 
-ATTEMPT_SECONDS: Final = 3.0
-"""How long a broker may take to answer. By then the view has the new leader if the old one hangs."""
 MESSAGES_MAX: Final = 200
 """In one request."""
 BYTES_MAX: Final = 1 << 20
@@ -43,17 +43,10 @@ BYTES_MAX: Final = 1 << 20
 
 
 def coordinator_of(connection: Connection, partition: int) -> int:
-    """The broker that leads a partition of `__scheduled`. Before the topic exists, this is any running
-    broker, which makes it. Raises BrokerNotReady.
-    """
-    view = connection.view
-    if SCHEDULED_TOPIC not in view.topics:
-        running = [broker.id for broker in view.brokers.values() if broker.state == "running"]
-        if running:
-            return random.choice(running)  # noqa: S311 - spreads requests, guards nothing
-    elif (leader := view.leader(SCHEDULED_TOPIC, partition)) is not None:
-        return leader.id
-    raise BrokerNotReady(reason=f"{SCHEDULED_TOPIC}-{partition} has no leader now")
+    """Return the leader of a partition of `__scheduled`. Raises BrokerNotReady if there is none now."""
+    if (broker := find_coordinator(connection.view, SCHEDULED_TOPIC, partition)) is None:
+        raise BrokerNotReady(reason=f"{SCHEDULED_TOPIC}-{partition} has no leader now")
+    return broker
 
 
 def message_of(
@@ -212,7 +205,7 @@ class _Lane:
             try:
                 answer = await self._attempt(calls, request)
             except MillpondError as error:
-                if not (error.retriable or isinstance(error, OperationTimeout)):
+                if not is_transient(error):
                     for call in calls:
                         call.fail(error)
                     break
@@ -263,17 +256,13 @@ async def cancel(
     """Whether the message was there, and is not any more. Raises OperationTimeout."""
     partition = partition_of(connection.view.full_name(topic), message_id)
     request = pb.CancelScheduledRequest(partition=partition, topic_id=topic_id, id=message_id)
-    failures = 0
-    while True:
-        try:
-            answer = await _ask(
-                connection, coordinator_of(connection, partition), "Cancel", request, deadline
-            )
-        except MillpondError as error:
-            request.repeated = True
-            failures = await _pause(connection, error, failures, deadline)
-        else:
-            return bool(answer.cancelled)
+    retry = Retry(connection, deadline)
+
+    def find_broker(_view: ClusterView) -> int:
+        request.repeated = retry.failures > 0
+        return coordinator_of(connection, partition)
+
+    return bool((await retry.call_routed(find_broker, SCHEDULES, "Cancel", request)).cancelled)
 
 
 async def list_scheduled(
@@ -281,36 +270,20 @@ async def list_scheduled(
 ) -> list[pb.ScheduledMessage]:
     """The messages that are due first, from all coordinators. Their fail-over is waited for."""
     request = pb.ListScheduledRequest(topic_id=topic_id, limit=limit)
-    failures = 0
+    retry = Retry(connection, deadline)
     while SCHEDULED_TOPIC in connection.view.topics:
         try:
             brokers = sorted({coordinator_of(connection, number) for number in range(PARTITIONS)})
             answers = await asyncio.gather(
-                *(_ask(connection, broker, "List", request, deadline) for broker in brokers),
+                *(retry.call(broker, SCHEDULES, "List", request) for broker in brokers),
                 return_exceptions=True,
             )
             for answer in answers:
                 if isinstance(answer, BaseException):
                     raise answer
         except MillpondError as error:
-            failures = await _pause(connection, error, failures, deadline)
+            await retry.pause(error)
         else:
             found = [message for answer in answers for message in answer.messages]  # type: ignore[union-attr]  # errors were raised
             return sorted(found, key=lambda message: (message.due_ms, message.id))[:limit]
     return []
-
-
-async def _ask(connection: Connection, broker: int, method: str, request: Any, deadline: Deadline) -> Any:
-    link = connection.link(broker)
-    return await link.call(SCHEDULES, method, request, min(ATTEMPT_SECONDS, connection.left_s(deadline)))
-
-
-async def _pause(connection: Connection, error: MillpondError, failures: int, deadline: Deadline) -> int:
-    """Wait before the next attempt; raise `error` where another cannot help, or comes too late."""
-    if not (error.retriable or isinstance(error, OperationTimeout)):
-        raise error
-    try:
-        await connection.pause(failures + 1, deadline, "asking for scheduled messages")
-    except OperationTimeout:
-        raise error from None
-    return failures + 1

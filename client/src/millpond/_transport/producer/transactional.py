@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import random
 import uuid
 from collections.abc import Mapping
 from contextlib import suppress
@@ -27,6 +26,7 @@ from millpond._transport.producer.pipeline import Pipeline
 from millpond._transport.producer.staging import Staging
 from millpond._transport.producer.turns import Turns
 from millpond._transport.receiving import acknowledge_in_transaction
+from millpond._transport.retry import Retry, find_coordinator
 from millpond.v1 import groups_pb2
 from millpond.v1 import transactions_pb2 as pb
 from millpond.wire.companions import DEAD_LETTERS
@@ -43,9 +43,7 @@ from millpond.wire.errors import (
     TransactionAborted,
     Unauthenticated,
     UnknownMember,
-    caused,
 )
-from millpond.wire.partitioner import partition_for
 from millpond.wire.record import TopicPartition
 
 TRANSACTIONS_TOPIC: Final = "__transactions"
@@ -61,19 +59,10 @@ _log: Final = logging.getLogger("millpond")
 
 
 def coordinator_of(view: ClusterView, transactional_id: str) -> int:
-    """The broker that coordinates an id. Before the internal topic exists, this is any running broker, which
-    makes it. Raises BrokerNotReady.
-    """
-    topic = view.topics.get(TRANSACTIONS_TOPIC)
-    if topic is None:
-        running = [broker.id for broker in view.brokers.values() if broker.state == "running"]
-        if running:
-            return random.choice(running)  # noqa: S311 - spreads requests, guards nothing
-    else:
-        number = partition_for(view.full_name(transactional_id).encode(), len(topic.partitions))
-        if (leader := view.leader(TRANSACTIONS_TOPIC, number)) is not None:
-            return leader.id
-    raise BrokerNotReady(reason="transactions have no coordinator now")
+    """Return the broker that coordinates a transactional id. Raises BrokerNotReady if there is none now."""
+    if (broker := find_coordinator(view, TRANSACTIONS_TOPIC, transactional_id)) is None:
+        raise BrokerNotReady(reason="transactions have no coordinator now")
+    return broker
 
 
 class Transactional:
@@ -425,31 +414,21 @@ class Transactional:
     async def _call(
         self, method: str, request: Any, deadline: Deadline, *, may_have_arrived: bool = False
     ) -> Any:
-        """The coordinator's answer. Its fail-over is waited for, until the deadline."""
+        """Return the coordinator's answer, waiting for its failover until the deadline."""
         what = self._what(commit=getattr(request, "commit", False))
-        failures = 0
-        while True:
-            try:
-                broker = coordinator_of(self._connection.view, self.id)
-                seconds = self._attempt_s(deadline)
-                return await self._connection.link(broker).call(TRANSACTIONS, method, request, seconds)
-            except ProducerFenced as error:
-                if may_have_arrived:
-                    error.outcome = Outcome.UNKNOWN
-                raise self._fence(error) from None
-            except ClientClosed:
-                raise
-            except MillpondError as error:
-                if not (error.retriable or isinstance(error, OperationTimeout)):
-                    raise
-                may_have_arrived |= error.outcome is Outcome.UNKNOWN
-                failures += 1
-                try:
-                    await self._connection.pause(failures, deadline, what)
-                except OperationTimeout as late:
-                    if not may_have_arrived:
-                        late.outcome = Outcome.NOT_WRITTEN
-                    raise caused(late, error) from error
+        retry = Retry(
+            self._connection,
+            deadline,
+            attempt_s=ATTEMPT_SECONDS,
+            timeout_of=what,
+            is_in_doubt=may_have_arrived,
+        )
+        try:
+            return await retry.call_routed(
+                lambda view: coordinator_of(view, self.id), TRANSACTIONS, method, request
+            )
+        except ProducerFenced as error:
+            raise self._fence(error) from None
 
 
 def _stored_in(connection: Connection, receipt: Receipt, topic: str) -> TopicPartition:

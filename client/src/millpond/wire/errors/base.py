@@ -79,4 +79,6 @@ class MillpondError(Exception):
 
 
 def _rebuild(cls: type[MillpondError], facts: dict[str, Any]) -> MillpondError:
-    return cls(**facts)
+    error = cls(**{name: value for name, value in facts.items() if name != "outcome"})
+    vars(error).update(facts)  # any error may be given an `outcome`, but not every constructor takes one
+    return error
