@@ -19,7 +19,7 @@ import millpond
 from millpond.errors import InvalidConfig
 from millpond_gateway.http.app import make_app
 from millpond_gateway.http.callers import Callers
-from millpond_gateway.http.gateways import Gateways
+from millpond_gateway.http.gateway import Gateway, Gateways
 from millpond_gateway.http.routes.schemas import make_schema_app
 from millpond_gateway.http.server import Server
 from millpond_gateway.mqtt.hubs import Options
@@ -93,10 +93,11 @@ async def run(
             listener = _listen(address, f"--{protocol}")
             callers = Callers(is_local=_is_local(listener), names=names, has_rights=_has_rights())
             gateways = await stack.enter_async_context(
-                Gateways(lambda token: Cluster(bootstrap, delivery_s, token))
+                Gateways(lambda credential: Gateway(Cluster(bootstrap, delivery_s, credential)))
             )
+            gateways.of(None)  # starts to connect before the first request arrives
             server = Server(make(gateways, callers), certificate, key)
-            stops = gateways.stop, server.stop
+            stops = gateways.drain, server.stop
             services.append(_Service(protocol, _address_of(listener), server.run_on(listener), stops))
         if mqtt is not None:
             services.append(await _mqtt_service(stack, bootstrap, delivery_s, mqtt, names))

@@ -16,6 +16,7 @@ from millpond_gateway.mqtt.packets import Properties, Publish, ReasonCode, Subsc
 from millpond_gateway.mqtt.queue_port import Answer, Delivery, Gone, Unavailable
 from millpond_gateway.mqtt.queues import WorkQueues, reports, subscribers
 from millpond_gateway.shared.cluster import Cluster
+from millpond_gateway.shared.credential import ANONYMOUS
 
 WAIT_SECONDS = 30.0
 QUIET_SECONDS = 0.3
@@ -24,7 +25,8 @@ QUIET_SECONDS = 0.3
 
 @pytest.fixture(scope="module")
 async def connection(cluster: LocalCluster) -> AsyncIterator[Cluster]:
-    async with Cluster(cluster.bootstrap, delivery_s=WAIT_SECONDS) as found:
+    found = Cluster(cluster.bootstrap, WAIT_SECONDS, ANONYMOUS)
+    async with found.running(admit=lambda: True):
         yield found
 
 

@@ -75,7 +75,7 @@ async def connected(server: SimpleNamespace) -> Client:
 @pytest.fixture
 async def server(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(module, "BACKLOG_BYTES_MAX", 1000)
-    clusters = SimpleNamespace(of=lambda _: nullcontext(SimpleNamespace()), refuses_strangers=False)
+    clusters = SimpleNamespace(use=lambda _: nullcontext(SimpleNamespace()), refuses_anonymous=False)
     async with Background() as background:
         server = SimpleNamespace(gateway=Gateway(Options(), clusters, None, background), links=set())
         yield server
@@ -148,7 +148,7 @@ async def test_who_waits_for_an_answer_has_time_for_the_next_request(server):
 
 @pytest.mark.parametrize("is_refused", [False, True])
 async def test_who_has_to_sign_in_first_sends_only_small_requests(server, is_refused: bool):
-    server.gateway.clusters.refuses_strangers = is_refused
+    server.gateway.clusters.refuses_anonymous = is_refused
     for size, is_too_large in (
         (STRANGER_BYTES_MAX, False),
         (STRANGER_BYTES_MAX + 1, is_refused),

@@ -21,7 +21,7 @@ from millpond.errors import InvalidRequest, MillpondError
 from millpond.tracing import continuing
 from millpond_gateway.http.callers import Callers
 from millpond_gateway.http.errors import RETRY_AFTER_SECONDS, Refusal, encode, object_of, status_of
-from millpond_gateway.http.gateways import Gateways
+from millpond_gateway.http.gateway import Gateways
 from millpond_gateway.http.headers import header_of
 from millpond_gateway.http.openapi import describe
 from millpond_gateway.http.operations import Call, Operation

@@ -10,10 +10,9 @@ from starlette.requests import Request
 
 from millpond_gateway.http.errors import Refusal
 from millpond_gateway.http.headers import header_of
+from millpond_gateway.shared.credential import TOKEN_PREFIX
 
 READING: Final = ("GET", "HEAD")
-TOKENS: Final = "mpt_"
-"""What the tokens of all clusters begin with."""
 
 
 class Callers:
@@ -59,7 +58,7 @@ class Callers:
         if shown is None:
             return None
         kind, _, token = shown.partition(" ")
-        if kind.lower() == "bearer" and token.strip().startswith(TOKENS):
+        if kind.lower() == "bearer" and token.strip().startswith(TOKEN_PREFIX):
             return token.strip()
         if self._has_rights:
             raise Refusal(401, "UNAUTHENTICATED", "the authorization is not a token of this cluster")

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from functools import partial
 from typing import Final, Self
 
-from millpond.gateways import scram
-from millpond_gateway.kafka.clusters import Clusters, Credential
 from millpond_gateway.kafka.gateway import Gateway, Options
 from millpond_gateway.kafka.meeting import Meeting
 from millpond_gateway.kafka.peers import Peers, peer_at
 from millpond_gateway.kafka.server import Server
 from millpond_gateway.shared.cluster import Cluster
-from millpond_gateway.shared.tasks import Background
+from millpond_gateway.shared.pool import Pool
 
 LEAVE_SECONDS: Final = 3.0
 """How long telling the other gateways may take at the end."""
@@ -36,27 +35,19 @@ class KafkaGateway:
         key: str | None = None,
     ) -> None:
         """`address`: where clients reach it. See `Peers` for `is_advertised`."""
-        self._bootstrap = bootstrap
         self._options = options
-        self._clusters: Final = Clusters(self._connect, lambda: scram(bootstrap))
-        self._background: Final = Background()
+        self._clusters: Final = Pool(partial(Cluster, bootstrap, options.delivery_s))
         self._peers: Final = Peers(peer_at(*address, options.rack), is_advertised=is_advertised)
-        self.gateway: Final = Gateway(options, self._clusters, self._peers, self._background)
+        self.gateway: Final = Gateway(options, self._clusters, self._peers, self._clusters.background)
         self._server: Final = Server(self.gateway, certificate, key)
         self._stopping = asyncio.Event()
 
-    def _connect(self, credential: Credential) -> Cluster:
-        return Cluster(self._bootstrap, self._options.delivery_s, credential.token, credential.user)
-
     async def __aenter__(self) -> Self:
-        await self._background.__aenter__()
         await self._clusters.__aenter__()
         return self
 
     async def __aexit__(self, *_: object) -> None:
         self.stop()
-        self._clusters.stop()
-        await self._background.__aexit__(None, None, None)
         await self._clusters.__aexit__(None, None, None)
 
     async def run_on(self, listener: socket.socket) -> None:

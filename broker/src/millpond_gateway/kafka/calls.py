@@ -7,9 +7,9 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar, cast
 
-from millpond_gateway.kafka.clusters import Credential
 from millpond_gateway.kafka.protocol.messages import Types
 from millpond_gateway.shared.cluster import Cluster
+from millpond_gateway.shared.credential import ANONYMOUS, Credential
 
 if TYPE_CHECKING:
     from millpond_gateway.kafka.gateway import Gateway
@@ -39,7 +39,7 @@ class Caller:
         """Whether the cluster does not let it in. Its connection ends with the answer."""
         self._leaving = ExitStack()
         self._parts: dict[Callable[[Caller], Any], Any] = {}
-        self.credential = Credential()
+        self.credential = ANONYMOUS
         self.cluster: Cluster
         """The connection to the cluster, with this client's rights."""
         self.become(self.credential)
@@ -47,15 +47,15 @@ class Caller:
     @property
     def is_stranger(self) -> bool:
         """Whether it has to sign in before anything else is served."""
-        is_refused = self.credential == Credential() and self.gateway.clusters.refuses_strangers
+        is_refused = self.credential == ANONYMOUS and self.gateway.clusters.refuses_anonymous
         return self.sign_in is not None or is_refused
 
     def become(self, credential: Credential) -> None:
         """From now on the client has the rights of this credential. Whether the cluster knows it, the first
-        call tells: `await caller.cluster.client()` raises Unauthenticated. See `Clusters.of`.
+        call tells: `await caller.cluster.client()` raises Unauthenticated. See `Pool.use`.
         """
         entered = ExitStack()
-        self.cluster = entered.enter_context(self.gateway.clusters.of(credential))
+        self.cluster = entered.enter_context(self.gateway.clusters.use(credential))
         self.credential = credential
         self._leaving.close()
         self._leaving = entered

@@ -9,8 +9,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar, cast
 
-from millpond_gateway.kafka.clusters import Clusters
 from millpond_gateway.kafka.peers import Peers
+from millpond_gateway.shared.cluster import Cluster
+from millpond_gateway.shared.pool import Pool
 from millpond_gateway.shared.tasks import Background
 
 T = TypeVar("T")
@@ -84,7 +85,9 @@ class Backlog:
 class Gateway:
     """A gateway, for those who answer requests."""
 
-    def __init__(self, options: Options, clusters: Clusters, peers: Peers, background: Background) -> None:
+    def __init__(
+        self, options: Options, clusters: Pool[Cluster], peers: Peers, background: Background
+    ) -> None:
         self.options: Final = options
         self.clusters: Final = clusters
         self.peers: Final = peers

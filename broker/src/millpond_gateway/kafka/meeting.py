@@ -9,8 +9,10 @@ from typing import Any, Final
 
 import millpond
 from millpond.errors import MillpondError
-from millpond_gateway.kafka.clusters import Clusters, Credential
 from millpond_gateway.kafka.peers import BEAT_SECONDS, Peers
+from millpond_gateway.shared.cluster import Cluster
+from millpond_gateway.shared.credential import ANONYMOUS
+from millpond_gateway.shared.pool import Pool
 
 GATEWAYS: Final = "kafka.gateways"
 CONFIG: Final = {"cleanup_policy": "compact", "segment_bytes": 1 << 20}
@@ -27,7 +29,7 @@ _log: Final = logging.getLogger("millpond")
 class Meeting:
     """Run it as a task, with the rights of the gateway."""
 
-    def __init__(self, clusters: Clusters, peers: Peers) -> None:
+    def __init__(self, clusters: Pool[Cluster], peers: Peers) -> None:
         self._clusters = clusters
         self._peers = peers
         self._key = str(peers.own.id).encode()
@@ -46,7 +48,7 @@ class Meeting:
         await begun.wait()
         while not self._is_stopping:
             try:
-                with self._clusters.of(Credential()) as cluster:
+                with self._clusters.use(ANONYMOUS) as cluster:
                     await self._meet(await cluster.client())
             except MillpondError as error:
                 if not self._is_told and not self._is_stopping:

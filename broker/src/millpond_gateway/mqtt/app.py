@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Collection
+from functools import partial
 from typing import Final, Self
 
-from millpond_gateway.mqtt.hubs import Credential, Hubs, Options
+from millpond_gateway.mqtt.hubs import Hubs, Options
 from millpond_gateway.mqtt.queues import WorkQueues
 from millpond_gateway.mqtt.server import Server
 from millpond_gateway.shared.cluster import Cluster
@@ -29,21 +30,18 @@ class MqttGateway:
         key: str | None = None,
         origins: Collection[str] | None = None,
     ) -> None:
-        self._bootstrap = bootstrap
-        self._delivery_s = delivery_s
-        self._creates = options.creates_queues
-        self._hubs: Final = Hubs(self._connect, self._queues, options)
+        self._hubs: Final = Hubs(
+            partial(Cluster, bootstrap, delivery_s),
+            partial(WorkQueues, creates=options.creates_queues),
+            options,
+        )
         self._server: Final = Server(self._hubs, certificate, key, origins)
         self._stopping = asyncio.Event()
 
-    def _connect(self, credential: Credential) -> Cluster:
-        return Cluster(self._bootstrap, self._delivery_s, credential.token, credential.user)
-
-    def _queues(self, cluster: Cluster) -> WorkQueues:
-        return WorkQueues(cluster, creates=self._creates)
-
     async def __aenter__(self) -> Self:
         await self._hubs.__aenter__()
+        if not self._hubs.options.is_on_demand:
+            await self._hubs.warm_up()
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -58,4 +56,4 @@ class MqttGateway:
     def stop(self) -> None:
         """Take no more clients, and hand the others over to other gateways."""
         self._stopping.set()
-        self._hubs.stop()
+        self._hubs.close()

@@ -156,7 +156,7 @@ class Connection:
 
     def received(self, data: bytes) -> None:
         """Take what the client has sent."""
-        if self.is_ended or self._hubs.is_stopping:
+        if self.is_ended or self._hubs.is_closed:
             return
         self._has_begun = True
         self.heard_at = self._loop.time()
@@ -357,8 +357,7 @@ class Connection:
         client_id = connect.client_id or f"mqtt-{secrets.token_hex(10)}"  # [MQTT-3.1.3-6]
         will = connect.will
         try:
-            async with asyncio.timeout(CONNECT_SECONDS):
-                hub = await self._hubs.of(connect)
+            async with asyncio.timeout(CONNECT_SECONDS), self._hubs.of(connect) as hub:
                 self.will = None if will is None else Message.of(will, client_id, now_ms())
                 is_present = await hub.sessions.open(self, client_id, connect)
         except Unauthenticated as error:

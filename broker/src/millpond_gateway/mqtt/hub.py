@@ -75,6 +75,7 @@ class Hub:
         self._peers = Peers(self._own)
         self._routes: Routes[Any] = Routes()
         self._retained = Retained()
+        self._leaving: set[asyncio.Task[None]] = set()
         self._waiting_for_room = 0
         self._has_others = False
         self._beats = 0
@@ -140,8 +141,8 @@ class Hub:
 
     @property
     def is_busy(self) -> bool:
-        """Whether it has clients."""
-        return self._is_open and bool(self.sessions.connected)
+        """Whether the hub has clients, or is still storing the session and will of one that left."""
+        return self._is_open and bool(self.sessions.connected or self._leaving)
 
     def stop(self) -> None:
         """End all connections, and store their sessions."""
@@ -542,7 +543,9 @@ class Hub:
         self._shares.left(client)
         self.catching_up.remove(client)
         self.start(self._leave_queues(client, is_clean=is_clean), "mqtt-leave-queues")
-        self.start(self._leave(client), "mqtt-leave")
+        leaving = self.start(self._leave(client), "mqtt-leave")
+        self._leaving.add(leaving)
+        leaving.add_done_callback(self._leaving.discard)
 
     async def _leave_queues(self, client: Connection, *, is_clean: bool) -> None:
         """Leave them after whatever was under way: it may have been a subscription."""

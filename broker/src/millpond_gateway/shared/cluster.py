@@ -3,133 +3,135 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from contextlib import AsyncExitStack
-from types import TracebackType
-from typing import Final, Self
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from typing import Final
 
 import millpond
 from millpond.errors import ClientClosed, ClusterUnavailable, MillpondError, Unauthenticated
+from millpond.gateways import ScramExchange, scram
+from millpond_gateway.shared.credential import Credential
+from millpond_gateway.shared.pool import Admit, pool_is_full
 
 CONNECT_SECONDS: Final = 5.0
 """How long one attempt to connect may take."""
 OPEN_SECONDS: Final = 2.0
 """How long a request waits for the first connection."""
-AGAIN_SECONDS: Final = 0.5
-
-
-def _nothing(_: bool) -> None:
-    return
+RETRY_SECONDS: Final = 0.5
 
 
 class Cluster:
-    """Enter it with `async with`. It connects in the background, so that a gateway can start first.
-
-    With a `token`, or a `user` with a password, brokers know whose calls these are.
+    """A connection with the rights of one credential. It retries until the cluster answers, so a gateway can
+    start before the cluster does.
     """
 
-    def __init__(
-        self,
-        bootstrap: str | None,
-        delivery_s: float,
-        token: str | None = None,
-        user: tuple[str, str] | None = None,
-    ) -> None:
-        """Raises InvalidConfig for what is neither a token nor a user name."""
-        millpond.connect(bootstrap, token=token, user=user)  # only looks at the arguments
+    is_busy: Final = False
+    """For the pool: a bare connection keeps no state for clients."""
+
+    def __init__(self, bootstrap: str | None, delivery_s: float, credential: Credential) -> None:
+        """Raises InvalidConfig for a malformed credential."""
+        millpond.connect(bootstrap, token=credential.token, user=credential.user)  # only checks the arguments
         self._bootstrap = bootstrap
-        self._token = token
-        self._user = user
+        self._credential = credential
         self._delivery_s = delivery_s
-        self._stack = AsyncExitStack()
         self._client: millpond.Client | None = None
         self._producer: millpond.Producer[bytes, bytes] | None = None
-        self._trouble: MillpondError = ClusterUnavailable(tried={bootstrap or "": "not yet connected"})
-        self._is_refused = False
-        self._is_open = asyncio.Event()
+        self._error: MillpondError = ClusterUnavailable(tried={bootstrap or "": "not yet connected"})
+        """Why there is no client."""
+        self.is_refused = False
+        """Whether the cluster or the pool has refused the credential. A refused connection never opens."""
+        self._decided = asyncio.Event()
+        """Set when the connection is open, refused or closed."""
+        self._ended = asyncio.Event()
         self.stopping: Final = asyncio.Event()
-        """Set when the gateway stops. Whatever waits for messages ends then."""
-        self.on_decided: Callable[[bool], None] = _nothing
-        """Called once, with whether the cluster lets the caller in."""
+        """Set before the connection closes. Whatever waits for messages ends then."""
 
-    async def __aenter__(self) -> Self:
-        self.tasks = await self._stack.enter_async_context(asyncio.TaskGroup())
-        """For work in the background, which ends when the gateway is `stopping`."""
-        self._connecting = self.tasks.create_task(self._connect(), name="gateway-connect")
-        return self
+    async def run(self, admit: Admit) -> None:
+        """Stay connected until `stop`, or until the credential is refused."""
+        async with self.running(admit):
+            await self._ended.wait()
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def stop(self) -> None:
+        """Make `run` close the connection and return."""
         self.stopping.set()
-        self._connecting.cancel()
-        self._is_open.set()
+        self._ended.set()
+
+    @asynccontextmanager
+    async def running(self, admit: Admit) -> AsyncIterator[None]:
+        """Connect in the background, and close the connection on exit."""
         try:
-            if self._client is not None:
-                await self._client.close()
+            async with asyncio.TaskGroup() as tasks:
+                connecting = tasks.create_task(self._connect(admit), name="gateway-connect")
+                yield
+                connecting.cancel()
         finally:
-            await self._stack.aclose()
+            self.stopping.set()
+            self._decided.set()
+            if self._client is not None:
+                with suppress(MillpondError):  # every sender has already been told the outcome
+                    await self._client.close()
 
-    async def _connect(self) -> None:
-        while True:
-            client = millpond.connect(
-                self._bootstrap,
-                client_id="millpond-gateway",
-                timeout=CONNECT_SECONDS,
-                token=self._token,
-                user=self._user,
-            )
+    async def _connect(self, admit: Admit) -> None:
+        while self._client is None and not self.is_refused:
             try:
-                await client
-                self._producer = await client.producer(delivery_timeout=self._delivery_s)
+                await self._attempt(admit)
             except Unauthenticated as error:
-                await client.close()
-                self._refused(error)
-                return
+                self._refuse(error)
             except MillpondError as error:
-                self._trouble = error
-                await client.close()
-                await asyncio.sleep(AGAIN_SECONDS)
-            else:
-                self._client = client
-                self._is_open.set()
-                self.on_decided(True)
+                self._error = error
+                await asyncio.sleep(RETRY_SECONDS)
+
+    async def _attempt(self, admit: Admit) -> None:
+        client = millpond.connect(
+            self._bootstrap,
+            client_id="millpond-gateway",
+            timeout=CONNECT_SECONDS,
+            token=self._credential.token,
+            user=self._credential.user,
+        )
+        async with AsyncExitStack() as unless_admitted:
+            unless_admitted.push_async_callback(client.close)
+            await client
+            producer = await client.producer(delivery_timeout=self._delivery_s)
+            if admit():
+                unless_admitted.pop_all()
+                self._client, self._producer = client, producer
+                self._decided.set()
                 return
+        self._refuse(pool_is_full())
 
-    def _refused(self, error: Unauthenticated) -> None:
-        """It stays closed, and tells why."""
-        self._trouble = error
-        self._is_refused = True
-        self._is_open.set()
-        self.on_decided(False)
+    def _refuse(self, error: MillpondError) -> None:
+        self._error = error
+        self.is_refused = True
+        self._decided.set()
+        self._ended.set()
 
-    @property
-    def is_opening(self) -> bool:
-        """Whether it is not known yet if the cluster lets the caller in."""
-        return not self._is_open.is_set()
+    def scram(self) -> ScramExchange:
+        """Start a SCRAM exchange between a client and a broker. It works without an open connection."""
+        return scram(self._bootstrap)
 
     async def client(self) -> millpond.Client:
-        """The client. Raises why there is none yet."""
+        """Return the client, after a short wait if necessary. Raises the reason if there is none."""
         if self._client is None:
-            await self._opened()
-        assert self._client is not None, "it is open"
+            await self._wait_until_open()
+        assert self._client is not None, "the connection is open"
         return self._client
 
     async def producer(self) -> millpond.Producer[bytes, bytes]:
-        """The producer that all requests share. Raises why there is none yet."""
+        """Return the producer that all requests share. Waits and raises as `client` does."""
         if self._producer is None:
-            await self._opened()
-        assert self._producer is not None, "it is open"
+            await self._wait_until_open()
+        assert self._producer is not None, "the connection is open"
         return self._producer
 
-    async def _opened(self) -> None:
+    async def _wait_until_open(self) -> None:
         if not self.stopping.is_set():
             try:
                 async with asyncio.timeout(OPEN_SECONDS):
-                    await self._is_open.wait()
+                    await self._decided.wait()
             except TimeoutError:
-                raise self._trouble from None
+                raise self._error from None
         if self._client is None:
-            if not self._is_refused:
+            if not self.is_refused:
                 raise ClientClosed(what="gateway")
-            raise type(self._trouble)(**self._trouble.facts())
+            raise type(self._error)(**self._error.facts())

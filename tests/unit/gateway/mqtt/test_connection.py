@@ -71,7 +71,7 @@ async def heard(version: Version, qos: int, outcome: MillpondError | Answer) -> 
     async with Background() as background:
         link = Link()
         hubs = SimpleNamespace(
-            options=SimpleNamespace(packet_bytes_max=1000), background=background, is_stopping=False
+            options=SimpleNamespace(packet_bytes_max=1000), background=background, is_closed=False
         )
         client = Connection(link, hubs)
         client.session = Session("c", Connect(client_id="c", version=version))

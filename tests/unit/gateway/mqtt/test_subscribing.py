@@ -48,7 +48,7 @@ class Client:
         hub._log = SimpleNamespace(now=tuple)
         hub.left = lambda *_, **__: None
         options = SimpleNamespace(packet_bytes_max=1000)
-        hubs = SimpleNamespace(options=options, background=background, is_stopping=False)
+        hubs = SimpleNamespace(options=options, background=background, is_closed=False)
         self.connection = Connection(self, hubs)
         connect = Connect(client_id="c", version=V5, properties=Properties(receive_max=1))
         self.connection.session = session.Session("c", connect)

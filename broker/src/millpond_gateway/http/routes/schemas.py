@@ -25,7 +25,7 @@ from millpond.errors import (
 )
 from millpond_gateway.http.callers import Callers
 from millpond_gateway.http.errors import RETRY_AFTER_SECONDS, Refusal, encode, status_of
-from millpond_gateway.http.gateways import Gateways
+from millpond_gateway.http.gateway import Gateways
 from millpond_gateway.http.requests import Bodies, Body
 
 if TYPE_CHECKING:

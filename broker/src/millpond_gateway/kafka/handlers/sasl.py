@@ -14,12 +14,10 @@ from kio.schema.errors import ErrorCode
 from millpond.errors import InvalidRequest, MillpondError, Unauthenticated
 from millpond.gateways import ScramExchange
 from millpond_gateway.kafka.calls import Call, Caller
-from millpond_gateway.kafka.clusters import Credential
 from millpond_gateway.kafka.protocol.errors import NONE
 from millpond_gateway.kafka.protocol.messages import NO_TIME
+from millpond_gateway.shared.credential import TOKEN_PREFIX, Credential, credential_of
 
-TOKENS: Final = "mpt_"
-"""What the tokens of all clusters begin with."""
 MESSAGE_BYTES_MAX: Final = 8192
 ANSWER_SECONDS: Final = 5.0
 """How long the cluster may take to say whether it knows a client."""
@@ -94,11 +92,6 @@ async def advance(caller: Caller, sign_in: SignIn, data: bytes) -> bytes:
     return step.answer
 
 
-def _credential(name: str, password: str) -> Credential:
-    """A token is a password, whatever the name beside it."""
-    return Credential(token=password) if password.startswith(TOKENS) else Credential(user=(name, password))
-
-
 def _text(data: bytes) -> str:
     try:
         return data.decode()
@@ -111,7 +104,7 @@ async def _plain(_: Caller, _sign_in: SignIn, data: bytes) -> Step:
     parts = _text(data).split("\0")
     if len(parts) != 3 or parts[0] not in ("", parts[1]):
         raise Unauthenticated(reason="expected a user name and a password")
-    return Step(b"", _credential(parts[1], parts[2]))
+    return Step(b"", credential_of(parts[1], parts[2]))
 
 
 async def _bearer(_: Caller, _sign_in: SignIn, data: bytes) -> Step:
@@ -119,7 +112,7 @@ async def _bearer(_: Caller, _sign_in: SignIn, data: bytes) -> Step:
     for pair in _text(data).split("\x01"):
         key, _equals, value = pair.partition("=")
         kind, _space, token = value.partition(" ")
-        if key == "auth" and kind.lower() == "bearer" and token.startswith(TOKENS):
+        if key == "auth" and kind.lower() == "bearer" and token.startswith(TOKEN_PREFIX):
             return Step(b"", Credential(token=token))
     raise Unauthenticated(reason="that is not a token of this cluster")
 
@@ -128,7 +121,7 @@ async def _scram(caller: Caller, sign_in: SignIn, data: bytes) -> Step:
     """RFC 7677. A broker checks the proof, so that the password does not even come here."""
     text = _text(data)
     if sign_in.exchange is None:
-        exchange = sign_in.exchange = caller.gateway.clusters.sign_in()
+        exchange = sign_in.exchange = caller.cluster.scram()
         background = caller.gateway.background
         caller.on_leaving(lambda: background.start(exchange.close(), "kafka-sign-in"))
         sign_in.name = next((part[2:] for part in text.split(",") if part.startswith("n=")), "")

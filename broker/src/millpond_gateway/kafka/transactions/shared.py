@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from millpond.errors import MillpondError
 from millpond.gateways import TransactionName, read_to_end
-from millpond_gateway.kafka.clusters import Credential
 from millpond_gateway.kafka.transactions.producer import Code, Identity, Refused
+from millpond_gateway.shared.credential import ANONYMOUS
 
 if TYPE_CHECKING:
     from millpond_gateway.kafka.gateway import Gateway
@@ -152,7 +152,7 @@ class Shared:
     async def _follow(self, opened: asyncio.Future[Any]) -> None:
         """Follow the topic until the gateway stops."""
         try:
-            with self._gateway.clusters.of(Credential()) as cluster:
+            with self._gateway.clusters.use(ANONYMOUS) as cluster:
                 client = await cluster.client()
                 await client.admin.create_topic(TOPIC, partitions=1, config=CONFIG, exist_ok=True)
                 async with client.table(TOPIC) as table:

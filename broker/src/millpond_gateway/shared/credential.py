@@ -1,0 +1,26 @@
+"""The credential that a client presents to a gateway, and that the gateway passes on to the cluster."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+TOKEN_PREFIX: Final = "mpt_"  # noqa: S105 - not a secret
+"""The tokens of all clusters begin with this."""
+
+
+class Credential(NamedTuple):
+    """A token, or a user's name and password."""
+
+    token: str | None = None
+    user: tuple[str, str] | None = None
+
+
+ANONYMOUS: Final = Credential()
+"""A client without a credential has the gateway's own rights."""
+
+
+def credential_of(name: str, password: str) -> Credential:
+    """Return the credential for a login. A token may be sent as the password of any name."""
+    if password.startswith(TOKEN_PREFIX):
+        return Credential(token=password)
+    return Credential(user=(name, password))

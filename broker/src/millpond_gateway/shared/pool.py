@@ -1,0 +1,193 @@
+"""A pool with one connection to the cluster for each credential, so that brokers know who calls.
+
+A credential is *unproven* until the cluster accepts it. Unproven credentials have a small limit of their own
+and displace nobody, so made-up ones cannot take the place of a real client. In a full pool, a proven one
+replaces the connection that has been idle longest, and is refused if all are in use. Refusals are remembered
+for a few seconds. The anonymous connection counts towards no limit and never expires.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
+from types import TracebackType
+from typing import Final, Generic, Protocol, Self, TypeAlias, TypeVar
+
+from millpond.errors import BrokerNotReady, ClientClosed, InvalidConfig, Unauthenticated
+from millpond_gateway.shared.credential import ANONYMOUS, Credential
+from millpond_gateway.shared.tasks import Background
+
+PROVEN_MAX: Final = 100
+"""The limit of accepted credentials. Each one has connections to all brokers."""
+UNPROVEN_MAX: Final = 16
+"""How many new credentials are checked with the cluster at once. This also slows a client that guesses."""
+IDLE_SECONDS: Final = 300.0
+"""A connection is closed after this long without use."""
+REFUSED_MAX: Final = 1000
+REFUSED_SECONDS: Final = 5.0
+"""How long a refusal is remembered. It is short because the credential may have been created just now."""
+POLL_SECONDS: Final = 10.0
+
+Admit: TypeAlias = Callable[[], bool]
+"""Tells the pool that the cluster has accepted a credential. Returns whether the pool has room for it."""
+
+
+class Pooled(Protocol):
+    """A connection to the cluster, with whatever a protocol keeps for the clients of one credential."""
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether clients depend on the connection even while nobody is inside `Pool.use`."""
+        ...
+
+    async def run(self, admit: Admit) -> None:
+        """Connect, call `admit`, and serve until `stop`. Return early if the cluster or the pool refuses the
+        credential. From then on, the connection's own calls raise the reason.
+        """
+        ...
+
+    def stop(self) -> None:
+        """Make `run` return, even if it has not started yet."""
+        ...
+
+
+T = TypeVar("T", bound=Pooled)
+
+
+def pool_is_full() -> BrokerNotReady:
+    """Return the error for a credential that the pool has no room for."""
+    return BrokerNotReady(reason="too many credentials are in use at this gateway")
+
+
+class _Entry(Generic[T]):
+    """A pooled connection. Entering it counts a user."""
+
+    def __init__(self, connection: T) -> None:
+        self.connection: Final = connection
+        self.is_proven = False
+        self.used_at = _now()
+        self._users = 0
+
+    def __enter__(self) -> T:
+        self._users += 1
+        return self.connection
+
+    def __exit__(self, *_: object) -> None:
+        self._users -= 1
+        self.used_at = _now()
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._users and not self.connection.is_busy
+
+
+class Pool(Generic[T]):
+    """The connections of one port. Enter it with `async with`."""
+
+    def __init__(self, connect: Callable[[Credential], T]) -> None:
+        """`connect` creates a connection without I/O. It raises InvalidConfig for a malformed credential."""
+        self._connect = connect
+        self._entries: dict[Credential, _Entry[T]] = {}
+        self._refused: dict[Credential, tuple[_Entry[T], float]] = {}
+        """Closed connections, which raise why they were refused, and when to forget them. Oldest first."""
+        self.background: Final = Background()
+        """Runs the connections, and other tasks that end when they do. Leaving the pool waits for all."""
+        self.is_closed = False
+        self.refuses_anonymous = False
+        """Whether the cluster refused the latest attempt to connect without a credential."""
+
+    async def __aenter__(self) -> Self:
+        await self.background.__aenter__()
+        self._sweep_timer = asyncio.get_running_loop().call_later(POLL_SECONDS, self._sweep)
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+        await self.background.__aexit__(kind, error, trace)
+
+    def __iter__(self) -> Iterator[T]:
+        return (entry.connection for entry in self._entries.values())
+
+    def close(self) -> None:
+        """Stop all connections, and open no more."""
+        self.is_closed = True
+        self._sweep_timer.cancel()
+        for credential in list(self._entries):
+            self._evict(credential)
+
+    def use(self, credential: Credential) -> AbstractContextManager[T]:
+        """Return the connection of a credential, which stays open for as long as it is entered. It opens in
+        the background, so its own calls raise if the cluster is unreachable or the credential is refused.
+
+        Raises Unauthenticated for a malformed credential, BrokerNotReady while too many are unproven, and
+        ClientClosed after `close`.
+        """
+        if (entry := self._entries.get(credential)) is not None:
+            return entry
+        if self.is_closed:
+            raise ClientClosed(what="gateway")
+        if credential in self._refused:
+            entry, until = self._refused[credential]
+            if _now() < until:
+                return entry
+            del self._refused[credential]
+        if credential != ANONYMOUS and len(self._counted(is_proven=False)) >= UNPROVEN_MAX:
+            raise pool_is_full()
+        try:
+            entry = self._entries[credential] = _Entry(self._connect(credential))
+        except InvalidConfig as error:
+            raise Unauthenticated(reason=error.reason) from None
+        self.background.start(self._run(credential, entry), "gateway-connection")
+        return entry
+
+    def _counted(self, *, is_proven: bool) -> dict[Credential, _Entry[T]]:
+        """Return the entries that count towards the limit of proven, or of unproven, credentials."""
+        return {
+            credential: entry
+            for credential, entry in self._entries.items()
+            if credential != ANONYMOUS and entry.is_proven == is_proven
+        }
+
+    async def _run(self, credential: Credential, entry: _Entry[T]) -> None:
+        try:
+            await entry.connection.run(lambda: self._admit(credential, entry))
+        finally:
+            if self._entries.get(credential) is entry:  # it was not evicted, so it was refused
+                del self._entries[credential]
+                if len(self._refused) >= REFUSED_MAX:
+                    del self._refused[next(iter(self._refused))]
+                self._refused[credential] = entry, _now() + REFUSED_SECONDS
+                self.refuses_anonymous |= credential == ANONYMOUS
+
+    def _admit(self, credential: Credential, entry: _Entry[T]) -> bool:
+        if self._entries.get(credential) is not entry:  # it was evicted while it connected
+            return False
+        if credential == ANONYMOUS:
+            self.refuses_anonymous = False
+        elif not entry.is_proven and len(proven := self._counted(is_proven=True)) >= PROVEN_MAX:
+            idle = [each for each in proven if proven[each].is_idle]
+            if not idle:
+                return False
+            self._evict(min(idle, key=lambda each: proven[each].used_at))
+        entry.is_proven = True
+        return True
+
+    def _evict(self, credential: Credential) -> None:
+        self._entries.pop(credential).connection.stop()
+
+    def _sweep(self) -> None:
+        """Close the connections that have been idle for too long."""
+        self._sweep_timer = asyncio.get_running_loop().call_later(POLL_SECONDS, self._sweep)
+        now = _now()
+        for credential, entry in list(self._entries.items()):
+            if not entry.is_idle:
+                entry.used_at = now
+            elif credential != ANONYMOUS and now >= entry.used_at + IDLE_SECONDS:
+                self._evict(credential)
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()
