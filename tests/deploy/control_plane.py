@@ -8,27 +8,17 @@ import os
 import secrets
 import ssl
 import subprocess
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 from millpond._local.certificates import Authority
 from millpond._local.ports import free_ports
-from tests.support.awake import awake
+from tests.support.waiting import block_until
 
 CHART = Path(__file__).parents[2] / "deploy" / "helm" / "millpond"
 PROGRAMS = ("helm", "etcd", "kube-apiserver", "kube-controller-manager")
-PATIENCE_SECONDS = 60.0
-
-
-def until(condition: Callable[[], Any], what: str) -> None:
-    """Wait for a condition."""
-    deadline = awake() + PATIENCE_SECONDS
-    while not condition():
-        assert awake() < deadline, f"it did not happen: {what}"
-        time.sleep(0.05)
 
 
 class ControlPlane:
@@ -130,7 +120,7 @@ def control_plane(directory: Path) -> Iterator[ControlPlane]:
             f" --service-account-issuer={server} --token-auth-file=tokens --authorization-mode=RBAC"
             " --service-cluster-ip-range=10.0.0.0/24 --endpoint-reconciler-type=none"
         )
-        until(plane.is_up, f"the API starts; its log is in {directory}")
+        block_until(plane.is_up, f"the API starts; its log is in {directory}")
         start(
             "kube-controller-manager --kubeconfig=config --leader-elect=false --secure-port=0"
             " --controllers=statefulset,disruption,serviceaccount,garbagecollector"

@@ -16,7 +16,8 @@ import pytest
 
 from millpond.testing import LocalCluster
 from millpond_broker.config import load
-from tests.deploy.control_plane import PROGRAMS, ControlPlane, control_plane, until
+from tests.deploy.control_plane import PROGRAMS, ControlPlane, control_plane
+from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.skipif(
     not all(map(shutil.which, PROGRAMS)), reason=f"needs {', '.join(PROGRAMS)}: make deploy-check"
@@ -38,7 +39,7 @@ class Release:
         self.pods_path = f"/api/v1/namespaces/{namespace}/pods"
         self.set_path = f"/apis/apps/v1/namespaces/{namespace}/statefulsets/millpond"
         self.upgrade(*values)
-        until(lambda: len(self.pods()) == 3, "the pods are made")
+        block_until(lambda: len(self.pods()) == 3, "the pods are made")
 
     def upgrade(self, *values: str) -> None:
         done = self._plane.helm(self._namespace, *values)
@@ -88,7 +89,7 @@ class Nodes:
             self._release.set_ready(number, is_ready=self.answers[number][0], uid=uid)
 
     def run_until(self, condition: Callable[[], Any], what: str) -> None:
-        until(lambda: self.step() or condition(), what)
+        block_until(lambda: self.step() or condition(), what)
 
     @property
     def ready(self) -> set[int]:
@@ -152,7 +153,7 @@ def test_an_upgrade_does_not_begin_while_a_broker_is_down(plane: ControlPlane) -
     release.upgrade("gateway.replicas=3")
     release.upgrade("image.tag=next", "broker.updateStrategy=OnDelete")
     plane.must("DELETE", f"{release.pods_path}/millpond-1")
-    until(lambda: release.uids().get(1, before[1]) != before[1], "the pod is made again")
+    block_until(lambda: release.uids().get(1, before[1]) != before[1], "the pod is made again")
     images = {number: pod["spec"]["containers"][0]["image"] for number, pod in release.pods().items()}
     assert [number for number, image in images.items() if image.endswith(":next")] == [1]
     assert release.uids()[3] == before[3]
@@ -164,9 +165,9 @@ def test_volumes_grow_as_the_manual_says_without_a_restart(plane: ControlPlane) 
         release.set_ready(number, is_ready=True)
     before = release.uids()
     plane.must("DELETE", f"{release.set_path}?propagationPolicy=Orphan")
-    until(lambda: plane.call("GET", release.set_path)[0] == 404, "the StatefulSet is gone")
+    block_until(lambda: plane.call("GET", release.set_path)[0] == 404, "the StatefulSet is gone")
     release.upgrade("broker.storage.size=50Gi")
-    until(
+    block_until(
         lambda: plane.must("GET", release.set_path)["status"].get("updatedReplicas") == 3, "it has its pods"
     )
     assert release.uids() == before

@@ -7,7 +7,8 @@ import pytest
 
 from millpond_broker.core.cluster import clocks
 from tests.sim.cluster.nemesis import DAY_MS
-from tests.sim.cluster.script import leaders, play, until
+from tests.sim.cluster.script import leaders, play
+from tests.support.waiting import until
 
 
 async def fill(client, topic="orders", **options):
@@ -48,7 +49,7 @@ def test_a_broker_whose_clock_is_ahead_says_so_leads_nothing_and_deletes_nothing
         assert [kept_by(each) for each in world.hosts.values()] == [30, 30, 30]
 
         host.clock.wrong_ms = 0
-        await until(lambda: wrong in leaders(world, "orders") and not trouble(host))
+        await until(lambda: wrong in leaders(world, "orders") and not trouble(host), seconds=30)
 
     play(story)
 
@@ -80,7 +81,8 @@ def test_after_a_power_cut_two_brokers_that_disagree_delete_nothing():
         await until(
             lambda: all(
                 "no majority" in trouble(world.hosts[key]) for key in (1, 2) if world.hosts[key].broker
-            )
+            ),
+            seconds=30,
         )
         await asyncio.sleep(20)
         assert None not in leaders(world, "orders")
@@ -114,16 +116,16 @@ def test_the_stored_time_follows_a_jump_only_after_the_hold_and_comes_back_with_
     monkeypatch.setattr(clocks, "JUMP_HOLD_MS", 20_000)
 
     async def story(world, _client):
-        await until(lambda: world.image.agreed_at_ms)
+        await until(lambda: world.image.agreed_at_ms, seconds=30)
         before_ms = world.image.agreed_at_ms
         for host in world.hosts.values():
             host.clock.wrong_ms = 8 * DAY_MS
         await asyncio.sleep(15)
         assert world.image.agreed_at_ms == before_ms
-        await until(lambda: world.image.agreed_at_ms > before_ms + DAY_MS)
+        await until(lambda: world.image.agreed_at_ms > before_ms + DAY_MS, seconds=30)
         for host in world.hosts.values():
             host.clock.wrong_ms = 0
-        await until(lambda: world.image.agreed_at_ms < before_ms + DAY_MS)
+        await until(lambda: world.image.agreed_at_ms < before_ms + DAY_MS, seconds=30)
 
     play(story)
 
@@ -141,7 +143,7 @@ def test_when_all_clocks_jump_retention_waits_and_then_goes_by_the_new_time(monk
         await asyncio.sleep(25)
         assert await count(client) == 30
         assert all("has jumped" in trouble(host) for host in world.hosts.values())
-        await until(lambda: not any(map(kept_by, world.hosts.values())))
+        await until(lambda: not any(map(kept_by, world.hosts.values())), seconds=30)
         assert any("records_deleted" in line and "retention" in line for line in world.told())
 
     play(story)
@@ -154,7 +156,7 @@ def test_a_follower_keeps_what_only_the_clocks_of_the_others_call_old(monkeypatc
         await fill(client)
         for key in (1, 2):
             world.hosts[key].clock.wrong_ms = 8 * DAY_MS
-        await until(lambda: kept_by(world.hosts[1]) == kept_by(world.hosts[2]) == 0)
+        await until(lambda: kept_by(world.hosts[1]) == kept_by(world.hosts[2]) == 0, seconds=30)
         for key in (1, 2):
             world.hosts[key].clock.wrong_ms = 0
         await asyncio.sleep(20)
@@ -168,7 +170,7 @@ def test_a_follower_whose_clock_is_behind_follows_a_trim():
     async def story(world, client):
         await fill(client)
         world.hosts[3].clock.wrong_ms = -8 * DAY_MS
-        await until(lambda: 3 not in leaders(world, "orders"))
+        await until(lambda: 3 not in leaders(world, "orders"), seconds=30)
         await client.admin.trim_topic("orders", before="end", partition=0)
         assert kept_by(world.hosts[3]) == 20
 
@@ -217,7 +219,7 @@ def test_files_that_were_written_by_a_clock_that_is_behind_get_the_right_time():
         async with client.producer() as producer:
             for partition in range(3):
                 await producer.send("orders", b"old", partition=partition, timestamp=now_ms - 30 * DAY_MS)
-        await until(lambda: trouble(host))
+        await until(lambda: trouble(host), seconds=30)
         host.clock.wrong_ms = 0
         await asyncio.sleep(30)
         assert 1 in leaders(world, "orders")

@@ -12,6 +12,7 @@ import pytest
 
 from millpond.wire.errors import BrokerNotReady
 from millpond_broker.core.metadata.commands import TOPIC_SETTINGS_LEVEL
+from tests.support.waiting import until
 from tests.unit.replication.brokers import Brokers, Node, brokers
 from tests.unit.replication.test_cleaner import clean, put, table
 
@@ -41,7 +42,7 @@ class Story:
             if value is not None:
                 self.values[key] = value
         leader = self.cluster.leader()
-        await self.cluster.until(lambda: leader.partition().high_watermark == leader.log().log_end)
+        await until(lambda: leader.partition().high_watermark == leader.log().log_end)
 
     async def clean(self) -> None:
         """One replica's log."""

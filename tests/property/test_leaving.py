@@ -3,7 +3,8 @@
 import pytest
 
 from millpond.errors import InvalidRequest, NotEnoughBrokers, OperationTimeout
-from tests.sim.cluster.script import play, until
+from tests.sim.cluster.script import play
+from tests.support.waiting import until
 
 
 def holders(world, topic):
@@ -13,7 +14,7 @@ def holders(world, topic):
 
 async def lose(world, broker):
     world.hosts[broker].kill()
-    await until(lambda: world.image.brokers[broker].is_lost)
+    await until(lambda: world.image.brokers[broker].is_lost, seconds=30)
 
 
 def test_a_broker_that_was_emptied_gets_no_new_partitions_until_the_next_rebalance():
@@ -23,7 +24,7 @@ def test_a_broker_that_was_emptied_gets_no_new_partitions_until_the_next_rebalan
         await admin.rebalance(without=[4])
         world.hosts[4].kill()
         world.hosts[4].start()
-        await until(world.is_whole)
+        await until(world.is_whole, seconds=30)
         await admin.create_topic("after", partitions=8)
         await admin.alter_topic("before", partitions=12)
         assert holders(world, "after") == holders(world, "before") == {1, 2, 3}

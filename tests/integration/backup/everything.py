@@ -9,6 +9,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from millpond.client import Client
+from tests.support.waiting import until
 
 WAIT_SECONDS = 60
 TIME_MS = 1_700_000_000_000
@@ -110,9 +111,7 @@ async def work(client: Client) -> None:
                     outcomes.append(message.release())
         for outcome in outcomes:
             await outcome
-    async with asyncio.timeout(WAIT_SECONDS):
-        while not await client.admin.peek("emails", "mailers", state="dead"):
-            await asyncio.sleep(0.05)
+    await until(lambda: client.admin.peek("emails", "mailers", state="dead"))
 
 
 async def contents(client: Client, topics: Sequence[str] = ()) -> dict[str, Any]:

@@ -25,6 +25,7 @@ from millpond.wire.errors import ERRORS, ErrorCode
 from tests.integration.broker.conftest import NewTopic
 from tests.integration.broker.raw import RawClient, batch, code_of, detail_of
 from tests.integration.broker.serving import Served
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.real
 
@@ -43,12 +44,6 @@ def descriptors() -> int:
 
 def resident_bytes() -> int:
     return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-
-
-async def settled(condition: Callable[[], bool]) -> None:
-    """Wait for it; the test's own time limit is the deadline."""
-    while not condition():
-        await asyncio.sleep(0.005)
 
 
 Misbehave = Callable[[RawClient, bytes], Awaitable[None]]
@@ -131,12 +126,12 @@ async def test_streams_by_the_thousand_leave_nothing_behind(
                 await misbehave(flooding, topic)
 
         await flood()
-        await settled(idle)
+        await until(idle)
         tasks, files, before = len(asyncio.all_tasks()), descriptors(), resident_bytes()
         for _ in range(STREAMS // AT_ONCE):
             await asyncio.gather(*(flood() for _ in range(AT_ONCE)))
-        await settled(idle)
-        await settled(lambda: len(asyncio.all_tasks()) <= tasks)
+        await until(idle)
+        await until(lambda: len(asyncio.all_tasks()) <= tasks)
         assert descriptors() <= files
         assert resident_bytes() - before < LEFT_BYTES_MAX
         await _assert_still_serves(client, topic)

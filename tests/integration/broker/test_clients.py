@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import logging
 from pathlib import Path
@@ -13,6 +12,7 @@ import millpond
 from millpond_broker.observe.logs import JsonLines
 from millpond_broker.serving.clients import NAMED_MAX, OTHERS, Clients
 from tests.integration.broker.serving import Served, serving
+from tests.support.waiting import until
 
 
 def counted(served: Served) -> dict[str, float]:
@@ -28,9 +28,7 @@ async def test_a_client_id_is_in_the_metrics_and_the_log(
     async with serving(tmp_path) as served:
         async with millpond.connect(served.address, client_id=client_id):
             assert counted(served) == {client_id: 1}
-        async with asyncio.timeout(30):
-            while counted(served):
-                await asyncio.sleep(0.01)
+        await until(lambda: not counted(served))
     lines = [json.loads(JsonLines().format(record)) for record in caplog.records]
     named = [line["event"] for line in lines if line.get("client_id") == client_id]
     assert named == ["client_connected", "client_disconnected"]

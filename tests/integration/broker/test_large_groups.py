@@ -17,6 +17,7 @@ from tests.integration.broker.members import Member, partitions
 from tests.integration.broker.raw import RawClient
 from tests.integration.broker.serving import OPTIONS, serving
 from tests.sim.disk import SimFiles
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.real
 
@@ -48,8 +49,7 @@ async def test_two_hundred_members_share_a_thousand_partitions_of_one_subscripti
             for member in members:
                 await member.join("t", session_ms=300_000)
             following = [tasks.create_task(follow(member)) for member in members]
-            while any(len(member.held) != PARTITIONS // MEMBERS for member in members):
-                await asyncio.sleep(0.05)
+            await until(lambda: not any(len(member.held) != PARTITIONS // MEMBERS for member in members))
             for task in following:
                 task.cancel()
         held = [partition for member in members for partition in member.held]

@@ -12,6 +12,7 @@ import pytest
 import millpond
 from millpond_broker.rpc import server
 from tests.integration.broker.serving import serving
+from tests.support.waiting import until
 
 CONNECTIONS = 500
 
@@ -53,9 +54,7 @@ async def test_strangers_who_say_just_enough_leave_room_for_logs(
                 await reader.read()
 
         ends = [asyncio.ensure_future(ended(reader)) for reader, _ in strangers]
-        async with asyncio.timeout(30):
-            while sum(end.done() for end in ends) < 20:
-                await asyncio.sleep(0.05)
+        await until(lambda: sum(end.done() for end in ends) >= 20)
         await client.admin.list_topics()
         for _, writer in strangers:
             writer.close()

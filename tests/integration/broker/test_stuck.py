@@ -11,6 +11,7 @@ from millpond_broker.groups import lag
 from millpond_broker.observe.logs import JsonLines
 from tests.integration.broker.raw import batch
 from tests.integration.broker.test_groups import admin, joined
+from tests.support.waiting import until
 
 
 async def test_a_stuck_member_is_described_exported_and_logged_once(
@@ -42,8 +43,7 @@ async def test_a_stuck_member_is_described_exported_and_logged_once(
         for _ in range(5):
             assert await is_stuck()
         await member.commit(topic_id, 0, 1)
-        while exported():
-            await asyncio.sleep(0.02)
+        await until(lambda: not exported())
     lines = [json.loads(JsonLines().format(record)) for record in caplog.records]
     (line,) = [line for line in lines if line["event"] == "member_stuck"]
     assert (line["level"], line["group"], line["member"]) == ("warning", "billing", "a")

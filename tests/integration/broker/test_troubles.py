@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-from collections.abc import Callable
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
@@ -27,6 +26,7 @@ from tests.integration.broker.raw import RawClient, batch, code_of
 from tests.integration.broker.serving import Served, serving
 from tests.integration.broker.test_lifecycle import used_bytes
 from tests.sim.disk import SimFiles
+from tests.support.waiting import until
 
 
 def kinds(served: Served) -> list[str]:
@@ -45,12 +45,6 @@ def gauge(served: Served, kind: TroubleKind) -> float:
 def logged(caplog: pytest.LogCaptureFixture, name: str) -> list[dict[str, object]]:
     lines = [json.loads(JsonLines().format(record)) for record in caplog.records]
     return [line for line in lines if line["event"] == name]
-
-
-async def until(holds: Callable[[], bool]) -> None:
-    async with asyncio.timeout(30):
-        while not holds():
-            await asyncio.sleep(0.01)
 
 
 async def test_a_full_disk_is_reported_everywhere_until_there_is_space_again(

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
-
 from millpond_broker.rpc import server
 from millpond_broker.rpc.server import PING_ANSWER_MS_MAX, SILENCE_MS
 from tests.integration.broker.raw import RawClient
 from tests.integration.broker.serving import serving
 from tests.integration.peers.proxy import Wire
+from tests.support.waiting import until
 
 
 async def test_the_streams_of_a_client_that_vanished_end(tmp_path, monkeypatch):
@@ -21,9 +20,7 @@ async def test_the_streams_of_a_client_that_vanished_end(tmp_path, monkeypatch):
         metrics = served.broker.metrics
 
         async def until_streams(count):
-            async with asyncio.timeout(60):
-                while (metrics.produce_streams, metrics.fetch_streams) != (count, count):
-                    await asyncio.sleep(0.01)
+            await until(lambda: (metrics.produce_streams, metrics.fetch_streams) == (count, count))
 
         host, _, port = served.address.rpartition(":")
         with Wire((host, int(port))) as wire:

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import time
-
 from millpond.tracing import Tracing
+from tests.support.waiting import block_until
 
 
 def test_a_message_that_died_is_found_with_its_reason_and_its_recorded_steps(cli, cluster):
@@ -14,13 +13,12 @@ def test_a_message_that_died_is_found_with_its_reason_and_its_recorded_steps(cli
             producer.send(topic, b"to nobody", key=b"customer-7", partition=0)
         with client.worker(topic, group="mailers") as worker:
             next(iter(worker)).reject("no such address").result()
-        until = time.monotonic() + 60
-        while not any(
-            {"publish", "deliver", "process"} <= {span.name for span in trace.spans}
-            for trace in client.admin.list_traces(topic=topic)
-        ):  # spans are exported in the background
-            assert time.monotonic() < until
-            time.sleep(0.1)
+        block_until(
+            lambda: any(
+                {"publish", "deliver", "process"} <= {span.name for span in trace.spans}
+                for trace in client.admin.list_traces(topic=topic)
+            )
+        )  # spans are exported in the background
     told = cli.text("trace", topic, "--key", "customer-7")
     assert f"{topic}-0-0" in told
     assert ["mailers", "dead"] in [line.split()[:2] for line in told.splitlines()]

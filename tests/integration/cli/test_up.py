@@ -26,6 +26,7 @@ from millpond._local.up.checks import LOCK
 from millpond._transport.default_address import default_bootstrap
 from tests.integration.cli.conftest import COMMAND, DEADLINE_SECONDS, Cli
 from tests.integration.gateway.mqtt_client import MqttClient
+from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.real
 
@@ -144,10 +145,7 @@ def held(pid: int) -> Iterator[None]:
 
 
 def wait_until_gone(pids: list[int]) -> None:
-    until = time.monotonic() + DEADLINE_SECONDS
-    while any(map(runs, pids)):
-        assert time.monotonic() < until, "a broker was left behind"
-        time.sleep(0.02)
+    block_until(lambda: not any(map(runs, pids)), "a broker was left behind")
 
 
 def wait_until_there(where: Path, pattern: str, count: int = 1) -> None:

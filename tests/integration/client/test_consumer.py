@@ -18,6 +18,7 @@ from millpond.consumer import Start
 from millpond.errors import MillpondError, OffsetOutOfRange
 from millpond.testing import LocalCluster
 from tests.integration.client.writing import KEPT, write
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.interpreter
 
@@ -171,9 +172,7 @@ async def test_no_descriptor_is_left_behind(millpond_cluster: LocalCluster, mill
     before = descriptors()
     for _ in range(5):
         await use()
-    async with asyncio.timeout(30):
-        while descriptors() > before:
-            await asyncio.sleep(0.01)
+    await until(lambda: descriptors() <= before)
 
 
 class Traffic:
@@ -216,9 +215,7 @@ class Traffic:
     async def written(self, more: int) -> None:
         """Until so many more were acknowledged in each partition."""
         wanted = {partition: len(acks) + more for partition, acks in self.acknowledged.items()}
-        async with asyncio.timeout(30):
-            while any(len(self.acknowledged[each]) < count for each, count in wanted.items()):
-                await asyncio.sleep(0.01)
+        await until(lambda: not any(len(self.acknowledged[each]) < count for each, count in wanted.items()))
 
 
 async def test_a_broker_that_is_killed_again_and_again_costs_no_record_and_repeats_none() -> None:

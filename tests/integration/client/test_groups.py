@@ -27,8 +27,8 @@ from millpond.wire.record import TopicPartition
 from millpond_broker.core.groups.state import Position
 from tests.integration.client.scripted import ScriptedBroker
 from tests.integration.client.scripted_groups import ScriptedCoordinator
-from tests.integration.client.test_scripted import until
 from tests.support.awake import awake
+from tests.support.waiting import until
 from tests.unit._core.producer.leader import TOPIC_ID
 
 BEGUN = dict.fromkeys(range(4), 0)

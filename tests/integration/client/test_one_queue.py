@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from functools import partial
 from typing import Any
 
@@ -18,6 +18,7 @@ from millpond.producer import Producer
 from millpond.receipts import Outcome
 from millpond.testing import LocalCluster
 from millpond.worker import Message, Worker
+from tests.support.waiting import until
 
 WAIT_SECONDS = 30
 
@@ -49,12 +50,6 @@ async def take(worker: Worker[Any, Any], count: int = 1) -> list[Message[Any, An
         while len(found) < count:
             found += await worker.poll(count - len(found))
     return found
-
-
-async def until(holds: Callable[[], Awaitable[object]]) -> None:
-    async with asyncio.timeout(WAIT_SECONDS):
-        while not await holds():
-            await asyncio.sleep(0.05)
 
 
 async def redrive(client: Client, jobs: str) -> None:

@@ -10,6 +10,7 @@ import pytest
 from millpond.client import Client
 from millpond.testing import LocalCluster
 from millpond.v1 import queues_pb2 as pb
+from tests.support.waiting import until
 
 WAIT_SECONDS = 60
 
@@ -98,8 +99,7 @@ async def test_a_queue_that_is_paused_delivers_nothing_and_a_rate_is_for_the_who
         before = len(times)
         assert before < 500, "another group has had all messages meanwhile"
         await client.admin.resume_queue(millpond_topic, "g")
-        while len(times) < before + 50:
-            await asyncio.sleep(0.01)
+        await until(lambda: len(times) >= before + 50)
         for worker in workers:
             await worker.close()
         await asyncio.gather(*running)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from typing import assert_type
 
 import pytest
@@ -29,6 +29,7 @@ from millpond.errors import (
 )
 from tests.integration.client.scripted import ScriptedBroker
 from tests.support.awake import awake
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.interpreter
 
@@ -48,12 +49,6 @@ async def client(broker: ScriptedBroker) -> AsyncIterator[Client]:
         yield made
     left = {task for task in asyncio.all_tasks() - before if task.get_name().startswith("millpond-")}
     assert not left, "closing a client leaves no task"
-
-
-async def until(holds: Callable[[], bool], within_s: float = 30.0) -> None:
-    async with asyncio.timeout(within_s):
-        while not holds():
-            await asyncio.sleep(0.005)
 
 
 async def values(consumer: millpond.Consumer[bytes | None, bytes | None], count: int) -> list[object]:

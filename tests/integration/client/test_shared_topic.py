@@ -17,8 +17,8 @@ import millpond.sync
 from millpond.client import Client
 from millpond.errors import GroupNotEmpty, UnknownGroup, UnknownTopic
 from millpond.testing import LocalCluster
-from tests.integration.client.test_scripted import until
 from tests.integration.client.writing import write
+from tests.support.waiting import until
 
 Place = tuple[int, int]
 

@@ -20,6 +20,7 @@ from millpond.errors import BrokerNotReady, ClientClosed, ClusterUnavailable, In
 from millpond.v1 import metadata_pb2
 from tests.integration.client.scripted import ScriptedBroker
 from tests.support.awake import awake
+from tests.support.waiting import until
 
 Pair = tuple[ScriptedBroker, ScriptedBroker]
 
@@ -133,9 +134,7 @@ async def test_status_waits_for_a_connected_broker_to_catch_up(
 ) -> None:
     two, client = left_behind
     asking = asyncio.ensure_future(client.admin.status(brief=True))
-    async with asyncio.timeout(30):
-        while not two.described:
-            await asyncio.sleep(0.005)
+    await until(lambda: two.described)
     two.version = 100
     status = await asking
     assert (status.current, status.behind) == (True, False)
@@ -221,9 +220,7 @@ async def test_closing_the_client_during_a_status_request_reports_no_broker_as_s
     async with millpond.connect(one.address) as client:
         two.stalled = True
         asking = asyncio.ensure_future(client.admin.status())
-        async with asyncio.timeout(30):
-            while "." not in one.described:
-                await asyncio.sleep(0.005)
+        await until(lambda: "." in one.described)
     with pytest.raises(ClientClosed):
         await asking
 

@@ -13,6 +13,7 @@ from millpond._core.consumer.fetch_buffer import FetchedDivergence
 from millpond.client import Client
 from millpond.errors import ClientClosed, InvalidConfig, InvalidRecord, InvalidRequest
 from millpond.testing import LocalCluster
+from tests.support.waiting import until
 
 COMPACT = {"cleanup_policy": "compact", "delete_retention_ms": 0}
 
@@ -42,8 +43,7 @@ async def test_a_table_is_complete_when_it_opens_and_follows_all_changes(
             async with client.table(millpond_topic) as other:
                 assert other.copy() == table.copy()
                 await other.set(b"new", b"of another")
-                while b"new" not in table:
-                    await asyncio.sleep(0.01)
+                await until(lambda: b"new" in table)
         with pytest.raises(ClientClosed):
             await table.set(b"late", b"")
         assert table[b"7"] == b"back", "what it has can still be looked up"
@@ -71,8 +71,7 @@ async def test_changes_are_told_in_order_and_a_callback_may_write(
     )
     async with table:
         await table.set("first", 1)
-        while len(told) < 2:
-            await asyncio.sleep(0.01)
+        await until(lambda: len(told) >= 2)
         await table.delete("first")
         assert dict(table) == {"second": 2}
         assert told == [("first", 1), ("second", 2), ("first", None)]
@@ -114,8 +113,7 @@ async def test_a_table_begins_anew_after_records_were_lost(client: Client, millp
         cursor = next(iter(consumer._fetcher.cursors.values()))
         consumer._fetcher.buffer.push(FetchedDivergence(cursor, cursor.generation, 2, 1))
         consumer._ready.set()
-        while b"lost" in table:
-            await asyncio.sleep(0.01)
+        await until(lambda: b"lost" not in table)
         await table.set(b"next", b"3")
         assert dict(table) == {b"kept": b"1", b"next": b"3"}
     assert told == [(b"kept", b"1"), (b"lost", None), (b"next", b"3")]
@@ -151,8 +149,7 @@ async def test_a_callback_may_write_in_tasks_of_its_own(client: Client, millpond
 
     async with client.table(millpond_topic, on_change=on_change) as table:
         await table.set(b"first", b"1")
-        while not later:
-            await asyncio.sleep(0.01)
+        await until(lambda: later)
         assert await later[0] == b"3"
         assert results == [None, None]
 
@@ -190,17 +187,14 @@ async def test_a_table_does_not_mix_two_topics_of_one_name(client: Client, millp
     async with client.table(millpond_topic, on_change=on_change) as table:
         async with client.producer() as producer:
             await producer.send(millpond_topic, b"1", key=b"old")
-        while not told:
-            await asyncio.sleep(0.01)
+        await until(lambda: told)
         await client.admin.delete_topic(millpond_topic)
         await client.admin.create_topic(millpond_topic, partitions=2, config=COMPACT)
-        while len(table._consumer.assignment) < 2:
-            await asyncio.sleep(0.01)
+        await until(lambda: len(table._consumer.assignment) >= 2)
         replaced.set()
         await table.set(b"new", b"2")
         assert dict(table) == {b"new": b"2"}
-        while len(told) < 3:
-            await asyncio.sleep(0.01)
+        await until(lambda: len(told) >= 3)
     assert told == [(b"old", b"1"), (b"old", None), (b"new", b"2")]
 
 
@@ -214,8 +208,7 @@ async def test_a_group_goes_on_in_a_topic_that_was_altered(client: Client, millp
         await producer.send(millpond_topic, b"first", key=b"first")
         assert (await anext(aiter(consumer))).value == b"first"
         await client.admin.alter_topic(millpond_topic, config=COMPACT)
-        while not all(cursor.holes for cursor in consumer._fetcher.cursors.values()):
-            await asyncio.sleep(0.01)
+        await until(lambda: all(cursor.holes for cursor in consumer._fetcher.cursors.values()))
 
 
 async def test_only_records_without_a_key_are_refused(client: Client, millpond_topic: str) -> None:

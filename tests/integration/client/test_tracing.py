@@ -12,6 +12,7 @@ from opentelemetry import trace as opentelemetry
 from millpond.errors import InvalidRequest
 from millpond.testing import LocalCluster
 from millpond.tracing import Span, Tracing, continuing
+from tests.support.waiting import until
 
 WAIT_SECONDS = 30
 
@@ -96,8 +97,7 @@ async def test_a_client_tells_what_it_has_done(millpond_cluster: LocalCluster, m
         found = client.stats()
         assert (found.records_sent, found.records_received) == (2, 2)
         assert found.outcomes == {"ack": 1, "reject": 1}
-        while not told:
-            await asyncio.sleep(0.01)
+        await until(lambda: told)
     assert told[-1].outcomes == found.outcomes
 
 

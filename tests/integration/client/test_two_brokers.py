@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 
 import pytest
 import pytest_asyncio
@@ -15,6 +15,7 @@ from millpond.errors import ClusterUnavailable, InvalidRequest
 from millpond.v1 import metadata_pb2
 from tests.integration.client.scripted import ScriptedBroker
 from tests.support.awake import awake
+from tests.support.waiting import until
 
 
 @pytest_asyncio.fixture
@@ -25,12 +26,6 @@ async def brokers() -> AsyncIterator[tuple[ScriptedBroker, ScriptedBroker]]:
     yield one, other
     await one.stop()
     await other.stop()
-
-
-async def until(holds: Callable[[], bool], within_s: float = 30.0) -> None:
-    async with asyncio.timeout(within_s):
-        while not holds():
-            await asyncio.sleep(0.005)
 
 
 def addresses(*brokers: ScriptedBroker) -> str:

@@ -15,6 +15,7 @@ import pytest
 from millpond.client import Client
 from millpond.testing import LocalCluster
 from tests.support.awake import awake
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.interpreter
 
@@ -32,12 +33,6 @@ async def filled(client: Client, topic: str, messages: int) -> None:
     await client.admin.create_topic(topic, partitions=1, exist_ok=True)
     async with client.producer() as producer:
         await producer.send_many(topic, [b"%d" % number for number in range(messages)])
-
-
-async def until(condition) -> None:
-    async with asyncio.timeout(WAIT_SECONDS):
-        while not condition():
-            await asyncio.sleep(0.01)
 
 
 async def left(client: Client, topic: str, messages: int) -> list[tuple[bytes, int]]:

@@ -14,6 +14,7 @@ from millpond.errors import RequestFailed
 from millpond.testing import LocalCluster
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.companions import REPLIES, REPLY_TO, REQUEST_ERROR, REQUEST_ID
+from tests.support.waiting import until
 
 WAIT_SECONDS = 60
 
@@ -151,9 +152,7 @@ async def test_urgent_messages_overtake_a_backlog_and_late_ones_expire(client: C
         running = asyncio.create_task(worker.run(handle))
         for value in (b"urgent", b"more urgent"):
             await producer.send(topic, value, priority="critical")
-            async with asyncio.timeout(WAIT_SECONDS):
-                while value not in seen:
-                    await asyncio.sleep(0.01)
+            await until(lambda value=value: value in seen)
         assert len(seen) < 900
         await worker.close()
         await running
@@ -190,15 +189,13 @@ async def test_dead_letters_are_tried_again_by_the_workers_of_their_group(client
     async with client.worker(topic, group="g", retries=[]) as worker:
         running = asyncio.create_task(worker.run(handle))
         async with asyncio.timeout(WAIT_SECONDS):
-            while f"{topic}.dlq" not in client.connection.view.topics:
-                await asyncio.sleep(0.01)
+            await until(lambda: f"{topic}.dlq" in client.connection.view.topics)
             async with client.consumer(f"{topic}.dlq") as letters:
                 dead = [await anext(letters), await anext(letters)]
             is_fixed = True
             for letter in dead:
                 await redrive(client, letter, "g")
-            while len(done) < 3:
-                await asyncio.sleep(0.01)
+            await until(lambda: len(done) >= 3)
         await worker.close()
         await running
     assert sorted(done) == [b"0", b"1", b"2"]
@@ -208,8 +205,7 @@ async def test_a_poll_that_is_cancelled_takes_no_messages_along(client: Client, 
     await send(client, topic, b"1", b"2", partition=0)
     async with client.worker(topic, group="g", concurrency=2) as worker:
         (first,) = await worker.poll(1, timeout=WAIT_SECONDS)
-        while not worker._taking._desk.ready:
-            await asyncio.sleep(0.01)
+        await until(lambda: worker._taking._desk.ready)
         async with asyncio.TaskGroup() as tasks:
             polling = tasks.create_task(worker.poll(1))
             await asyncio.sleep(0)

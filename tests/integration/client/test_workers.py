@@ -6,7 +6,6 @@ import asyncio
 import subprocess
 import sys
 import threading
-import time
 import uuid
 from collections import Counter
 
@@ -16,6 +15,7 @@ from millpond.client import Client
 from millpond.errors import InvalidConfig, InvalidGroupName, UnknownTopic
 from millpond.testing import LocalCluster
 from tests.support.awake import awake
+from tests.support.waiting import block_until, until
 
 pytestmark = pytest.mark.interpreter
 
@@ -35,12 +35,6 @@ async def filled(client: Client, messages: int, partitions: int = 3) -> str:
     async with client.producer() as producer:
         await producer.send_many(topic, [b"%d" % number for number in range(messages)])
     return topic
-
-
-async def until(condition) -> None:
-    async with asyncio.timeout(WAIT_SECONDS):
-        while not condition():
-            await asyncio.sleep(0.01)
 
 
 async def test_workers_share_all_messages_and_failed_ones_come_again(client: Client):
@@ -186,8 +180,7 @@ def test_workers_without_asyncio(millpond_cluster: LocalCluster, millpond_topic:
             running = threading.Thread(target=worker.run, args=(handled.append,))
             running.start()
             client.producer().send(millpond_topic, b"last")
-            while not handled:
-                time.sleep(0.01)
+            block_until(lambda: handled)
             worker.close()
             running.join(WAIT_SECONDS)
         assert sorted(found) == [b"%d" % number for number in range(10)]

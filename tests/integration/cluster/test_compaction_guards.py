@@ -13,6 +13,7 @@ from millpond.client import Client
 from millpond.errors import InvalidConfig
 from millpond.testing import LocalCluster
 from tests.integration.cluster.conftest import healed
+from tests.support.waiting import until
 
 COMPACT = {"cleanup_policy": "compact"}
 
@@ -65,11 +66,11 @@ async def test_a_time_to_erase_holds_on_every_disk_however_little_is_written(
 ) -> None:
     await client.admin.alter_topic(people, config={"compaction_lag_ms_max": 2000})
     async with asyncio.timeout(60), client.producer() as producer:
-        while copies(three, people, b"her address") != 0:
-            await asyncio.sleep(0.05)
+        await until(lambda: copies(three, people, b"her address") == 0)
         await producer.send(people, b"another place", key=b"bob")
-        while (copies(three, people, b"his address"), copies(three, people, b"another place")) != (0, 3):
-            await asyncio.sleep(0.05)
+        await until(
+            lambda: (copies(three, people, b"his address"), copies(three, people, b"another place")) == (0, 3)
+        )
 
 
 async def test_a_topic_with_a_work_queue_is_not_compacted(client: Client, topic: str) -> None:

@@ -14,6 +14,7 @@ import pytest
 from millpond.errors import InternalError
 from millpond.testing import LocalCluster
 from tests.integration.cluster.conftest import HEALED_SECONDS, controller_of, healed
+from tests.support.waiting import until
 
 RUNBOOK = Path(__file__).parents[3] / "docs/operate/runbook.md"
 VALUES = sorted(b"%d" % number for number in range(300))
@@ -61,9 +62,7 @@ async def values(client, topic="orders"):
 
 
 async def logged(cluster, broker, text):
-    async with asyncio.timeout(HEALED_SECONDS):
-        while text not in cluster.logs(broker - 1):
-            await asyncio.sleep(0.1)
+    await until(lambda: text in cluster.logs(broker - 1), seconds=HEALED_SECONDS)
 
 
 async def test_each_broker_in_turn_comes_back_with_an_empty_disk_and_votes_again():

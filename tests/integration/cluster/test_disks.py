@@ -19,6 +19,7 @@ from tests.integration.cluster.conftest import controller_of, healed, led_by
 from tests.integration.cluster.disks import FaultyCluster, fill, flip_a_bit, is_flipped, small_disk
 from tests.integration.cluster.load import Load, Reading
 from tests.integration.cluster.raw import RawProducer
+from tests.support.waiting import until
 
 DISK_BYTES = 64 << 20
 """Of each broker: what these tests write, several times over."""
@@ -242,9 +243,7 @@ async def test_a_voter_whose_journal_fails_to_sync_ends_and_starts_again(
         victim = controller if controls else 1 + controller % 3
         with three.failing(victim, "sync", "/metadata/"):
             await client.admin.alter_topic(topic, config={"retention_ms": 10**9})  # an entry for the journal
-            async with asyncio.timeout(AGAIN_SECONDS):
-                while three._broker(victim - 1).pid is not None:
-                    await asyncio.sleep(0.05)
+            await until(lambda: three._broker(victim - 1).pid is None, seconds=AGAIN_SECONDS)
             with pytest.raises(InternalError, match="status 1"):
                 await three.aio.stop(victim - 1)
             await load.progress(timeout=AGAIN_SECONDS)

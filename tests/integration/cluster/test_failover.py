@@ -12,7 +12,8 @@ from millpond.testing import LocalCluster
 from tests.integration.cluster.conftest import controller_of, healed, leaderships, led_by
 from tests.integration.cluster.load import IN_FLIGHT_MAX, Load, Reading
 from tests.integration.cluster.raw import RawProducer
-from tests.support.awake import Stalls, awake
+from tests.support.awake import Stalls
+from tests.support.waiting import until
 
 STALL_SECONDS = 0.5
 """Of the machine: the last attempt may have got its answer after its time."""
@@ -180,10 +181,10 @@ async def test_a_topic_is_deleted_while_one_of_its_brokers_is_down(
     await client.admin.alter_topic(topic, partitions=3)
     await healed(client)
     kept = three.data_dir / "broker-3" / "data" / "partitions"
-    began = awake()
-    while any(gone.id.hex in entry.name for entry in kept.iterdir()):
-        assert awake() - began < 30.0, "what nobody wants any more goes"
-        await asyncio.sleep(0.05)
+    await until(
+        lambda: not any(gone.id.hex in entry.name for entry in kept.iterdir()),
+        "what nobody wants any more goes",
+    )
     async with client.consumer(topic, stop="end") as consumer:
         assert [record.value async for record in consumer] == [b"0/0"]
 

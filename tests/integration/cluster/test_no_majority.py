@@ -19,6 +19,7 @@ from millpond.errors import BrokerNotReady, MillpondError
 from millpond.testing import LocalCluster
 from millpond_broker.cluster.readiness import UNREADY_SECONDS
 from tests.integration.cluster.conftest import HEALED_SECONDS, controller_of, healed, led_by
+from tests.support.waiting import until
 
 SEEN_SECONDS = 15.0
 """For a session to end and be missed, on a busy machine."""
@@ -116,11 +117,13 @@ async def test_a_broker_without_a_majority_reports_the_age_of_its_metadata_and_i
         await three.aio.wait_ready()
         await when(by_the_one.admin.status, lambda status: not harmful(status), HEALED_SECONDS)
         assert '"event": "not_ready"' in three.logs(left)
-        async with asyncio.timeout(SEEN_SECONDS):
-            while three.logs(left).count('"event": "ready_again"') != three.logs(left).count(
-                '"event": "not_ready"'
-            ):
-                await asyncio.sleep(0.1)
+        await until(
+            lambda: (
+                three.logs(left).count('"event": "ready_again"')
+                == three.logs(left).count('"event": "not_ready"')
+            ),
+            seconds=SEEN_SECONDS,
+        )
 
 
 async def test_a_broker_that_is_down_or_hangs_does_not_make_others_unready(

@@ -8,6 +8,7 @@ from collections import Counter
 from millpond.client import Client
 from millpond.producer import Producer
 from millpond.testing import LocalCluster
+from tests.support.waiting import until
 
 MESSAGES = 1500
 WAIT_SECONDS = 90
@@ -34,13 +35,11 @@ async def test_no_death_of_a_broker_loses_or_repeats_a_scheduled_message(
         reading = asyncio.create_task(read())
         writing = asyncio.gather(*(schedule(producer, worker) for worker in range(50)))
         for broker in range(2):
-            while len(found) < (broker + 1) * MESSAGES // 4:
-                await asyncio.sleep(0.01)
+            await until(lambda broker=broker: len(found) >= (broker + 1) * MESSAGES // 4)
             three.kill(broker)
             await three.aio.restart(broker)
         await writing
-        while len(found) < MESSAGES:
-            await asyncio.sleep(0.01)
+        await until(lambda: len(found) >= MESSAGES)
         reading.cancel()
         while await client.admin.list_scheduled(topic):  # those that are being posted, too
             await asyncio.sleep(0.01)

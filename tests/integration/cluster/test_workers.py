@@ -9,6 +9,7 @@ import pytest
 
 from millpond.client import Client
 from millpond.testing import LocalCluster
+from tests.support.waiting import until
 
 MESSAGES = 1500
 WAIT_SECONDS = 90
@@ -32,15 +33,13 @@ async def test_no_message_in_work_is_repeated_while_brokers_come_and_go(
     running = [asyncio.create_task(worker.run(handle)) for worker in workers]
     async with asyncio.timeout(WAIT_SECONDS):
         for broker in range(3):
-            while len(done) < (broker + 1) * MESSAGES // 5:
-                await asyncio.sleep(0.01)
+            await until(lambda broker=broker: len(done) >= (broker + 1) * MESSAGES // 5)
             if end == "kill":
                 three.kill(broker)
             else:
                 await three.aio.stop(broker)
             await three.aio.restart(broker)
-        while len(done) < MESSAGES:
-            await asyncio.sleep(0.01)
+        await until(lambda: len(done) >= MESSAGES)
     for worker in workers:
         await worker.close()
     await asyncio.gather(*running)

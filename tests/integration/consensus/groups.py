@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
 import uuid
-from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -17,6 +15,7 @@ from millpond_broker.metadata.voter_group import GroupMetadataLog, GroupOptions,
 from millpond_broker.storage.files import OsFiles
 from millpond_broker.system import DiskThread
 from tests.integration.consensus.hub import Hub
+from tests.support.waiting import until
 
 CLUSTER: Final = b"cluster of tests"
 STEADY: Final = Timing(election_min=0.8, election_max=1.4, heartbeat=0.1, leader_fallback=2.0)
@@ -27,16 +26,6 @@ SECONDS_MAX: Final = 20.0
 def voter(broker_id: int) -> Voter:
     """The record of a voter of tests."""
     return Voter(broker_id, f"disk-{broker_id}", f"broker-{broker_id}:7071")
-
-
-async def until(condition: Callable[[], object]) -> None:
-    """Wait for it; AssertionError after SECONDS_MAX."""
-    try:
-        async with asyncio.timeout(SECONDS_MAX):
-            while not condition():
-                await asyncio.sleep(0.005)  # a condition that nobody tells of
-    except TimeoutError:
-        raise AssertionError("it did not come about") from None
 
 
 class Group:

@@ -27,15 +27,8 @@ from millpond_broker.metadata.raft.voter import VoterOptions
 from millpond_broker.metadata.single_voter import SoloMetadataLog
 from millpond_broker.metadata.voter_group import GroupOptions, format_founder
 from millpond_broker.storage.files import OsFiles
-from tests.integration.consensus.groups import (
-    CLUSTER,
-    SECONDS_MAX,
-    STEADY,
-    Group,
-    registration,
-    until,
-    voter,
-)
+from tests.integration.consensus.groups import CLUSTER, SECONDS_MAX, STEADY, Group, registration, voter
+from tests.support.waiting import until
 
 
 @pytest.fixture

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -17,7 +16,7 @@ from millpond_broker.listening import bind
 from millpond_broker.rpc import mixed_port
 from millpond_broker.rpc.encryption import Encryption, try_handshake
 from millpond_broker.rpc.peers.handshake import Reason, unreached
-from tests.support.awake import awake
+from tests.support.waiting import block_until
 
 METHOD = "/test.Echo/Say"
 SECONDS_MAX = 20.0
@@ -91,10 +90,7 @@ def test_the_log_says_who_still_connects_without_encryption(settings, monkeypatc
         options = (("grpc.use_local_subchannel_pool", 1), ("grpc.enable_http_proxy", 0))
         with grpc.insecure_channel(f"127.0.0.1:{port}", options) as channel:
             assert channel.unary_unary(METHOD)(b"hello", timeout=SECONDS_MAX) == b"hello"
-            until = awake() + SECONDS_MAX
-            while "without_encryption" not in caplog.messages:
-                assert awake() < until
-                time.sleep(0.01)
+            block_until(lambda: "without_encryption" in caplog.messages)
     (record, *_) = (each for each in caplog.records if each.getMessage() == "without_encryption")
     assert record.millpond_fields["addresses"] == ["127.0.0.1"]
 

@@ -16,6 +16,7 @@ from millpond._local.certificates import Authority
 from millpond.errors import ClusterUnavailable
 from millpond.testing import LocalCluster
 from tests.support.awake import awake
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.interpreter
 
@@ -128,14 +129,10 @@ async def test_a_broker_uses_a_new_certificate_without_a_restart(tmp_path: Path)
         assert "its certificate has expired: renew it there" in await refusal(cluster.bootstrap, ca=ca)
         assert "has expired on" in cluster.logs(0), "the broker says it, too"
         authority.broker(["broker"])
-        async with asyncio.timeout(REPLACED_SECONDS):
-            while "certificate_replaced" not in cluster.logs(0):
-                await asyncio.sleep(0.1)
+        await until(lambda: "certificate_replaced" in cluster.logs(0), seconds=REPLACED_SECONDS)
         async with cluster.client(ca=ca) as client:
             assert await client.admin.list_topics() == []
             own.certificate.write_text("damaged")
-            async with asyncio.timeout(REPLACED_SECONDS):
-                while "certificate_not_replaced" not in cluster.logs(0):
-                    await asyncio.sleep(0.1)
+            await until(lambda: "certificate_not_replaced" in cluster.logs(0), seconds=REPLACED_SECONDS)
             async with cluster.client(ca=ca) as another:
                 assert await another.admin.list_topics() == []

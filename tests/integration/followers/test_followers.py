@@ -19,6 +19,7 @@ from tests.integration.cluster.load import Load, Reading
 from tests.integration.cluster.test_administration import millpond_command
 from tests.integration.followers.conftest import BROKERS
 from tests.support.awake import Stalls
+from tests.support.waiting import until
 
 FAIL_OVER_SECONDS = 20.0
 """Most that a test waits for the next acknowledgement after what it did."""
@@ -144,9 +145,9 @@ async def test_a_consumer_reads_in_its_rack_and_never_backwards(
     ):
 
         async def reads_near() -> None:
-            async with asyncio.timeout(60):
-                while {partition for partition, broker in reading.brokers().items() if broker == 4} != near:
-                    await asyncio.sleep(0.1)
+            await until(
+                lambda: {partition for partition, broker in reading.brokers().items() if broker == 4} == near
+            )
 
         await load.progress()
         await reads_near()
@@ -177,9 +178,7 @@ async def test_copies_of_a_partition_that_moves_are_throttled_and_a_move_is_canc
         for _ in range(8):
             await producer.send("big", os.urandom(1 << 19))
     await move(client, "big", to)
-    async with asyncio.timeout(HEALED_SECONDS):
-        while not copied(five, "big", to):
-            await asyncio.sleep(0.05)
+    await until(lambda: copied(five, "big", to), seconds=HEALED_SECONDS)
     (moving,) = (await client.admin.describe_topic("big")).partitions
     assert moving.isr == (holder,)
     assert await millpond_command(five, "cluster", "rebalance", "--cancel") == [

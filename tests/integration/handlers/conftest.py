@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import json
 import threading
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -14,9 +13,7 @@ import pytest
 from millpond import embedded
 from millpond._transport.runner import tasks
 from tests.integration.handlers import misbehaving
-from tests.support.awake import awake
 
-WAIT_SECONDS = 100.0
 WAYS = {
     "loop": (misbehaving.asynchronous, {}),
     "threads": (misbehaving.plain, {}),
@@ -24,13 +21,6 @@ WAYS = {
     "loops in processes": (misbehaving.asynchronous, {"run_in": "process", "processes": 2}),
     "threads in processes": (misbehaving.plain, {"run_in": "process", "processes": 2}),
 }
-
-
-def until(holds: Callable[[], object]) -> None:
-    deadline = awake() + WAIT_SECONDS
-    while not holds():
-        assert awake() < deadline
-        time.sleep(0.02)
 
 
 class Place:

@@ -11,7 +11,8 @@ import pytest
 
 from millpond.errors import InvalidConfig
 from tests.integration.handlers import misbehaving
-from tests.integration.handlers.conftest import WAYS, Place, until
+from tests.integration.handlers.conftest import WAYS, Place
+from tests.support.waiting import block_until
 
 SEEDS = range(int(os.environ.get("HANDLER_SEEDS", "1")))
 SLOTS = 4
@@ -33,7 +34,7 @@ def test_good_jobs_are_done_and_bad_ones_are_dead_letters_with_their_reason(plac
     draw.shuffle(drawn)
     jobs = {place.send(do): do for do in drawn}
     with place.running(handler, options, concurrency=SLOTS, time_limit=LIMIT_SECONDS):
-        until(lambda: len(place.dead().keys() | place.done().keys()) == len(jobs))
+        block_until(lambda: len(place.dead().keys() | place.done().keys()) == len(jobs))
         dead = place.dead()
         assert {jobs[job]: reason for job, reason in dead.items() if jobs[job] == "good"} == {}
         assert {
@@ -49,14 +50,14 @@ def _has_all_slots(place: Place) -> bool:
     count = len(place.notes("here")) + SLOTS
     assert count <= 10 * SLOTS
     meeting = {place.send("meet", count=count) for _ in range(SLOTS)}
-    until(lambda: meeting <= place.done().keys() | place.dead().keys())
+    block_until(lambda: meeting <= place.done().keys() | place.dead().keys())
     return not meeting & place.dead().keys()
 
 
 def test_a_decorated_asynchronous_handler_runs(place: Place) -> None:
     good, bad, hung = place.send("good"), place.send("exit"), place.send("hang")
     with place.running(misbehaving.decorated, time_limit=LIMIT_SECONDS):
-        until(lambda: len(place.dead()) == 2)
+        block_until(lambda: len(place.dead()) == 2)
     assert place.done().keys() == {good}
     assert "SystemExit" in place.dead()[bad]
     assert "time limit" in place.dead()[hung]
@@ -67,7 +68,7 @@ def test_failures_are_logged_and_hooks_see_them_but_cannot_hide_them(place: Plac
     handler, options = WAYS[way]
     good, bad = place.send("good"), place.send("raise")
     with place.running(handler, options | {"on_start": misbehaving.on_start, "around": misbehaving.around}):
-        until(lambda: place.dead() and "ValueError: no" in caplog.text)
+        block_until(lambda: place.dead() and "ValueError: no" in caplog.text)
     assert place.notes("before") == {good: [1], bad: [1]}
     assert place.notes("after").keys() == {good, bad}
     assert place.dead() == {bad: "ValueError: no"}
@@ -80,7 +81,7 @@ def test_each_job_can_have_a_line_in_the_log(place: Place, way, caplog) -> None:
     for do in ("good", "raise", "twice"):
         place.send(do)
     with place.running(misbehaving.plain, WAYS[way][1] | {"log_jobs": True}):
-        until(lambda: len(place.dead()) == 2)
+        block_until(lambda: len(place.dead()) == 2)
     lines = sorted(each.getMessage() for each in caplog.records if each.name == "millpond.jobs")
     assert [line.split(" ", 2)[2].partition(" after")[0] for line in lines] == [
         "is done",
@@ -128,7 +129,7 @@ def test_work_that_has_not_begun_goes_to_a_worker_that_is_idle(place: Place) -> 
         assert is_slow.wait(100)
         with place.running(handle, concurrency=5):
             try:
-                until(lambda: len(begun) == 6)
+                block_until(lambda: len(begun) == 6)
             finally:
                 may_end.set()
 
@@ -136,15 +137,15 @@ def test_work_that_has_not_begun_goes_to_a_worker_that_is_idle(place: Place) -> 
 def test_a_thread_that_goes_on_after_its_time_limit_is_a_trouble_until_it_ends(place: Place) -> None:
     place.send("hang")
     with place.running(misbehaving.plain, time_limit=0.05) as worker:
-        until(lambda: any("is still at message" in trouble for trouble in worker.troubles()))
+        block_until(lambda: any("is still at message" in trouble for trouble in worker.troubles()))
         misbehaving.LET_GO.set()
-        until(lambda: not worker.troubles())
-    until(place.dead)
+        block_until(lambda: not worker.troubles())
+    block_until(place.dead)
 
 
 @pytest.mark.parametrize("way", ["threads", "processes"])
 def test_on_start_of_a_plain_handler_is_on_no_loop_and_jobs_have_its_variables(place: Place, way) -> None:
     job, options = place.send("good"), WAYS[way][1] | {"on_start": misbehaving.start_without_a_loop}
     with place.running(misbehaving.notes_its_tenant, options):
-        until(lambda: place.notes("tenant"))
+        block_until(lambda: place.notes("tenant"))
     assert place.notes("tenant") == {job: ["ann"]}

@@ -16,8 +16,9 @@ import pytest
 from millpond.errors import RequestFailed, TransactionAborted
 from millpond.receipts import Received
 from tests.integration.handlers import misbehaving
-from tests.integration.handlers.conftest import Place, until
+from tests.integration.handlers.conftest import Place
 from tests.support.awake import awake
+from tests.support.waiting import block_until, until
 
 POOL = {"run_in": "process"}
 
@@ -26,7 +27,7 @@ def test_a_process_is_replaced_after_so_many_jobs_and_none_is_left_behind(place:
     for _ in range(5):
         place.send("good")
     with place.running(misbehaving.plain, POOL | {"max_jobs": 2}):
-        until(lambda: len(place.done()) == 5)
+        block_until(lambda: len(place.done()) == 5)
     processes = [process for _, process in place.notes("done").values()]
     assert [processes.count(each) for each in dict.fromkeys(processes)] == [2, 2, 1]
     assert not any(Path(f"/proc/{each}").exists() for each in processes)
@@ -36,7 +37,7 @@ def test_a_process_is_replaced_once_it_has_grown(place: Place) -> None:
     with place.running(misbehaving.grows, POOL | {"max_memory": 200 << 20}):
         for size in (0, 200 << 20, 0):
             job = place.send("good", bytes=size)
-            until(lambda job=job: job in place.done())
+            block_until(lambda job=job: job in place.done())
     first, second, third = (process for _, process in place.done().values())
     assert first == second != third
 
@@ -44,9 +45,9 @@ def test_a_process_is_replaced_once_it_has_grown(place: Place) -> None:
 def test_a_crash_costs_its_job_one_attempt_and_the_others_of_its_process_none(place: Place) -> None:
     others = [place.send("meet", count=3) for _ in range(2)]  # they end only when they are run again
     with place.running(misbehaving.plain, POOL | {"processes": 1}, concurrency=3, time_limit=60):
-        until(lambda: len(place.notes("here")) == 2)
+        block_until(lambda: len(place.notes("here")) == 2)
         crash = place.send("crash")
-        until(lambda: place.dead() and place.done().keys() == {*others})
+        block_until(lambda: place.dead() and place.done().keys() == {*others})
     assert place.dead().keys() == {crash}
 
 
@@ -55,20 +56,20 @@ def test_a_job_that_crashes_after_its_time_limit_costs_the_other_of_its_process_
 ) -> None:
     late = place.send("late")
     with place.running(misbehaving.crashes_late, POOL | {"processes": 1}, concurrency=2, time_limit=6):
-        until(lambda: place.notes("late"))
+        block_until(lambda: place.notes("late"))
         half_way = awake() + 3  # so that the time of the other is not over at the crash
-        until(lambda: awake() > half_way)
+        block_until(lambda: awake() > half_way)
         good = place.send("good")
-        until(place.dead)
+        block_until(place.dead)
         misbehaving.note({"id": late, "notes": tmp_path / "notes"}, "crash now")
-        until(lambda: good in place.done().keys() | place.dead().keys())
+        block_until(lambda: good in place.done().keys() | place.dead().keys())
     assert place.dead().keys() == {late}
 
 
 def test_a_handler_in_a_process_has_the_whole_message_and_can_wait_for_its_outcome(place: Place) -> None:
     job = place.send("good")
     with place.running(misbehaving.waits_for_its_outcome, POOL):
-        until(lambda: place.notes("durable"))
+        block_until(lambda: place.notes("durable"))
     message_id, is_last, headers = place.notes("durable")[job]
     assert (message_id.endswith("-0-0"), is_last, headers) == (True, True, [])
 
@@ -151,10 +152,10 @@ async def test_a_worker_says_that_its_topic_was_deleted(millpond_cluster, millpo
         await client.admin.create_topic(millpond_topic, partitions=1)
         async with client.worker(millpond_topic, group=millpond_topic) as worker:
             await client.admin.delete_topic(millpond_topic)
-            await asyncio.to_thread(until, lambda: "was deleted" in str(worker.troubles()))
+            await until(lambda: "was deleted" in str(worker.troubles()))
             assert "was deleted" in caplog.text
             await client.admin.create_topic(millpond_topic, partitions=1)
-            await asyncio.to_thread(until, lambda: not worker.troubles())
+            await until(lambda: not worker.troubles())
 
 
 async def test_an_outcome_that_comes_too_late_is_logged(millpond_cluster, millpond_topic, caplog) -> None:

@@ -14,6 +14,7 @@ from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.storage.files import OsFiles
 from millpond_broker.system import SystemClock
 from tests.integration.broker.serving import OPTIONS, Disk
+from tests.support.waiting import until
 
 
 class Start:
@@ -82,6 +83,5 @@ async def test_a_broker_that_waited_too_long_is_ready_and_writes_its_token_later
         assert "admin_token_waits" in caplog.messages
         assert not start.file.exists()
         start.commit.set()
-        while not start.file.exists():
-            await asyncio.sleep(0.01)
+        await until(start.file.exists)
         start.stopping.set()

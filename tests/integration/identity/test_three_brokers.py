@@ -17,6 +17,7 @@ from millpond.errors import Unauthenticated
 from millpond.testing import LocalCluster
 from millpond.v1 import metadata_pb2
 from tests.support.awake import awake
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.real
 
@@ -104,9 +105,7 @@ async def test_groups_workers_and_fail_over_go_on_with_a_token(cluster: LocalClu
                     await cluster.aio.restart(0)
                 await producer.send("jobs", b"%d" % number)
             read = {(await anext(consumer)).value for _ in range(MESSAGES)}
-            async with asyncio.timeout(60):
-                while len(done) < MESSAGES:
-                    await asyncio.sleep(0.05)
+            await until(lambda: len(done) >= MESSAGES)
             working.cancel()
         assert read == done == {b"%d" % number for number in range(MESSAGES)}
         with pytest.raises(Unauthenticated):

@@ -5,8 +5,6 @@ from __future__ import annotations
 import subprocess
 import sys
 import threading
-import time
-from collections.abc import Callable
 from pathlib import Path
 
 WITHIN_SECONDS = 90
@@ -43,11 +41,3 @@ class Client:
         self.process.stdin.close()
         self.process.wait(WITHIN_SECONDS)
         self._reading.join()
-
-
-def until(holds: Callable[[], object], what: str) -> None:
-    """Wait for a condition."""
-    end, pause = time.monotonic() + WITHIN_SECONDS, threading.Event()
-    while not holds():
-        assert time.monotonic() < end, f"within {WITHIN_SECONDS} s: {what}"
-        pause.wait(0.05)

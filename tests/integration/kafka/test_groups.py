@@ -12,7 +12,8 @@ import millpond
 import millpond.sync
 from millpond.testing import LocalCluster
 from tests.integration.gateway.conftest import running
-from tests.integration.kafka.processes import WITHIN_SECONDS, Client, until
+from tests.integration.kafka.processes import WITHIN_SECONDS, Client
+from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.real
 
@@ -50,7 +51,7 @@ class Setting:
             for partition in range(PARTITIONS):
                 acks = [producer.enqueue(self.name, b"x", partition=partition) for _ in range(count)]
                 self.written |= {(partition, ack.result().offset) for ack in acks}
-        until(lambda: self.written <= self.read.keys(), "all is read")
+        block_until(lambda: self.written <= self.read.keys(), "all is read")
 
     @property
     def read(self) -> Counter[tuple[int, int]]:
@@ -84,10 +85,10 @@ def setting(client, name):
 @pytest.mark.parametrize("strategy", ["range", "cooperative-sticky", "consumer"])
 def test_members_are_killed_and_join_and_nothing_is_lost(gateways, setting, strategy):
     one, two, three = (setting.join(gateways[0], strategy) for _ in range(3))
-    until(lambda: setting.write() or all(each.read for each in (one, two, three)), "each has a part")
+    block_until(lambda: setting.write() or all(each.read for each in (one, two, three)), "each has a part")
     two.kill()
     four = setting.join(gateways[0], strategy)
-    until(lambda: setting.write() or four.read, "the new one has a part")
+    block_until(lambda: setting.write() or four.read, "the new one has a part")
     three.end()
     setting.write()
     assert setting.read.keys() == setting.written
@@ -105,7 +106,7 @@ def test_a_gateway_is_replaced_and_nothing_is_lost_or_repeated(kafka_cluster, se
         for _ in range(3):
             setting.join(address, strategy)
         setting.write()
-        until(lambda: not setting.lag, "all is committed")
+        block_until(lambda: not setting.lag, "all is committed")
     with running(kafka_cluster.bootstrap, "--kafka", address):
         setting.write()
         assert setting.read == dict.fromkeys(setting.written, 1)
@@ -131,7 +132,7 @@ def test_consumers_of_both_kinds_share_a_topic(gateways, setting):
     setting.join(gateways[0])
     setting.write(10)
     with setting.client.consumer(setting.name, group=setting.name) as consumer:
-        until(lambda: len(consumer.assignment) == PARTITIONS // 2, "each kind has a half")
+        block_until(lambda: len(consumer.assignment) == PARTITIONS // 2, "each kind has a half")
         assert consumer.assignment
 
 

@@ -16,8 +16,8 @@ import millpond.sync
 from millpond.testing import LocalCluster
 from millpond_gateway.kafka.connection import UNANSWERED_MAX
 from millpond_gateway.kafka.server import REQUEST_BYTES_MAX
-from tests.integration.kafka.processes import until
 from tests.integration.kafka.raw import RawClient, part
+from tests.support.waiting import block_until
 
 OK = ErrorCode.none
 PRODUCE, FETCH, LIST, METADATA, VERSIONS, EPOCHS = 0, 1, 2, 3, 18, 23
@@ -104,7 +104,7 @@ def test_what_was_sent_without_acknowledgement_is_written_after_its_client_has_l
     with RawClient(gateways[0]) as leaving:
         for _ in range(count):
             leaving.send(PRODUCE, 9, "ProduceRequest", **request)
-    until(lambda: read(client, topic, 0).high_watermark == count, "all records are written")
+    block_until(lambda: read(client, topic, 0).high_watermark == count, "all records are written")
 
 
 def test_a_producer_is_told_the_time_that_its_records_get(
@@ -166,7 +166,7 @@ def test_in_a_session_a_client_is_told_only_of_partitions_with_something_new(
         begun.append(ask(0, 0, (0, 0), (1, 0), (2, 0)))
         return all(each.high_watermark >= 0 for each in begun[-1][0].responses[0].partitions)
 
-    until(knows_ends, "the ends of the logs are known")
+    block_until(knows_ends, "the ends of the logs are known")
     first, told = begun[-1]
     assert (first.error_code, told) == (OK, {0: b"", 1: b"", 2: b""})
     write(client, topic, batch(b"news"))
@@ -301,7 +301,7 @@ def test_old_releases_of_librdkafka_commit_offsets(client: RawClient, topic: str
             answer = coordinator.receive(8, 2, "OffsetCommitResponse")
             return answer.topics[0].partitions[0].error_code is OK
 
-        until(is_committed, "the offset is committed")
+        block_until(is_committed, "the offset is committed")
         told = coordinator.ask(9, 2, "OffsetFetch", group_id=topic, topics=None)
     assert told.topics[0].partitions[0].committed_offset == 5
 

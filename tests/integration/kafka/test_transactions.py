@@ -12,7 +12,8 @@ import millpond
 import millpond.sync
 from millpond.testing import LocalCluster
 from tests.integration.gateway.conftest import running
-from tests.integration.kafka.processes import Client, until
+from tests.integration.kafka.processes import Client
+from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.real
 
@@ -125,14 +126,14 @@ def test_a_copy_is_exact_whoever_is_killed(kafka_cluster, client, name):
 
         one, two = copier(1), copier(2)
         write()
-        until(lambda: one.lines or two.lines, "a transaction is committed")
+        block_until(lambda: one.lines or two.lines, "a transaction is committed")
         (one if one.lines else two).kill()
         copier(1 if one.process.returncode is not None else 2)
-        until(is_copied, "another one goes on")
+        block_until(is_copied, "another one goes on")
         write()
-        until(lambda: len(set(values(client, copy))) > 200, "more is copied")
+        block_until(lambda: len(set(values(client, copy))) > 200, "more is copied")
         gateway.process.kill()
         gateway.process.wait()
         stack.enter_context(running(kafka_cluster.bootstrap, "--kafka", address))
-        until(is_copied, "all is copied through another gateway")
+        block_until(is_copied, "all is copied through another gateway")
         assert Counter(values(client, copy)) == {b"%d" % number: 1 for number in range(count)}

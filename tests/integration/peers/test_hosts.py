@@ -10,8 +10,8 @@ from millpond_broker.rpc.peers.voter_connection import ATTEMPT_SECONDS_MAX, HURR
 from tests.integration.peers.conftest import MakeVoter
 from tests.integration.peers.nameserver import NameServer
 from tests.integration.peers.processes import VoterProcess
-from tests.integration.peers.voters import until
 from tests.support.awake import awake
+from tests.support.waiting import block_until
 
 
 def test_a_peer_that_stands_still_is_lost_within_seconds_and_found_when_it_goes_on(voter: MakeVoter) -> None:
@@ -23,7 +23,7 @@ def test_a_peer_that_stands_still_is_lost_within_seconds_and_found_when_it_goes_
         process.wait("connected", 1)
         process.pause()
         assert one.told.wait(lambda: not one.told.linked(2)) < 3.5
-        until(lambda: one.links._incoming._links == [])  # nor is it served for longer
+        block_until(lambda: one.links._incoming._links == [])  # nor is it served for longer
         process.resume()
         assert one.told.wait(lambda: one.told.linked(2)) < 3.5
         process.wait("connected", 1)  # its own link broke as well, for this end had given it up
@@ -60,10 +60,10 @@ def test_a_peer_that_comes_back_is_found_though_the_name_server_has_not_answered
         one = voter(1, resolver=f"dns://127.0.0.1:{names.port}/")
         two = voter(2, listen="127.0.0.2:0")
         one.links.connect(2, f"voter-2.peers.test:{two.port}")
-        until(lambda: names.questions > 0)
+        block_until(lambda: names.questions > 0)
         asked_at, silent_until = awake(), time.monotonic()
         names.is_silent = False
-        until(lambda: time.monotonic() - silent_until > since)
+        block_until(lambda: time.monotonic() - silent_until > since)
         two.links.connect(1, one.address)
         one.wait_linked(two)
         assert awake() - asked_at < ATTEMPT_SECONDS_MAX / 2
@@ -75,7 +75,7 @@ def test_a_link_that_works_stays_when_its_peer_is_heard_of_again(voter: MakeVote
     one.connect(two)
     linked_at = time.monotonic()
     one.wait_linked(two)
-    until(lambda: time.monotonic() - linked_at > HURRIED_SECONDS)
+    block_until(lambda: time.monotonic() - linked_at > HURRIED_SECONDS)
     for _ in range(3):
         one.links._hurry(2)
     one.links.send(2, [b"on the same link"])

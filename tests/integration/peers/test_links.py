@@ -16,15 +16,8 @@ from millpond_broker.rpc.peers.voter_links import GrpcPeerLinks
 from tests.integration.peers.conftest import MakeVoter
 from tests.integration.peers.processes import VoterProcess
 from tests.integration.peers.raw import RawPeer
-from tests.integration.peers.voters import (
-    SECRET,
-    WAIT_SECONDS,
-    Recorder,
-    Voter,
-    link_all,
-    nothing_left,
-    until,
-)
+from tests.integration.peers.voters import SECRET, WAIT_SECONDS, Recorder, Voter, link_all, nothing_left
+from tests.support.waiting import block_until
 
 
 def test_two_voters_hear_each_other_in_order(voter: MakeVoter) -> None:
@@ -72,7 +65,7 @@ def test_three_voters_each_hear_both_others(voter: MakeVoter) -> None:
                 one.links.send(other.id, [b"from %d to %d" % (one.id, other.id)])
     for one in three:
         others = [other.id for other in three if other is not one]
-        until(lambda: len(one.told.messages) == 2)  # noqa: B023 - waited for within the round
+        block_until(lambda: len(one.told.messages) == 2)  # noqa: B023 - waited for within the round
         for peer in others:
             assert one.told.got(peer) == [b"from %d to %d" % (peer, one.id)]
         assert {peer.directory_id for peer in one.told.admitted} == {f"directory-{n}" for n in others}
@@ -130,7 +123,7 @@ def test_a_voter_that_stops_is_nothing_to_warn_of(voter: MakeVoter, caplog: pyte
     one, two = voter(1), voter(2)
     link_all(one, two)
     two.close()
-    until(lambda: any(record.getMessage() == "peer_lost" for record in caplog.records))
+    block_until(lambda: any(record.getMessage() == "peer_lost" for record in caplog.records))
     assert [record.getMessage() for record in caplog.records if record.levelno > logging.INFO] == []
 
 
@@ -139,7 +132,7 @@ def test_a_voter_may_be_connected_to_before_it_is_there(voter: MakeVoter) -> Non
     address = two.address
     two.close()
     one.links.connect(2, address)
-    until(lambda: one.links._links[2]._not_before > 0)  # it has tried
+    block_until(lambda: one.links._links[2]._not_before > 0)  # it has tried
     two = voter(2, listen=address)
     one.wait_linked(two)
 
@@ -170,8 +163,8 @@ def test_a_peer_that_comes_in_is_called_back_without_delay(voter: MakeVoter) -> 
     two.close()
     one.links.connect(2, address)
     link = one.links._links[2]
-    until(lambda: link._not_before - link._earliest > 0.5)  # several attempts were in vain
-    until(lambda: link._connection is None)  # between two of them
+    block_until(lambda: link._not_before - link._earliest > 0.5)  # several attempts were in vain
+    block_until(lambda: link._connection is None)  # between two of them
     with link._changed:
         link._not_before = link._earliest + 10 * WAIT_SECONDS
     two = voter(2, listen=address)
@@ -216,7 +209,7 @@ def test_a_link_made_again_waits_for_what_its_predecessor_is_still_telling(voter
     one.connect(two)
     assert not told_again.wait(0.5), "a link takes milliseconds"
     goes_on.set()
-    until(lambda: one.told.count("connected", 2) == 2)
+    block_until(lambda: one.told.count("connected", 2) == 2)
     one.told.mistakes.clear()  # a link given up is not told of: connected may follow connected here
 
 
@@ -281,8 +274,8 @@ def test_messages_of_a_replaced_link_are_dropped(voter: MakeVoter) -> None:
         new.messages(b"new 1")
         assert heard == [b"old 1"]
         goes_on.set()
-        until(lambda: b"new 1" in heard)
-        until(lambda: len(two.links._incoming._links) == 1)
+        block_until(lambda: b"new 1" in heard)
+        block_until(lambda: len(two.links._incoming._links) == 1)
     assert heard == [b"old 1", b"new 1"]
 
 
@@ -304,7 +297,7 @@ def test_no_message_of_a_replaced_link_comes_after_one_of_the_newer(voter: MakeV
             peer.handshake(2)
             for _ in range(200):
                 peer.messages(b"%d" % number)
-            until(lambda number=number: number in seen)  # type: ignore[misc]  # a lambda with a default
+            block_until(lambda number=number: number in seen)  # type: ignore[misc]  # a lambda with a default
     finally:
         for peer in peers:
             peer.__exit__(None, None, None)

@@ -14,8 +14,9 @@ from millpond_broker.rpc.peers.voter_connection import QUEUED_BYTES_MAX, QUEUED_
 from millpond_broker.v1 import peer_pb2 as pb
 from tests.integration.peers.conftest import MakeVoter
 from tests.integration.peers.raw import RawPeer
-from tests.integration.peers.voters import link_all, until
+from tests.integration.peers.voters import link_all
 from tests.support.awake import awake
+from tests.support.waiting import block_until
 
 
 def test_a_link_whose_receiver_has_no_room_is_broken_at_that_message_and_made_again(voter: MakeVoter) -> None:
@@ -37,7 +38,7 @@ def test_a_link_whose_receiver_has_no_room_is_broken_at_that_message_and_made_ag
     room.set()
     one.told.wait(lambda: one.told.linked(2))
     one.links.send(2, [b"again"])
-    until(lambda: heard[-1] == b"again")
+    block_until(lambda: heard[-1] == b"again")
     assert len(heard) == 11
     assert two.told.events == [("connected", 1)], "its own link is another"
 

@@ -18,8 +18,9 @@ from millpond_broker.rpc.peers.server import CONNECTIONS_MAX, IDLE_MS_MAX, STREA
 from millpond_broker.v1 import peer_pb2 as pb
 from tests.integration.peers.conftest import MakeVoter
 from tests.integration.peers.raw import RawPeer
-from tests.integration.peers.voters import Recorder, Voter, link_all, sockets, until
+from tests.integration.peers.voters import Recorder, Voter, link_all, sockets
 from tests.support.awake import awake
+from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.real
 
@@ -94,11 +95,13 @@ def test_a_voter_with_another_secret_is_never_connected_and_both_say_so(
     one, two = voter(1), voter(2, secret=b"another secret than ours")
     one.connect(two)
     two.connect(one)
-    until(lambda: len(log_of(caplog, "peer_refused")) >= 2 and len(log_of(caplog, "peer_not_reached")) >= 2)
+    block_until(
+        lambda: len(log_of(caplog, "peer_refused")) >= 2 and len(log_of(caplog, "peer_not_reached")) >= 2
+    )
     refused = log_of(caplog, "peer_refused")
     assert {line["reason"] for line in refused} == {"secret"}
     for links in (one.links._links[2], two.links._links[1]):
-        until(lambda link=links: link._not_before - link._earliest > 0.6)  # type: ignore[misc]  # a lambda with a default
+        block_until(lambda link=links: link._not_before - link._earliest > 0.6)  # type: ignore[misc]  # a lambda with a default
     # Both have tried several times by now, and said it once each.
     assert len(log_of(caplog, "peer_refused")) == 2
     assert len(log_of(caplog, "peer_not_reached")) == 2
@@ -116,7 +119,7 @@ def test_a_peer_that_the_receiver_does_not_admit_is_not_connected(
     one, two = voter(1), voter(2)
     two.told.refused[1] = "it has another disk"
     one.connect(two)
-    until(lambda: bool(log_of(caplog, "peer_not_reached")))
+    block_until(lambda: bool(log_of(caplog, "peer_not_reached")))
     assert log_of(caplog, "peer_refused")[0]["detail"] == "it has another disk"
     assert "it has another disk" in str(log_of(caplog, "peer_not_reached")[0]["detail"])
     assert one.told.events == []
@@ -131,7 +134,7 @@ def test_a_peer_that_the_opener_does_not_admit_is_not_connected(
     one, two = voter(1), voter(2)
     one.told.refused[2] = "it has another disk"
     one.connect(two)
-    until(lambda: bool(log_of(caplog, "peer_not_reached")))
+    block_until(lambda: bool(log_of(caplog, "peer_not_reached")))
     assert log_of(caplog, "peer_not_reached")[0]["reason"] == "not_admitted"
     assert one.told.events == []
     assert two.told.messages == {}
@@ -145,7 +148,7 @@ def test_another_voter_at_the_address_is_not_taken_for_the_one_that_is_meant(
     caplog.set_level(logging.INFO)
     one, three = voter(1), voter(3)
     one.links.connect(2, three.address)
-    until(lambda: bool(log_of(caplog, "peer_not_reached")))
+    block_until(lambda: bool(log_of(caplog, "peer_not_reached")))
     assert log_of(caplog, "peer_refused")[0]["reason"] == "wrong_peer"
     assert one.told.events == []
 
@@ -165,7 +168,7 @@ def test_hundreds_of_connections_with_garbage_leave_a_good_link_alone(voter: Mak
                 continue  # closed on us already, which is fine
         assert len(sockets()) <= before + 300 + CONNECTIONS_MAX, "each has its end here too, up to the bound"
         # None of them is kept, although none of them goes by itself.
-        until(lambda: all(map(_ended, opened)), 20)
+        block_until(lambda: all(map(_ended, opened)), seconds=20)
 
 
 def _ended(one: socket.socket) -> bool:
@@ -213,7 +216,7 @@ def test_a_connection_without_a_stream_is_closed_although_it_answers_pings(voter
             grpc.channel_ready_future(channel).result(10)
             opened |= sockets() - before  # on a slow machine, the first are closed before the last is open
         assert len(opened) >= 20
-        assert until(lambda: len(sockets() - before) <= 2) < IDLE_MS_MAX / 1000 + 2
+        block_until(lambda: len(sockets() - before) <= 2, seconds=IDLE_MS_MAX / 1000 + 2)
 
 
 @pytest.mark.parametrize(
@@ -261,7 +264,7 @@ def test_streams_that_open_and_say_nothing_keep_no_peer_out(voter: MakeVoter) ->
         silent = [
             stack.enter_context(RawPeer(two.address, 100 + number)) for number in range(STREAMS_MAX - 1)
         ]
-        until(lambda: len(two.links._incoming._handshakes._pending) == HANDSHAKES_MAX)
+        block_until(lambda: len(two.links._incoming._handshakes._pending) == HANDSHAKES_MAX)
         one.connect(two)
         one.wait_linked(two)
         one.links.send(2, [b"heard"])
@@ -309,7 +312,7 @@ def test_a_server_that_is_no_voter_is_never_connected_to(voter: MakeVoter) -> No
         one.links.connect(3, f"127.0.0.1:{noisy.getsockname()[1]}")
         for peer in (2, 3):
             link = one.links._links[peer]
-            until(lambda link=link: link._not_before > 0)  # type: ignore[misc]  # a lambda with a default
+            block_until(lambda link=link: link._not_before > 0)  # type: ignore[misc]  # a lambda with a default
         one.close()
         ended.set()
         socket.create_connection(noisy.getsockname()).close()

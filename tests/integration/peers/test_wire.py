@@ -9,7 +9,8 @@ import pytest
 
 from tests.integration.peers.conftest import MakeVoter
 from tests.integration.peers.proxy import Wire
-from tests.integration.peers.voters import Voter, until
+from tests.integration.peers.voters import Voter
+from tests.support.waiting import block_until
 
 
 class Stream:
@@ -59,7 +60,7 @@ def test_a_wire_that_is_cut_over_and_over_repeats_and_reorders_nothing(voter: Ma
         for _ in range(6):
             connected = one.told.count("connected", 2)
             heard = len(stream.heard) + chance.choice([1, 50, 500])
-            until(lambda: len(stream.heard) >= heard)  # noqa: B023 - waited for within the round
+            block_until(lambda: len(stream.heard) >= heard)  # noqa: B023 - waited for within the round
             wire.cut()
             one.told.wait(lambda: one.told.count("connected", 2) > connected)  # noqa: B023 - as above
         stream.close()
@@ -78,10 +79,10 @@ def test_a_wire_that_changes_bytes_changes_no_message(voter: MakeVoter, seed: in
         stream = Stream(one, two, seed)
         for number in range(1, 11):
             wire.flip_later(chance.randrange(20_000))
-            until(lambda: wire.flipped >= number)  # noqa: B023 - waited for within the round
+            block_until(lambda: wire.flipped >= number)  # noqa: B023 - waited for within the round
             one.told.wait(lambda: one.told.linked(2))
             heard = len(stream.heard)
-            until(lambda: len(stream.heard) > heard)  # noqa: B023 - as above
+            block_until(lambda: len(stream.heard) > heard)  # noqa: B023 - as above
         stream.close()
         one.close()
     assert one.told.count("disconnected", 2) >= 5
@@ -96,12 +97,12 @@ def test_a_wire_that_carries_nothing_is_given_up_in_seconds_and_used_again_when_
         one.links.connect(2, wire.address)
         one.told.wait(lambda: one.told.linked(2))
         stream = Stream(one, two, 0)
-        until(lambda: bool(stream.heard))
+        block_until(lambda: bool(stream.heard))
         wire.hold()
         assert one.told.wait(lambda: not one.told.linked(2)) < 3.5
         wire.let_go()
         assert one.told.wait(lambda: one.told.linked(2)) < 3.5
         heard = len(stream.heard)
-        until(lambda: len(stream.heard) > heard)
+        block_until(lambda: len(stream.heard) > heard)
         stream.close()
         one.close()

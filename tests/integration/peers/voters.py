@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -12,6 +11,7 @@ from millpond_broker.peers.voter_port import PeerIdentity
 from millpond_broker.rpc.peers.server import PeerPortOptions
 from millpond_broker.rpc.peers.voter_links import GrpcPeerLinks
 from tests.support.awake import awake
+from tests.support.waiting import block_until
 
 SECRET = b"a secret of the whole cluster"
 WAIT_SECONDS = 30.0
@@ -129,15 +129,6 @@ def link_all(*voters: Voter) -> None:
         voter.wait_linked(*(other for other in voters if other is not voter))
 
 
-def until(condition: Callable[[], bool], seconds: float = WAIT_SECONDS) -> float:
-    """Wait for what tells nobody that it has changed; how long that took, by the clock of `awake`."""
-    began = awake()
-    while not condition():
-        assert awake() - began < seconds, f"not within {seconds} s"
-        time.sleep(0.005)
-    return awake() - began
-
-
 def sockets() -> set[str]:
     """The open sockets of this process."""
     found = set()
@@ -156,5 +147,5 @@ def nothing_left() -> Iterator[None]:
     """No thread and no socket more than before. gRPC closes its sockets soon, on its own threads."""
     threads, open_before = set(threading.enumerate()), sockets()
     yield
-    until(lambda: set(threading.enumerate()) <= threads, 5)
-    until(lambda: sockets() <= open_before, 5)
+    block_until(lambda: set(threading.enumerate()) <= threads)
+    block_until(lambda: sockets() <= open_before)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import socket
 import time
-from collections.abc import Callable
 from pathlib import Path
 from random import Random
 
@@ -32,12 +31,7 @@ from tests.integration.broker.test_lifecycle import used_bytes
 from tests.integration.client.scripted import ScriptedBroker
 from tests.integration.producer.test_sending import records_of
 from tests.sim.disk import SimFiles
-
-
-async def until(holds: Callable[[], bool]) -> None:
-    async with asyncio.timeout(30):
-        while not holds():
-            await asyncio.sleep(0.01)
+from tests.support.waiting import until
 
 
 async def test_a_full_disk_is_the_reason_of_every_send_that_waited_for_it(monkeypatch) -> None:

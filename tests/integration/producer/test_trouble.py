@@ -24,6 +24,7 @@ from millpond.errors import (
 from millpond.testing import LocalCluster
 from tests.integration.broker.serving import Served, serving
 from tests.integration.producer.test_sending import records_of
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.real
 
@@ -200,8 +201,7 @@ async def test_killed_and_restarted_brokers_lose_and_double_nothing() -> None:
                 tasks.create_task(produce(producer))
                 for _ in range(3):
                     seen = len(deliveries)
-                    while len(deliveries) < seen + 3_000:
-                        await asyncio.sleep(0.01)
+                    await until(lambda seen=seen: len(deliveries) >= seen + 3_000)
                     cluster.kill(0)
                     await cluster.aio.restart(0)
                 stop.set()

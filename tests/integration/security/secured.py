@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field, replace
@@ -15,6 +14,7 @@ from millpond.errors import UnknownGroup
 from millpond_broker.core.metadata.commands import ChangeRules, RuleTexts
 from tests.integration.broker.raw import OPTIONS as CHANNEL
 from tests.integration.broker.serving import OPTIONS, Served, serving
+from tests.support.waiting import until
 
 ADMINISTRATOR = "admin"
 
@@ -86,9 +86,7 @@ async def secured(data_dir: Path) -> AsyncIterator[Secured]:
     options = replace(OPTIONS, security_required=True, administrators=(ADMINISTRATOR,))
     async with serving(data_dir, options=options) as served, AsyncExitStack() as cleanup:
         path = data_dir / "admin-token"
-        async with asyncio.timeout(20):
-            while not path.exists():
-                await asyncio.sleep(0.01)
+        await until(path.exists)
         token = path.read_text(encoding="ascii").strip()
         admin = await cleanup.enter_async_context(millpond.connect(served.address, token=token))
         channel = grpc.aio.insecure_channel(served.address, options=CHANNEL)

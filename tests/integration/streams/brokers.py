@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from millpond_broker.core.replication.messages import Acknowledgement, Push
@@ -16,6 +16,7 @@ from millpond_broker.rpc.peers.port import PeerPort
 from millpond_broker.rpc.peers.server import PeerPortOptions
 from tests.integration.peers.voters import SECRET, WAIT_SECONDS, sockets
 from tests.support.awake import awake
+from tests.support.waiting import until
 
 TOPIC = b"t" * 16
 
@@ -99,15 +100,6 @@ async def receive(stream: PeerStream, count: int) -> list[object]:
     return messages
 
 
-async def until(condition: Callable[[], bool], seconds: float = WAIT_SECONDS) -> float:
-    """Wait for what tells nobody that it has changed; how long that took, by the clock of `awake`."""
-    began = awake()
-    while not condition():
-        assert awake() - began < seconds, f"not within {seconds} s"
-        await asyncio.sleep(0.005)
-    return awake() - began
-
-
 def threads() -> set[threading.Thread]:
     """Those that somebody has to end; the loop has some of its own for whatever waits."""
     return {thread for thread in threading.enumerate() if not thread.name.startswith("asyncio")}
@@ -118,6 +110,6 @@ async def nothing_left() -> AsyncIterator[None]:
     """No thread, task or socket more than before. gRPC closes its sockets soon, on its own threads."""
     threads_before, open_before, tasks_before = threads(), sockets(), asyncio.all_tasks()
     yield
-    await until(lambda: threads() <= threads_before, 5)
-    await until(lambda: sockets() <= open_before, 5)
-    await until(lambda: asyncio.all_tasks() <= tasks_before | {asyncio.current_task()}, 5)
+    await until(lambda: threads() <= threads_before)
+    await until(lambda: sockets() <= open_before)
+    await until(lambda: asyncio.all_tasks() <= tasks_before | {asyncio.current_task()})

@@ -11,9 +11,10 @@ from millpond_broker.peers.port import Purpose, StreamClosed, deliver
 from millpond_broker.rpc.peers.direct_port import GREETINGS_MAX, SERVED_PER_PEER_MAX, TICKET_BYTES
 from millpond_broker.rpc.peers.direct_stream import DirectStream
 from millpond_broker.rpc.peers.stream import QUEUED_BYTES_MAX, RECEIVED_BYTES_MAX, GrpcPeerStream
-from tests.integration.streams.brokers import Broker, acknowledged, push, question, receive, until
+from tests.integration.streams.brokers import Broker, acknowledged, push, question, receive
 from tests.integration.streams.conftest import MakeBroker
 from tests.integration.streams.test_streams import taken_until_the_end
+from tests.support.waiting import until
 
 
 async def test_streams_with_many_small_messages_go_on_without_grpc(broker: MakeBroker) -> None:

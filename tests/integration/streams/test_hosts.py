@@ -15,9 +15,10 @@ import pytest
 
 from millpond_broker.peers.port import Peer, PeerStream, PeerUnreachable, Purpose, StreamClosed
 from tests.integration.peers.voters import WAIT_SECONDS
-from tests.integration.streams.brokers import Broker, question, receive, until
+from tests.integration.streams.brokers import Broker, question, receive
 from tests.integration.streams.conftest import MakeBroker
 from tests.support.awake import awake
+from tests.support.waiting import until
 
 ROOT = Path(__file__).parents[3]
 

@@ -23,9 +23,10 @@ from millpond_broker.v1 import peer_pb2 as pb
 from tests.integration.peers.raw import RawPeer
 from tests.integration.peers.test_strangers import GARBAGE
 from tests.integration.peers.voters import WAIT_SECONDS
-from tests.integration.streams.brokers import Broker, answer, question, receive, until
+from tests.integration.streams.brokers import Broker, answer, question, receive
 from tests.integration.streams.conftest import MakeBroker
 from tests.support.awake import awake
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.real
 

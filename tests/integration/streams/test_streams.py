@@ -26,10 +26,10 @@ from tests.integration.streams.brokers import (
     push,
     question,
     receive,
-    until,
 )
 from tests.integration.streams.conftest import MakeBroker
 from tests.support.awake import awake
+from tests.support.waiting import until
 
 MIB = 1 << 20
 

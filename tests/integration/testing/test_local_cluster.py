@@ -30,6 +30,7 @@ from millpond.errors import (
     UnknownTopic,
 )
 from millpond.testing import LocalCluster
+from tests.support.waiting import block_until
 from tests.unit.embedded.leaks import nothing_left_behind
 
 
@@ -258,10 +259,14 @@ def test_no_broker_outlives_a_test_process_that_was_killed(tmp_path: Path, how: 
         assert parent.stdout is not None
         pid = int(parent.stdout.readline())
         parent.kill()
-    until = time.monotonic() + 30
-    while Path(f"/proc/{pid}").exists() and "Z" not in Path(f"/proc/{pid}/stat").read_text().split()[2]:
-        assert time.monotonic() < until, "it is still there"
-        time.sleep(0.01)
+    block_until(
+        lambda: (
+            not (
+                Path(f"/proc/{pid}").exists() and "Z" not in Path(f"/proc/{pid}/stat").read_text().split()[2]
+            )
+        ),
+        "it is still there",
+    )
 
 
 def interrupt_in_a_block(where: Path) -> None:

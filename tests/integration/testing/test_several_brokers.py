@@ -16,6 +16,7 @@ from millpond._local import broker_config
 from millpond._local.ports import free_ports
 from millpond.errors import BrokerNotReady, InvalidConfig, OperationTimeout
 from millpond.testing import LocalCluster
+from tests.support.waiting import block_until
 from tests.unit.embedded.leaks import nothing_left_behind
 
 pytestmark = pytest.mark.real
@@ -113,8 +114,7 @@ def test_a_broker_that_waits_for_the_bootstrap_can_be_stopped(
         broker = cluster._broker(0)
         broker.launch()
         waiting = cluster.logs(0).count("founding_begins")
-        while cluster.logs(0).count("founding_begins") == waiting:
-            time.sleep(0.01)
+        block_until(lambda: cluster.logs(0).count("founding_begins") != waiting)
         cluster.stop(0)
 
 

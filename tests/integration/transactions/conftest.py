@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from typing import NamedTuple
 
 import pytest
@@ -50,12 +50,6 @@ async def numbers(client: Client, topic: str, **options) -> list[int]:
     """Everything that is committed, in ascending order."""
     async with client.consumer(topic, stop="end", **options) as consumer:
         return sorted([int(record.value) async for record in consumer])
-
-
-async def until(holds: Callable[[], object]) -> None:
-    async with asyncio.timeout(60):
-        while not holds():
-            await asyncio.sleep(0.01)
 
 
 async def take(consumer, count: int) -> list:

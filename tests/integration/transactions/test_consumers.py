@@ -10,7 +10,8 @@ import pytest
 from millpond._transport.consumer import binding
 from millpond._transport.loop_thread import LoopThread
 from millpond.errors import CommitFenced, DeserializationError, InvalidConfig, TransactionAborted
-from tests.integration.transactions.conftest import committed, fill, numbers, take, until
+from tests.integration.transactions.conftest import committed, fill, numbers, take
+from tests.support.waiting import until
 
 
 @pytest.mark.parametrize("failing", [0, 1, 4])

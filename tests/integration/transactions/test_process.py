@@ -9,7 +9,8 @@ import pytest
 
 import millpond.sync
 from millpond.errors import InvalidConfig, ProducerFenced, TransactionAborted
-from tests.integration.transactions.conftest import NUMBERS, committed, fill, numbers, until
+from tests.integration.transactions.conftest import NUMBERS, committed, fill, numbers
+from tests.support.waiting import until
 
 
 @pytest.mark.parametrize("source", ["consumer", "worker"])

@@ -10,7 +10,8 @@ import pytest
 from millpond._transport.producer.ending import EndStream
 from millpond.errors import ClientClosed, InvalidRequest, MillpondError, OperationTimeout
 from millpond.testing import LocalCluster
-from tests.integration.transactions.conftest import NUMBERS, until
+from tests.integration.transactions.conftest import NUMBERS
+from tests.support.waiting import until
 
 JSON = {"value_serializer": lambda value: json.dumps(value).encode(), "value_deserializer": json.loads}
 

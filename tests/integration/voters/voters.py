@@ -18,6 +18,7 @@ from millpond_broker.core.metadata.commands import Voter
 from millpond_broker.metadata.store import format_joiner
 from millpond_broker.metadata.voter_group import format_founder
 from millpond_broker.storage.files import OsFiles
+from tests.support.waiting import until
 
 SECRET: Final = "a secret that only these tests know"
 CLUSTER: Final = b"cluster of tests"
@@ -276,10 +277,7 @@ class Load:
     async def more(self, count: int) -> None:
         """Wait until so many more were acknowledged."""
         wanted = len(self.acknowledged) + count
-        give_up_at = time.monotonic() + SECONDS_MAX
-        while len(self.acknowledged) < wanted:
-            assert time.monotonic() < give_up_at, "nothing is acknowledged"
-            await asyncio.sleep(0.02)
+        await until(lambda: len(self.acknowledged) >= wanted, "nothing is acknowledged")
 
     async def _create(self) -> None:
         while not self._stopping:

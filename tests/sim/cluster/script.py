@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable
 
 from millpond.client import Client
@@ -36,13 +35,6 @@ def play(story: Callable[[World, Client], Awaitable[None]], brokers: int = 3, vo
         if ended[0] is not None:
             ended[0].add_note("\n".join(world.told()[-20:]))
             raise ended[0]
-
-
-async def until(condition: Callable[[], object], seconds: float = 30.0) -> None:
-    """Wait in virtual time. Raises TimeoutError."""
-    async with asyncio.timeout(seconds):
-        while not condition():
-            await asyncio.sleep(0.05)
 
 
 def leaders(world: World, topic: str) -> set[int | None]:

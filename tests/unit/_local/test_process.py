@@ -20,6 +20,7 @@ from millpond._local import process
 from millpond._local.process import LOG_ENDS, BrokerProcess, still_runs, without_log
 from millpond._local.wait import run_async, run_blocking
 from millpond.wire.errors import InternalError, InvalidRequest, OperationTimeout
+from tests.support.waiting import block_until, until
 from tests.unit.embedded.leaks import nothing_left_behind
 
 STANDIN = Path(__file__).with_name("standin.py")
@@ -153,8 +154,7 @@ def test_a_process_that_does_not_report_like_a_broker_is_ended(
 async def test_a_start_that_takes_too_long_is_ended_and_told_with_the_log(log: Path) -> None:
     one = broker("never_ready", log)
     one.launch()
-    while "thinking" not in one.log():  # however long Python takes to begin
-        await asyncio.sleep(0.01)
+    await until(lambda: "thinking" in one.log())  # however long Python takes to begin
     one.kill()
     with pytest.raises(OperationTimeout, match=r"start of broker 0(?s:.*)thinking"):
         run_blocking(one.start(0.2))
@@ -315,10 +315,7 @@ def test_a_broker_does_not_outlive_a_killed_parent(how: str, log: Path) -> None:
         pid = int(parent.stdout.readline())
         assert state(pid) in ("T" if how == "paused" else "SR")
         parent.kill()
-    until = time.monotonic() + 30
-    while state(pid) not in ("", "Z"):
-        assert time.monotonic() < until, "it is still there"
-        time.sleep(0.01)
+    block_until(lambda: state(pid) in ("", "Z"), "it is still there")
 
 
 async def test_a_wait_for_the_exit_of_a_broker_ends_whatever_the_reason_is(log: Path) -> None:

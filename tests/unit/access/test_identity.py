@@ -19,6 +19,7 @@ from millpond_broker.core.access.principal import ANONYMOUS, Principal
 from millpond_broker.core.metadata.access import AccessImage
 from millpond_broker.core.metadata.apply import EMPTY
 from millpond_broker.core.metadata.commands import ACCESS_LEVEL
+from tests.support.waiting import until
 
 TOKEN = make_token("aa", bytes(SECRET_BYTES))
 VERIFIER = verifier_of("pencil", b"s" * 16, 4096)
@@ -216,8 +217,7 @@ async def test_an_open_call_ends_when_its_token_does(
             del broker.tokens["aa"]
         else:
             clock.ms = 2_000_000
-        while not failed:
-            await asyncio.sleep(0.01)
+        await until(lambda: failed)
         assert not ended.is_set(), "it may answer what is in progress"
         clock.ms += 1000
         await ended.wait()

@@ -20,6 +20,7 @@ from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import ClusterClock
 from tests.sim.cluster.ports import SimClock
 from tests.sim.loop import SimLoop, simulated
+from tests.support.waiting import until
 from tests.unit.cluster.voters import Voters, address_of, directory_of, incarnation_of, registration
 from tests.unit.peers.streams import MemoryStreams, Network
 
@@ -139,14 +140,9 @@ class Cluster:
 
     async def running(self) -> None:
         """Wait until all that were started are in."""
-        await until(lambda: all(node.state is BrokerState.RUNNING for node in self.nodes.values()), 5.0)
-
-
-async def until(condition: Callable[[], bool], seconds: float) -> None:
-    """Raises TimeoutError."""
-    async with asyncio.timeout(seconds):
-        while not condition():
-            await asyncio.sleep(0.01)
+        await until(
+            lambda: all(node.state is BrokerState.RUNNING for node in self.nodes.values()), seconds=5.0
+        )
 
 
 def play(story: Callable[[Cluster], Coroutine[Any, Any, None]], *, seconds: float = 120.0) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from random import Random
@@ -20,6 +20,7 @@ from millpond_broker.peers.control_messages import Asked, BootstrapQuery, Bootst
 from millpond_broker.peers.port import Peer, PeerStream, Purpose, StreamClosed
 from millpond_broker.storage.directory import DataDirectory
 from tests.sim.disk import SimFiles, SimulatedCrash
+from tests.support.waiting import until
 from tests.unit.peers.streams import MemoryStreams, Network
 from tests.unit.replication.brokers import Inline
 
@@ -138,12 +139,6 @@ async def starters(*broker_ids: int) -> AsyncIterator[list[Starter]]:
     finally:
         for one in made:
             await one.end()
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(SECONDS_MAX):
-        while not condition():
-            await asyncio.sleep(0.001)
 
 
 async def turns(count: int = 50) -> None:

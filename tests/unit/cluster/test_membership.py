@@ -20,7 +20,8 @@ from millpond_broker.core.metadata.outcomes import NotApplied
 from millpond_broker.metadata.log import MetadataLogFailed
 from millpond_broker.peers.control_messages import HeartbeatReply, HeartbeatRequest
 from millpond_broker.peers.port import Peer
-from tests.unit.cluster.members import Cluster, Node, play, until
+from tests.support.waiting import until
+from tests.unit.cluster.members import Cluster, Node, play
 from tests.unit.cluster.voters import (
     CLUSTER_ID,
     MemoryLog,
@@ -35,7 +36,7 @@ TOPIC = CreateTopic(b"t" * 16, "t", 3, 2, (), ((2, 1, 3), (1, 2, 3)))
 
 def test_brokers_that_start_together_are_unfenced_and_have_their_leases() -> None:
     async def story(cluster: Cluster) -> None:
-        await until(lambda: all(node.lease.holds() for node in cluster.nodes.values()), 1.0)
+        await until(lambda: all(node.lease.holds() for node in cluster.nodes.values()), seconds=1.0)
         assert cluster.nodes[1].controller.is_controller
         assert cluster.nodes[3].metadata.image.controller_epoch == cluster.voters.term
 
@@ -48,7 +49,7 @@ def test_a_broker_that_is_gone_is_fenced_by_a_probe_and_not_by_its_silence() -> 
     async def story(cluster: Cluster) -> None:
         await cluster.kill(3)
         brokers = cluster.nodes[1].metadata
-        await until(lambda: brokers.image.brokers[3].state is BrokerState.FENCED, 0.5)
+        await until(lambda: brokers.image.brokers[3].state is BrokerState.FENCED, seconds=0.5)
 
     play(story)
 
@@ -66,7 +67,7 @@ def test_a_broker_that_is_silent_on_an_open_connection_has_its_whole_session() -
         await asyncio.sleep(2.3)
         assert image.image.brokers[3].state is BrokerState.RUNNING
         assert silent.lease.holds()
-        await until(lambda: image.image.brokers[3].state is BrokerState.FENCED, 1.0)
+        await until(lambda: image.image.brokers[3].state is BrokerState.FENCED, seconds=1.0)
         assert not silent.lease.holds()
 
     play(story)
@@ -79,9 +80,9 @@ def test_a_new_controller_detects_dead_brokers_at_its_claim() -> None:
         await cluster.kill(1)
         cluster.voters.elect(2)
         image = cluster.nodes[2].metadata
-        await until(lambda: image.image.brokers[1].state is BrokerState.FENCED, 0.5)
+        await until(lambda: image.image.brokers[1].state is BrokerState.FENCED, seconds=0.5)
         assert image.image.controller_id == 2
-        await until(cluster.nodes[3].lease.holds, 1.0)
+        await until(cluster.nodes[3].lease.holds, seconds=1.0)
 
     play(story)
 
@@ -103,7 +104,7 @@ def test_a_change_of_controller_fences_no_broker_and_ends_no_lease() -> None:
 def test_a_deposed_controller_answers_no_heartbeat() -> None:
     async def story(cluster: Cluster) -> None:
         cluster.voters.elect(2)
-        await until(lambda: cluster.nodes[2].controller.is_controller, 1.0)
+        await until(lambda: cluster.nodes[2].controller.is_controller, seconds=1.0)
         assert not cluster.nodes[1].controller.is_controller
 
     play(story)
@@ -119,7 +120,9 @@ def test_a_controller_that_is_deposed_in_the_middle_of_a_change_just_ends() -> N
 
         log.propose_for = deposed  # type: ignore[method-assign,assignment]  # as its last proposal finds out
         await cluster.kill(3)
-        await until(lambda: cluster.nodes[2].metadata.image.brokers[3].state is BrokerState.FENCED, 2.0)
+        await until(
+            lambda: cluster.nodes[2].metadata.image.brokers[3].state is BrokerState.FENCED, seconds=2.0
+        )
         assert cluster.nodes[1].failure is None
         assert not cluster.nodes[1].controller.is_controller
 
@@ -147,7 +150,7 @@ def test_a_start_registers_once_the_one_before_it_is_found_to_be_gone() -> None:
         before = cluster.nodes[3].metadata.image.brokers[3].epoch
         await cluster.kill(3)
         again = await cluster.start(3, start=1)
-        await until(lambda: again.state is BrokerState.RUNNING, 1.5)
+        await until(lambda: again.state is BrokerState.RUNNING, seconds=1.5)
         assert again.metadata.image.brokers[3].epoch > before
 
     play(story)
@@ -158,7 +161,7 @@ def test_the_controller_itself_comes_back_as_another_start() -> None:
         await cluster.kill(1)
         cluster.voters.elect(2)
         again = await cluster.start(1, start=1)
-        await until(lambda: again.state is BrokerState.RUNNING, 2.0)
+        await until(lambda: again.state is BrokerState.RUNNING, seconds=2.0)
 
     play(story)
 
@@ -177,7 +180,7 @@ def test_a_broker_looks_for_logs_that_it_lost_in_the_latest_metadata() -> None:
         await asyncio.sleep(0.5)
         cluster.voters.behind.clear()
         cluster.voters.spread()
-        await until(lambda: again.state is BrokerState.RUNNING, 5.0)
+        await until(lambda: again.state is BrokerState.RUNNING, seconds=5.0)
         assert again.partitions.seats_in
         assert all(TOPIC.topic_id in image.topics for image in again.partitions.seats_in)
 
@@ -193,10 +196,10 @@ def test_a_start_whose_place_was_taken_ends() -> None:
 
         asking = old.heartbeats._ask
         old.heartbeats._ask = hang  # type: ignore[method-assign,assignment]  # as if its host were paused
-        await until(lambda: old.state is BrokerState.FENCED, 5.0)
+        await until(lambda: old.state is BrokerState.FENCED, seconds=5.0)
         await cluster.nodes[2].metadata.propose(registration(3, start=1))
         old.heartbeats._ask = asking  # type: ignore[method-assign]  # it goes on
-        await until(lambda: old.failure is not None, 2.0)
+        await until(lambda: old.failure is not None, seconds=2.0)
         assert isinstance(old.failure, BrokerReplaced)
 
     play(story)
@@ -209,7 +212,7 @@ def test_a_broker_with_other_metadata_than_the_controller_ends() -> None:
         wrong = cluster.nodes[3]
         wrong.log.image = replace(wrong.log.image, next_producer_id=12345)
         wrong.log.tell()
-        await until(lambda: wrong.failure is not None, 2.0)
+        await until(lambda: wrong.failure is not None, seconds=2.0)
         assert isinstance(wrong.failure, MetadataLogFailed)
         assert "differ from those of the controller" in str(wrong.failure)
         assert cluster.nodes[1].failure is None
@@ -224,7 +227,7 @@ def test_a_stopping_broker_hands_over_its_partitions_before_it_ends() -> None:
     async def story(cluster: Cluster) -> None:
         await cluster.nodes[1].metadata.propose(TOPIC)
         image = cluster.nodes[1].metadata
-        await until(lambda: all(p.leader for p in image.image.topics[b"t" * 16].partitions), 2.0)
+        await until(lambda: all(p.leader for p in image.image.topics[b"t" * 16].partitions), seconds=2.0)
         cluster.voters.behind.add(3)
         leaving = asyncio.ensure_future(cluster.nodes[2].membership.leave(30.0))
         await asyncio.sleep(2.0)
@@ -243,9 +246,9 @@ async def _restarted_without_being_in_sync(cluster: Cluster) -> None:
     image = cluster.nodes[1].metadata
     await cluster.nodes[1].metadata.propose(TOPIC)
     await cluster.kill(3)
-    await until(lambda: all(3 not in p.isr for p in image.image.topics[b"t" * 16].partitions), 2.0)
+    await until(lambda: all(3 not in p.isr for p in image.image.topics[b"t" * 16].partitions), seconds=2.0)
     again = await cluster.start(3, start=1)
-    await until(lambda: again.state is BrokerState.RUNNING, 2.0)
+    await until(lambda: again.state is BrokerState.RUNNING, seconds=2.0)
 
 
 def _all_in_sync(cluster: Cluster, leader: int) -> AlterPartitions:
@@ -306,7 +309,7 @@ def test_a_stopped_broker_is_fenced_at_once_while_its_port_is_still_open() -> No
     async def story(cluster: Cluster) -> None:
         cluster.nodes[3].stop_beating()
         image = cluster.nodes[1].metadata
-        await until(lambda: image.image.brokers[3].state is BrokerState.FENCED, 0.5)
+        await until(lambda: image.image.brokers[3].state is BrokerState.FENCED, seconds=0.5)
 
     play(story)
 

@@ -11,7 +11,8 @@ from millpond_broker.cluster.heartbeats import SESSION_SECONDS, UNHEARD_SECONDS_
 from millpond_broker.cluster.readiness import CURRENT_SECONDS_MAX, UNREADY_SECONDS, Readiness
 from millpond_broker.core.cluster.sessions import SessionOptions
 from millpond_broker.core.metadata.apply import BrokerState
-from tests.unit.cluster.members import Cluster, play, until
+from tests.support.waiting import until
+from tests.unit.cluster.members import Cluster, play
 from tests.unit.cluster.test_lease import Time
 
 A_BEAT = 0.75
@@ -83,7 +84,7 @@ def test_without_a_majority_every_broker_that_is_left_says_how_long_ago_it_knew(
             assert heartbeats.unheard_seconds() == pytest.approx(30.0, abs=1.0)
             assert heartbeats.readiness.why_not_ready() == "out of touch: no controller has answered for 30 s"
         cluster.voters.elect(2)
-        await until(lambda: is_well(cluster, 2, 3), 2.0)
+        await until(lambda: is_well(cluster, 2, 3), seconds=2.0)
 
     play(story)
 
@@ -118,7 +119,7 @@ def test_a_lagging_broker_knows_the_age_of_its_metadata() -> None:
         cluster.voters.behind.add(3)
         await cluster.kill(2)
         known = cluster.nodes[1].metadata
-        await until(lambda: known.image.brokers[2].state is BrokerState.FENCED, 5.0)
+        await until(lambda: known.image.brokers[2].state is BrokerState.FENCED, seconds=5.0)
         await asyncio.sleep(2.5)
         assert cluster.nodes[3].heartbeats.readiness.unheard_seconds() < A_BEAT, "it is answered"
         assert cluster.nodes[3].heartbeats.unheard_seconds() == pytest.approx(2.5, abs=A_BEAT)

@@ -25,6 +25,7 @@ from millpond_broker.core.cluster.internal_topics import GROUPS, InternalTopic
 from millpond_broker.core.metadata.commands import CreateTopic, FenceBroker
 from millpond_broker.serving.admin_topics import _accept_losses
 from millpond_broker.system import SystemClock
+from tests.support.waiting import until
 from tests.unit.coordinators.counter import Add, CounterMachine, Forget, NewerCounter, Read
 from tests.unit.replication.brokers import TOPIC, brokers, recovering
 
@@ -153,7 +154,7 @@ async def test_no_answer_leaves_before_it_is_replicated():
         leader.hold_streams()
         async with asyncio.TaskGroup() as tasks:
             asked = [tasks.create_task(outcome(hosted, request)) for request in (Add("a"), Read("a"))]
-            await made.cluster.until(lambda: leader.log().durable_end == leader.log().log_end == 2)
+            await until(lambda: leader.log().durable_end == leader.log().log_end == 2)
             assert not any(task.done() for task in asked)
             made.cluster.propose(FenceBroker(leader.broker_id, leader.epoch))
         for task in asked:
@@ -179,7 +180,7 @@ async def test_a_snapshot_replaces_the_log_before_it(monkeypatch):
         for number in range(100):
             await made.ask(Add(f"key-{number % 10}"))
         leader = made.cluster.leader()
-        await made.cluster.until(lambda: leader.log().log_start > 50)
+        await until(lambda: leader.log().log_start > 50)
         await made.ask(Add("key-0"))
         await made.cluster.settled()
         await leader.crash()
@@ -210,9 +211,9 @@ async def test_a_coordinator_whose_log_is_lost_begins_anew_once_that_is_accepted
                 _accept_losses(GROUPS.topic_id, {0: node.partition()}, {0: log_start + 1})
             assert _accept_losses(TOPIC, {0: node.partition()}, {0: log_start}) == {0: log_start}
             assert node.partition().lost_records == ()
-            await cluster.until(lambda: serves(made))
+            await until(lambda: serves(made))
             assert await made.ask(Add("a", 5)) == 5
-            await cluster.until(lambda: node.log().durable_end == log_start + 2)  # the event and a snapshot
+            await until(lambda: node.log().durable_end == log_start + 2)  # the event and a snapshot
         await node.crash()
         await node.up()
         await cluster.led()

@@ -15,6 +15,7 @@ import pytest_asyncio
 
 import millpond
 from millpond.testing import LocalCluster
+from tests.support.waiting import until
 
 ROOT = Path(__file__).parents[3]
 sys.path.append(str(ROOT / "deploy" / "demo"))  # where its programs find each other, too
@@ -105,16 +106,12 @@ async def test_work_waits_for_a_broker_that_takes_its_time_and_goes_on_after_the
     seen: list[int] = []
 
     async def strike(_done: int) -> None:
-        async with asyncio.timeout(60):
-            while tally.count() < gate.SHARE * 100:
-                await asyncio.sleep(0.01)
+        await until(lambda: tally.count() >= gate.SHARE * 100)
         await asyncio.sleep(0.2)  # time to go past the gate, for one that does not hold
         seen.append(tally.count())
 
     async def last(_done: int) -> None:
-        async with asyncio.timeout(60):
-            while tally.count() < 100:
-                await asyncio.sleep(0.01)
+        await until(lambda: tally.count() >= 100)
 
     await acts.work("work", command, tally, 100, [(0.2, strike), (0.6, strike), (0.7, last)])
     assert seen == [90, 90]

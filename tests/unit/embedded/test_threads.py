@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import threading
 from collections import defaultdict
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Literal
@@ -15,6 +14,7 @@ from millpond import embedded
 from millpond.embedded import commits
 from millpond.errors import DeliveryTimeout, StorageFailed
 from millpond.wire.partitioner import partition_for
+from tests.support.waiting import block_until
 from tests.unit.embedded.watched import WAIT_SECONDS_MAX, WatchedFiles
 
 THREADS = 8
@@ -89,16 +89,7 @@ class Gate:
 
 def all_appended(queue: embedded.Queue, records: int) -> None:
     """Wait until that many records were appended, durable or not."""
-    until(lambda: sum(entry.log_end for entry in queue.stats().partitions) == records)
-
-
-def until(condition: Callable[[], bool]) -> None:
-    """Wait for a condition that nothing announces."""
-    changed, deadline = threading.Event(), WAIT_SECONDS_MAX
-    while not condition():
-        assert deadline > 0, "the condition did not come true"
-        changed.wait(0.002)
-        deadline -= 0.002
+    block_until(lambda: sum(entry.log_end for entry in queue.stats().partitions) == records)
 
 
 @pytest.mark.parametrize("partitions", [1, 8])
@@ -132,7 +123,7 @@ def test_commits_of_many_groups_share_syncs_with_each_other_and_with_producers(
             first = pool.submit(queue.produce, b"k", b"w")
             assert gate.arrived.acquire(timeout=WAIT_SECONDS_MAX)
             rest = [pool.submit(queue.commit, f"group-{n}", record) for n in range(14)]
-            until(lambda: len(queue.stats().groups) == 15)
+            block_until(lambda: len(queue.stats().groups) == 15)
             gate.open()
             first.result(WAIT_SECONDS_MAX)
             for future in rest:

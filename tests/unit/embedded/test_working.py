@@ -7,7 +7,6 @@ import errno
 import logging
 import shutil
 import threading
-import time
 from collections import Counter
 from pathlib import Path
 
@@ -16,15 +15,8 @@ import pytest
 from millpond import embedded
 from millpond.embedded import work, work_log
 from millpond.errors import ClientClosed, CorruptBatch, InvalidConfig, InvalidGroupName, OperationTimeout
-from tests.support.awake import awake
+from tests.support.waiting import block_until
 from tests.unit.embedded.taking import WAIT_SECONDS, taken
-
-
-def until(holds) -> None:
-    deadline = awake() + WAIT_SECONDS
-    while not holds():
-        assert awake() < deadline, "it did not happen in time"
-        time.sleep(0.005)
 
 
 def values(messages) -> list[bytes]:
@@ -47,9 +39,9 @@ def test_workers_share_all_messages_and_what_failed_comes_again(directory: Path)
         threads = [threading.Thread(target=worker.run, args=(handle,)) for worker in workers]
         for thread in threads:
             thread.start()
-        until(lambda: len(done) == 200)
+        block_until(lambda: len(done) == 200)
         queue.produce(None, b"later")
-        until(lambda: done[b"later"])
+        block_until(lambda: done[b"later"])
         for worker in workers:
             worker.close()
         for thread in threads:
@@ -72,7 +64,7 @@ def test_each_verb_has_its_effect_and_outlasts_the_queue(directory: Path) -> Non
                 b"nack": 2,
                 b"release": 1,
             }
-            until(lambda: list(queue.dead_letters()))
+            block_until(lambda: list(queue.dead_letters()))
     with embedded.open(directory) as queue:
         (letter,) = queue.dead_letters()
         assert letter.value == b"reject"
@@ -95,7 +87,7 @@ def test_after_the_last_retry_a_message_is_a_dead_letter_once(directory: Path) -
                 1 / 0  # noqa: B018 - it fails
             if message.attempt == 2:
                 break
-        until(lambda: list(queue.dead_letters()))
+        block_until(lambda: list(queue.dead_letters()))
         assert not worker.poll(timeout=0.1)
         (letter,) = queue.dead_letters()
         assert (letter.key, letter.value) == (b"k", b"v")
@@ -118,7 +110,7 @@ def test_a_handler_that_takes_too_long_loses_its_message(
         worker = queue.worker("g", concurrency=2, retries=[0.0], time_limit=0.05)
         thread = threading.Thread(target=worker.run, args=(handle,))
         thread.start()
-        until(lambda: attempts == [1, 2])
+        block_until(lambda: attempts == [1, 2])
         hung.set()
         worker.close()
         thread.join()

@@ -11,6 +11,7 @@ import pytest
 from millpond_broker.peers.replication_messages import Acknowledged, CreditReturned, Pushed
 from millpond_broker.replication import follower_stream, leader_stream
 from millpond_broker.storage.log import Log
+from tests.support.waiting import until
 from tests.unit.replication.brokers import Brokers, End, brokers
 
 
@@ -72,7 +73,7 @@ async def test_credit_returns_for_dropped_pushes_too(said: list[Any]) -> None:
         node.files.capacity_bytes = node.used_bytes()
         said.clear()
         task = asyncio.ensure_future(cluster.send(b"x" * 10_000))
-        await cluster.until(lambda: any(isinstance(message, CreditReturned) for message in said))
+        await until(lambda: any(isinstance(message, CreditReturned) for message in said))
         node.files.capacity_bytes = None
         await task
         assert await cluster.settled() == 1

@@ -34,7 +34,7 @@ from millpond_broker.storage.cluster_record import (
 )
 from millpond_broker.storage.directory import DataDirectory
 from tests.sim.disk import SimFiles
-from tests.unit.cluster.members import until
+from tests.support.waiting import until
 from tests.unit.cluster.voters import CLUSTER_ID, MemoryLog, address_of, directory_of, incarnation_of
 from tests.unit.peers.streams import MemoryStream
 from tests.unit.replication.followers import DATA, Following, play
@@ -61,12 +61,12 @@ def test_a_broker_that_does_not_vote_has_what_is_committed_as_it_comes() -> None
         log.subscribe(lambda image: seen.append(image.version))
         for number in range(5):
             index = decide(cluster, topic(number))
-            await until(lambda index=index: log.image.version == index, 0.1)  # type: ignore[misc]  # bound now
+            await until(lambda index=index: log.image.version == index, seconds=0.1)  # type: ignore[misc]  # bound now
         assert seen == sorted(seen)
         assert digest(log.image) == digest(cluster.voters.logs[1].image)
         assert (log.leader, log.term) == (1, 0)
         cluster.voters.elect(2)
-        await until(lambda: log.leader == 2, 0.1)
+        await until(lambda: log.leader == 2, seconds=0.1)
 
     play(story)
 
@@ -78,7 +78,7 @@ def test_commands_are_sent_while_they_are_kept_and_the_image_whole_where_they_ar
             cluster.voters.logs[voter].kept_from = log.image.version + 1
         cluster.network.listens = True
         last = [decide(cluster, topic(number)) for number in range(3)][-1]
-        await until(lambda: log.image.version == last, 0.1)
+        await until(lambda: log.image.version == last, seconds=0.1)
         news = [
             message for _, message in cluster.network.said if isinstance(message, SnapshotMessage | Delta)
         ]
@@ -93,7 +93,7 @@ def test_commands_are_sent_while_they_are_kept_and_the_image_whole_where_they_ar
             cluster.voters.logs[voter].kept_from = last + 1
         cluster.network.said.clear()
         cluster.network.cut = set()
-        await until(lambda: log.image.version == last, 2.0)
+        await until(lambda: log.image.version == last, seconds=2.0)
         assert any(isinstance(message, SnapshotMessage) for _, message in cluster.network.said)
         assert digest(log.image) == digest(cluster.voters.logs[1].image)
 
@@ -105,17 +105,17 @@ def test_a_voter_that_is_of_no_use_is_left_for_another_within_half_a_session(how
     async def story(cluster: Following) -> None:
         node = await cluster.follow(4)
         await cluster.running()
-        await until(node.lease.holds, 1.0)
+        await until(node.lease.holds, seconds=1.0)
         followed = await cluster.follows_no_leader(4)
         if how == "killed":
             await cluster.kill(followed)
         else:
             cluster.network.silent = {followed}
         began = asyncio.get_running_loop().time()
-        await until(lambda: cluster.followed(4) not in (None, followed), 3.0)
+        await until(lambda: cluster.followed(4) not in (None, followed), seconds=3.0)
         assert asyncio.get_running_loop().time() - began <= SILENCE_SECONDS_MAX + 0.6
         index = decide(cluster, topic(7))
-        await until(lambda: node.metadata.image.version >= index, 0.1)
+        await until(lambda: node.metadata.image.version >= index, seconds=0.1)
         assert node.lease.holds()
         assert node.state is BrokerState.RUNNING
 
@@ -130,9 +130,9 @@ def test_a_voter_that_knows_of_no_leader_is_left_for_another() -> None:
         followed = await cluster.follows_no_leader(4)
         cluster.voters.logs[followed].__class__ = Leaderless
         cluster.voters.logs[followed].tell()
-        await until(lambda: log.leader is None, 0.1)
-        await until(lambda: cluster.followed(4) not in (None, followed), LEADERLESS_SECONDS_MAX + 1.0)
-        await until(lambda: log.leader == 1, 0.1)
+        await until(lambda: log.leader is None, seconds=0.1)
+        await until(lambda: cluster.followed(4) not in (None, followed), seconds=LEADERLESS_SECONDS_MAX + 1.0)
+        await until(lambda: log.leader == 1, seconds=0.1)
 
     play(story)
 
@@ -151,11 +151,11 @@ def test_an_observer_of_a_lagging_voter_changes_to_another_within_a_session() ->
     async def story(cluster: Following) -> None:
         node = await cluster.follow(4)
         await cluster.running()
-        await until(node.lease.holds, 1.0)
+        await until(node.lease.holds, seconds=1.0)
         late = await cluster.follows_no_leader(4)
         cluster.voters.behind = {late}
         index = decide(cluster, topic(1))
-        await until(lambda: node.metadata.image.version >= index, 3.0)
+        await until(lambda: node.metadata.image.version >= index, seconds=3.0)
         assert cluster.followed(4) != late
         assert node.lease.holds()
         assert node.state is BrokerState.RUNNING
@@ -169,19 +169,19 @@ def test_a_broker_with_old_metadata_loses_its_partitions_until_it_catches_up() -
     async def story(cluster: Following) -> None:
         node = await cluster.follow(4)
         await cluster.running()
-        await until(node.lease.holds, 1.0)
+        await until(node.lease.holds, seconds=1.0)
         cluster.voters.behind = {2, 3}
         del cluster.network.listening[address_of(1)]  # of new streams
         await cluster.follows_no_leader(4)
         controller = cluster.nodes[1].metadata
         index = decide(cluster, topic(1))
-        await until(lambda: not node.lease.holds(), 4.5)
-        await until(lambda: controller.image.brokers[4].state is BrokerState.FENCED, 3.5)
+        await until(lambda: not node.lease.holds(), seconds=4.5)
+        await until(lambda: controller.image.brokers[4].state is BrokerState.FENCED, seconds=3.5)
         assert node.metadata.image.version < index
         cluster.voters.behind = set()
         cluster.voters.spread()
         cluster.network.listening[address_of(1)] = cluster.nodes[1].streams
-        await until(lambda: node.state is BrokerState.RUNNING and node.lease.holds(), 4.0)
+        await until(lambda: node.state is BrokerState.RUNNING and node.lease.holds(), seconds=4.0)
         assert node.failure is None
 
     play(story)
@@ -196,7 +196,7 @@ def test_a_broker_with_another_image_than_the_controllers_must_not_go_on() -> No
         subscriber = cluster.opened[4]._subscriber
         subscriber.image = replace(subscriber.image, next_producer_id=77)
         subscriber._on_news()
-        await until(lambda: node.failure is not None, 2.0)
+        await until(lambda: node.failure is not None, seconds=2.0)
         assert isinstance(node.failure, MetadataLogFailed)
 
     play(story)
@@ -273,12 +273,12 @@ def test_a_removed_voter_serves_no_observers_and_names_the_current_voters() -> N
             log.look_elsewhere()
             await asyncio.sleep(0.3)
         decide(cluster, RemoveVoter(3))
-        await until(lambda: cluster.followed(4) in (1, 2), 1.0)
+        await until(lambda: cluster.followed(4) in (1, 2), seconds=1.0)
         await cluster.end(4)
         log = await cluster.open(4, configured=(3,))
         assert cluster.followed(4) in (1, 2)
         index = decide(cluster, topic(1))
-        await until(lambda: log.image.version == index, 0.1)
+        await until(lambda: log.image.version == index, seconds=0.1)
 
     play(story)
 
@@ -323,12 +323,12 @@ def test_a_new_voter_prepares_its_log_and_observes_until_it_has_caught_up() -> N
         )
         assert await log.make_ready() == answer, "asking twice is asking once"
         added = decide(cluster, AddVoter(Voter(4, directory_of(4), address_of(4))))
-        await until(lambda: log.image.version == added, 0.1)
+        await until(lambda: log.image.version == added, seconds=0.1)
         await asyncio.sleep(2.0)
         assert cluster.followed(4) is not None, "its own log has nothing yet"
         cluster.voters.behind.clear()
         cluster.voters.spread()
-        await until(lambda: cluster.followed(4) is None, 1.0)
+        await until(lambda: cluster.followed(4) is None, seconds=1.0)
         last = decide(cluster, topic(1))
         assert log.image.version == last
 
@@ -368,12 +368,12 @@ def test_a_removed_voter_learns_of_its_removal_and_never_votes_again() -> None:
         decide(cluster, AddVoter(Voter(4, directory_of(4), address_of(4))))
         cluster.voters.behind.clear()
         cluster.voters.spread()
-        await until(lambda: cluster.followed(4) is None, 1.0)
+        await until(lambda: cluster.followed(4) is None, seconds=1.0)
         cluster.voters.behind.add(4)  # nobody sends to who is removed
         own.__class__ = Leaderless
         removed = decide(cluster, RemoveVoter(4))
-        await until(lambda: log.image.version == removed, 3.0)
-        await until(lambda: log._voter is None, 0.5)
+        await until(lambda: log.image.version == removed, seconds=3.0)
+        await until(lambda: log._voter is None, seconds=0.5)
         assert read_cluster_record(cluster.files[4], DATA) == ClusterRecord(CLUSTER_ID, DirectoryRole.REMOVED)
         assert isinstance(await log.make_ready(), Failed)
         await cluster.end(4)

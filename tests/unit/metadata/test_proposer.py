@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
@@ -23,6 +23,7 @@ from millpond_broker.core.metadata.commands import (
 from millpond_broker.metadata.proposer import Deposed, Metadata
 from millpond_broker.peers.port import Peer, Purpose
 from millpond_broker.rpc.peers import control_codec
+from tests.support.waiting import until
 from tests.unit.cluster.voters import Voters, address_of, directory_of, incarnation_of, registration
 from tests.unit.peers.streams import MemoryStream, MemoryStreams, Network
 
@@ -57,12 +58,6 @@ async def nodes(voters: Voters) -> AsyncIterator[dict[int, Node]]:
             cleanup.push_async_callback(metadata.close)
             made[key] = Node(metadata, streams)
         yield made
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(10):
-        while not condition():
-            await asyncio.sleep(0.001)
 
 
 def topic(number: int) -> CreateTopic:

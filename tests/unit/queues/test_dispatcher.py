@@ -24,6 +24,7 @@ from millpond_broker.queues.worker_stream import WorkerOptions, WorkSession
 from millpond_broker.replication.partition import Bounds
 from millpond_broker.rpc import queues as rpc
 from millpond_broker.system import SystemClock
+from tests.support.waiting import until
 
 WAIT_SECONDS = 60
 TOPIC = b"t" * 16
@@ -85,12 +86,6 @@ class Taker:
 
     def end(self, error):
         self.error = error
-
-
-async def until(condition):
-    async with asyncio.timeout(WAIT_SECONDS):
-        while not condition():
-            await asyncio.sleep(0.001)
 
 
 @pytest.fixture

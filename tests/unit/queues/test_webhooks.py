@@ -25,6 +25,7 @@ from millpond_broker.queues import webhooks as module
 from millpond_broker.queues.web_requests import post, target_of
 from millpond_broker.queues.webhooks import Webhooks
 from millpond_broker.system import SystemClock
+from tests.support.waiting import until
 
 WAIT_SECONDS = 60
 LOOPBACK = [ip_network("127.0.0.0/8")]
@@ -166,9 +167,7 @@ async def test_an_address_that_never_answers_well_is_given_up(caplog):
     async with listening(b"HTTP/1.1 500 Oh\r\n\r\n") as server, telling(server.url) as webhooks:
         webhooks.died(PARTITION, "mailer", dead(7))
         await server.until(3)
-        async with asyncio.timeout(WAIT_SECONDS):
-            while webhooks._telling:
-                await asyncio.sleep(0.001)
+        await until(lambda: not webhooks._telling)
     assert len(server.requests) == 3
     assert "webhook_given_up" in caplog.messages
 
@@ -187,9 +186,7 @@ async def test_a_corrected_address_is_tried_at_once(monkeypatch):
 async def test_without_a_secret_nothing_is_told_and_nothing_breaks(caplog):
     async with listening(OK) as server, telling(server.url, secret="") as webhooks:
         webhooks.died(PARTITION, "mailer", dead(7))
-        async with asyncio.timeout(WAIT_SECONDS):
-            while webhooks._telling:
-                await asyncio.sleep(0.001)
+        await until(lambda: not webhooks._telling)
         webhooks.queues["mailer"] = replace(webhooks.queues["mailer"], webhook_secret=new_webhook_secret())
         webhooks.died(PARTITION, "mailer", dead(8))
         await server.until(1)

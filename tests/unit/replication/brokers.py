@@ -43,6 +43,7 @@ from millpond_broker.storage.log import Log
 from millpond_broker.system import ClusterClock, SystemClock
 from tests.integration.broker.raw import batch
 from tests.sim.disk import SimFiles
+from tests.support.waiting import until
 
 T = TypeVar("T")
 
@@ -329,7 +330,7 @@ class Brokers:
             held = [partition.leader for partition in self.nodes[leader].partitions]
             return bool(held) and held[0] is not None
 
-        await self.until(is_led)
+        await until(is_led)
 
     async def settled(self) -> int:
         """Wait until all three are in sync, and have everything below the high watermark; which that is."""
@@ -344,9 +345,7 @@ class Brokers:
                 for log, partition in zip(logs, held, strict=True)
             }
 
-        await self.until(
-            lambda: len(self.state().isr) == 3 and len({end for all_ in ends() for end in all_}) == 1
-        )
+        await until(lambda: len(self.state().isr) == 3 and len({end for all_ in ends() for end in all_}) == 1)
         return ends().pop()[0]
 
     def values(self, node: Node) -> list[bytes]:
@@ -390,11 +389,6 @@ class Brokers:
             async with asyncio.timeout(10):
                 await answer.done
         return appended.base_offset
-
-    async def until(self, condition: Callable[[], bool], seconds: float = 10.0) -> None:
-        async with asyncio.timeout(seconds):
-            while not condition():
-                await asyncio.sleep(0.005)
 
 
 async def recovering(cluster: Brokers) -> None:

@@ -22,6 +22,7 @@ from millpond_broker.core.storage import compaction
 from millpond_broker.replication.cleaner import PassResult
 from millpond_broker.storage.cleaning import CleaningJob
 from millpond_broker.storage.segment import segment_path
+from tests.support.waiting import until
 from tests.unit.replication.brokers import TOPIC, Brokers, Node, brokers
 
 CONFIG = (("cleanup_policy", "compact"), ("delete_retention_ms", "0"), ("segment_bytes", "4096"))
@@ -88,7 +89,7 @@ async def test_a_replica_that_is_away_holds_up_tombstones_but_not_compaction() -
         await away.crash()
         put(cluster, b"key 3", None)
         fill(cluster, 3)
-        await cluster.until(lambda: cluster.leader().partition().high_watermark == 204)
+        await until(lambda: cluster.leader().partition().high_watermark == 204)
         leader = cluster.leader()
         for _ in range(2):
             assert (await clean(leader)).size_bytes
@@ -135,7 +136,7 @@ async def _brings_an_old_disk(cluster: Brokers) -> Node:
     away.files = copy
     copy.crash()
     await away.up()
-    await cluster.until(lambda: away.partition().log is not None and away.log().log_end == 205)
+    await until(lambda: away.partition().log is not None and away.log().log_end == 205)
     await cluster.settled()
     return away
 
@@ -167,7 +168,7 @@ async def test_after_an_unclean_election_nothing_is_missing_that_the_leader_has(
         behind, cleaned = (node for node in cluster.nodes.values() if node is not cluster.leader())
         await behind.crash()
         fill(cluster, 100)
-        await cluster.until(lambda: cleaned.partition().high_watermark == 300)
+        await until(lambda: cleaned.partition().high_watermark == 300)
         await clean(cleaned)
         others = [node for node in cluster.nodes.values() if node is not behind]
         for node in others:
@@ -195,7 +196,7 @@ async def test_a_segment_that_was_removed_while_it_is_open_is_mended_and_cleaned
         with pytest.raises(CorruptBatch, match="missing"):
             await clean(node)
         await node.partitions.upkeep()
-        await cluster.until(lambda: node.partition().log is not None and node.log().corruption is None)
+        await until(lambda: node.partition().log is not None and node.log().corruption is None)
         await cluster.settled()
         await clean(node)
         assert table(node) == before

@@ -14,6 +14,7 @@ from millpond_broker.metadata.feed import Feed
 from millpond_broker.replication import disk_stalls
 from millpond_broker.serving import admin_topics
 from millpond_broker.serving.admin_topics import Topics
+from tests.support.waiting import until
 from tests.unit.replication.brokers import TOPIC, Brokers, Node, brokers
 
 T = TypeVar("T")
@@ -78,15 +79,13 @@ async def test_a_leader_whose_disk_hangs_does_not_lead_again_before_it_works() -
         node = cluster.leader()
         hanging = Hanging(node)
         waiting = asyncio.ensure_future(cluster.send(b"in its log"))
-        await cluster.until(lambda: cluster.state().leader != node.broker_id)
+        await until(lambda: cluster.state().leader != node.broker_id)
         with pytest.raises(NotLeader) as told:
             await waiting
         assert told.value.outcome is Outcome.UNKNOWN
         await cluster.led()
         assert await cluster.send(b"second") in (1, 2)
-        await cluster.until(
-            lambda: (following := node.partition().following) is not None and following.session > 0
-        )
+        await until(lambda: (following := node.partition().following) is not None and following.session > 0)
         for _ in range(3):
             node.partitions._stalls.tick()
             await asyncio.sleep(0.05)
@@ -115,10 +114,10 @@ async def test_a_follower_that_meets_a_new_leader_while_its_disk_hangs_leaves_it
         await first.crash()
         await cluster.led()
         node.partitions.syncer._began = node.partitions._clock.monotonic() - 1.0
-        await cluster.until(lambda: 3 not in cluster.state().isr, 3.0)
+        await until(lambda: 3 not in cluster.state().isr, seconds=3.0)
         hanging.goes_on.set()
         node.partitions.syncer._began = None
-        await cluster.until(lambda: 3 in cluster.state().isr)
+        await until(lambda: 3 in cluster.state().isr)
 
 
 async def trimming(cluster: Brokers, node: Node) -> Topics:
@@ -165,7 +164,7 @@ async def test_a_trim_waits_for_a_silent_replica_within_a_limit(
         assert leader is not None
         assert not leader._for_log_start, "who gave up is forgotten"
         cluster.nodes[3].close_streams()
-        await cluster.until(lambda: cluster.nodes[3].log().log_start == 1)
+        await until(lambda: cluster.nodes[3].log().log_start == 1)
         assert await admin.trim(TOPIC, {0: 1}) == {0: 1}
 
 
@@ -179,7 +178,7 @@ async def test_the_end_of_a_leadership_answers_waiting_trims() -> None:
         node = cluster.leader()
         admin = await trimming(cluster, node)
         asked = asyncio.ensure_future(admin.trim(TOPIC, {0: 1}))
-        await cluster.until(lambda: node.log().log_start == 1)
+        await until(lambda: node.log().log_start == 1)
         node.partitions.give_up(node.partition(), leaves=False)
         with pytest.raises(NotLeader):
             await asked

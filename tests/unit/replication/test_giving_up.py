@@ -10,6 +10,7 @@ import pytest
 from millpond.wire.errors import InvalidUpdateVersion, OperationTimeout
 from millpond_broker.core.metadata.commands import Command, GiveUpPartitions
 from millpond_broker.core.replication.follower import FollowerState
+from tests.support.waiting import until
 from tests.unit.replication.brokers import Brokers, Node, brokers
 
 
@@ -36,8 +37,8 @@ class Unheard:
         """The answer is missed: what was asked for is looked at again, and asked for or dropped."""
         wished = node.partitions._requests._given_up
         self.is_over.set()
-        await cluster.until(lambda: bool(wished))
-        await cluster.until(lambda: not wished)
+        await until(lambda: bool(wished))
+        await until(lambda: not wished)
 
 
 async def test_a_seat_that_was_given_up_unheard_is_not_given_up_again(
@@ -53,10 +54,8 @@ async def test_a_seat_that_was_given_up_unheard_is_not_given_up_again(
         following = node.partition().following
         assert following is not None
         following.log_corrupt()
-        await cluster.until(lambda: bool(unheard.said))
-        await cluster.until(
-            lambda: 3 not in cluster.state().isr or following.state is FollowerState.FOLLOWING
-        )
+        await until(lambda: bool(unheard.said))
+        await until(lambda: 3 not in cluster.state().isr or following.state is FollowerState.FOLLOWING)
         await cluster.settled()
         assert cluster.values(node) == [b"kept"]
         epoch = cluster.state().partition_epoch
@@ -79,7 +78,7 @@ async def test_a_leadership_that_was_given_up_unheard_does_not_cost_the_next_one
         epoch = cluster.state().leader_epoch
         unheard = Unheard(node, monkeypatch)
         node.partitions.give_up(node.partition(), leaves=False)
-        await cluster.until(lambda: cluster.state().leader_epoch > epoch)
+        await until(lambda: cluster.state().leader_epoch > epoch)
         await cluster.led()
         await unheard.ends(cluster, node)
         assert (len(unheard.said), cluster.state().leader_epoch) == (1, epoch + 1)
@@ -98,7 +97,7 @@ async def test_damage_that_is_found_later_gives_up_the_seat_of_then() -> None:
             following = node.partition().following
             assert following is not None
             following.log_corrupt()
-            await cluster.until(lambda before=before: cluster.state().partition_epoch > before + 1)  # type: ignore[misc]  # bound now
+            await until(lambda before=before: cluster.state().partition_epoch > before + 1)  # type: ignore[misc]  # bound now
         assert await cluster.settled() == 1
 
 
@@ -120,7 +119,7 @@ async def test_a_late_word_is_refused_by_its_name() -> None:
         following = node.partition().following
         assert following is not None
         following.log_corrupt()
-        await cluster.until(lambda: bool(requests))
+        await until(lambda: bool(requests))
         await cluster.settled()
         before = cluster.state()
         refused = cluster.propose(requests[0])

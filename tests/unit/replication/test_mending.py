@@ -12,6 +12,7 @@ from millpond.wire.errors import CorruptBatch
 from millpond_broker.core.cluster.troubles import TroubleKind
 from millpond_broker.core.metadata.commands import LENDING_LEVEL
 from millpond_broker.replication import mender
+from tests.support.waiting import until
 from tests.unit.replication.brokers import Brokers, Node, brokers
 
 VALUES = [b"%04d" % number * 250 for number in range(20)]
@@ -70,7 +71,7 @@ async def scrub(node: Node) -> None:
 
 async def is_whole_again(cluster: Brokers) -> None:
     nodes = cluster.nodes.values()
-    await cluster.until(
+    await until(
         lambda: (
             all(node.partition().leader or node.partition().following for node in nodes)
             and all(position_of(node, value) for node in nodes for value in VALUES)
@@ -100,9 +101,9 @@ async def test_the_last_eligible_replica_leads_again_when_a_lender_is_back() -> 
         spoil(cluster.nodes[1], 4)
         spoil(cluster.nodes[3], 4)
         notice(cluster.nodes[3], 4)
-        await cluster.until(lambda: cluster.state().isr == (1,))
+        await until(lambda: cluster.state().isr == (1,))
         notice(cluster.nodes[1], 4)
-        await cluster.until(lambda: cluster.state().is_offline)
+        await until(lambda: cluster.state().is_offline)
         await cluster.nodes[2].up()
         await is_whole_again(cluster)
 
@@ -128,7 +129,7 @@ async def test_beside_older_brokers_a_replica_copies_and_keeps_what_the_copy_has
         spoil(leader, 13)
         spoil(follower, 1)
         notice(follower, 1)
-        await cluster.until(lambda: cluster.state().is_offline)
+        await until(lambda: cluster.state().is_offline)
         await follower.partitions.upkeep()
         assert position_of(follower, VALUES[13], ".aside") is not None
 

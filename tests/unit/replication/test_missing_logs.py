@@ -12,6 +12,7 @@ from millpond_broker.replication.troubles import Troubles
 from millpond_broker.storage.inventory import Inventory, LostRange
 from millpond_broker.storage.missing import OFFSETS_UNSEEN
 from millpond_broker.storage.space import WatchedFiles
+from tests.support.waiting import until
 from tests.unit.replication.brokers import TOPIC, brokers, recovering
 
 INVENTORY = Path("/data/inventory")
@@ -75,7 +76,7 @@ async def test_segments_that_are_removed_while_the_only_replica_leads_cost_only_
         node.log()._segments.close()  # or what was open would still be read
         with pytest.raises(StorageFailed):
             node.partition().read(1, 1)
-        await cluster.until(lambda: bool(node.partition().lost_records))
+        await until(lambda: bool(node.partition().lost_records))
         await cluster.led()
         assert node.partition().lost_records == (LostRange(1, 2),)
         assert [stored.batch.header.base_offset for stored in node.partition().read(0, 4 << 20)] == [
@@ -122,7 +123,7 @@ async def test_a_log_that_is_removed_under_a_running_broker_is_copied_anew() -> 
         with pytest.raises(StorageFailed, match="the file was removed"):
             await cluster.send(b"into a removed file")
         await leader.partitions.upkeep()
-        await cluster.until(lambda: cluster.state().leader not in (None, leader.broker_id))
+        await until(lambda: cluster.state().leader not in (None, leader.broker_id))
         await cluster.led()
         await cluster.send(b"under another leader")
         await cluster.settled()
@@ -146,7 +147,7 @@ async def test_the_only_replica_goes_on_when_its_log_is_removed_while_it_leads(h
             node.files.unlink(node.segment())
             node.files.open(node.segment(), create=True)
         await node.partitions.upkeep()
-        await cluster.until(lambda: bool(node.partition().lost_records))
+        await until(lambda: bool(node.partition().lost_records))
         await cluster.led()
         assert await cluster.send(b"after") == 1
         assert node.partition().lost_records == (LostRange(0, 1),)

@@ -44,6 +44,7 @@ from millpond_broker.schedules import target_writer as lane
 from millpond_broker.schedules.coordinator import RefusedMessage, ScheduleCoordinator
 from millpond_broker.schedules.pace import Pace
 from millpond_broker.system import SystemClock
+from tests.support.waiting import until
 from tests.unit.replication.brokers import TOPIC, brokers
 
 TARGET = b"u" * 16
@@ -130,13 +131,13 @@ class Schedules:
     async def fail_over(self):
         before = self.cluster.leader()
         log = before.log()
-        await self.cluster.until(lambda: log.durable_end == log.log_end)  # no sync is under way
+        await until(lambda: log.durable_end == log.log_end)  # no sync is under way
         await before.crash()
         await self.cluster.led()
         assert self.cluster.leader() is not before
 
     async def until_posted(self, *values):
-        await self.cluster.until(lambda: len(self.topics.posted) >= len(values))
+        await until(lambda: len(self.topics.posted) >= len(values))
         assert sorted(self.topics.posted) == sorted(values)
 
 
@@ -180,10 +181,10 @@ async def test_the_next_leader_posts_an_open_batch_as_it_was():
         seen = []
         made.topics.refusal = lambda producer: seen.append(producer) or StorageFull(path="/")
         await made.schedule(b"a", b"b")
-        await made.cluster.until(lambda: len(seen) > 1)
+        await until(lambda: len(seen) > 1)
         await made.fail_over()
         before = len(seen)
-        await made.cluster.until(lambda: len(seen) > before)
+        await until(lambda: len(seen) > before)
         assert len(set(seen)) == 1
         made.topics.refusal = lambda _producer: None
         await made.until_posted(b"a", b"b")
@@ -199,7 +200,7 @@ async def test_a_batch_that_its_topic_does_not_take_is_late_until_it_does():
         refused = []
         made.topics.refusal = lambda producer: refused.append(producer) or StorageFull(path="/")
         await made.schedule(b"a")
-        await made.cluster.until(lambda: refused)
+        await until(lambda: refused)
         assert await late_ms() >= SOON_MS
         made.topics.refusal = lambda _producer: None
         await made.until_posted(b"a")
@@ -298,7 +299,7 @@ async def test_many_messages_are_posted_in_the_order_in_which_they_are_due(monke
             messages = [NewMessage(b"v" * 16, value, at_ms=begin_ms + int(value)) for value in values]
             await (await made.leading()).schedule(Producer(number, 0, 0), messages)
         made.clock.ahead_ms = 2 * SOON_MS
-        await made.cluster.until(lambda: len(made.topics.posted) == 120)
+        await until(lambda: len(made.topics.posted) == 120)
         assert made.topics.posted == sorted(made.topics.posted)
 
 
@@ -364,12 +365,12 @@ async def test_a_clock_that_was_days_ahead_leaves_no_schedule_behind(monkeypatch
             await made.schedule(b"%d" % hour, producer_id=hour, **cron)
         for fails_over in (False, True):
             made.clock.ahead_ms = 9 * day_ms
-            await made.cluster.until(lambda: len(made.topics.posted) == 2)
+            await until(lambda: len(made.topics.posted) == 2)
             if fails_over:
                 await made.fail_over()
             made.clock.ahead_ms = 0
             messages = (await made.leading()).host.messages
-            await made.cluster.until(
+            await until(
                 lambda messages=messages: all(
                     due_ms_of(entry.when) <= made.clock.now_ms() + 3 * day_ms
                     for entry in messages.with_runs()
@@ -411,7 +412,7 @@ async def test_messages_without_a_key_are_set_aside_once_their_topic_is_compacte
             made.cluster.propose(RaiseFeatureLevel(level, starts))
         made.cluster.propose(SetTopicConfig(TARGET, (("cleanup_policy", "compact"),), ()))
         pending = (await made.leading()).host.messages.pending
-        await made.cluster.until(lambda: pending.late(0).aside == 1)
+        await until(lambda: pending.late(0).aside == 1)
         made.topics.refusal = lambda _producer: None
         await made.until_posted(b"b")
         (listed,) = await (await made.leading()).list(TARGET, 10)
@@ -426,7 +427,7 @@ async def test_messages_of_a_deleted_topic_are_dropped_and_hold_up_no_others():
             await made.schedule(b"b", sequence=1)
         made.clock.ahead_ms = 2 * SOON_MS
         host = (await made.leading()).host
-        await made.cluster.until(lambda: not len(host.messages.pending))
+        await until(lambda: not len(host.messages.pending))
         assert made.topics.posted == []
 
 
@@ -467,8 +468,8 @@ async def test_the_log_is_at_most_twice_as_large_as_what_waits_in_it(monkeypatch
             await made.schedule(*far, producer_id=number + 1, delay_ms=YEAR_MS)
             await made.schedule(*[random.randbytes(size) for _ in range(90)], producer_id=number + 2)
         log = made.cluster.leader().log()
-        await made.cluster.until(lambda: len(made.topics.posted) == 1800, 60.0)
-        await made.cluster.until(lambda: log.size_bytes < 2 * size * len(kept), 60.0)
+        await until(lambda: len(made.topics.posted) == 1800)
+        await until(lambda: log.size_bytes < 2 * size * len(kept))
         await made.fail_over()
         host = (await made.leading()).host
         entries = host.messages.pending.later.head(1000)

@@ -22,6 +22,7 @@ from millpond_broker.core.schedules.requests import NewMessage
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.schedules import coordinator as coordinators
 from millpond_broker.schedules import log as scheduled_log
+from tests.support.waiting import until
 from tests.unit.replication.brokers import TOPIC
 from tests.unit.schedules.test_coordinator import TARGET, YEAR_MS, Schedules, schedules
 
@@ -37,7 +38,7 @@ async def upgraded(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Schedules]:
         for level in range(image.feature_level + 1, STAGED_SCHEDULES_LEVEL + 1):
             made.cluster.propose(RaiseFeatureLevel(level, starts))
         made.cluster.propose(SetTopicConfig(TOPIC, (("segment_bytes", str(1 << 15)),), ()))
-        await made.cluster.until(lambda: made.cluster.leader().log().options.segment_bytes == 1 << 15)
+        await until(lambda: made.cluster.leader().log().options.segment_bytes == 1 << 15)
         yield made
 
 
@@ -68,14 +69,14 @@ async def test_only_what_is_committed_is_posted_and_once_whoever_leads(monkeypat
         await made.fail_over()
         assert await stage(made, FIRST, b"committed") == first
         await made.schedule(b"outside")
-        await made.cluster.until(lambda: made.topics.posted == [b"outside"])
+        await until(lambda: made.topics.posted == [b"outside"])
         await end(made, OTHER, is_committed=False)
         await end(made, FIRST)
-        await made.cluster.until(lambda: len(made.topics.posted) == 2)
+        await until(lambda: len(made.topics.posted) == 2)
         with pytest.raises(ProducerFenced):
             await stage(made, FIRST, b"late", sequence=1)
         await made.schedule(b"last", sequence=1)
-        await made.cluster.until(lambda: len(made.topics.posted) == 3)
+        await until(lambda: len(made.topics.posted) == 3)
         assert made.topics.posted == [b"outside", b"committed", b"last"]
 
 
@@ -116,7 +117,7 @@ async def test_a_run_that_was_posted_while_its_schedule_was_staged_is_not_posted
         await made.schedule(b"old", **cron)
         staged = await stage(made, FIRST, b"new", **cron)
         made.clock.ahead_ms = staged.due_ms - made.clock.now_ms() + 1
-        await made.cluster.until(lambda: b"old" in made.topics.posted)
+        await until(lambda: b"old" in made.topics.posted)
         await end(made, FIRST)
         (found,) = await (await made.leading()).list(TARGET, 10)
         assert (found.message.value, found.message.due_ms) == (b"new", staged.due_ms + 600_000)
@@ -132,10 +133,10 @@ async def test_the_log_is_trimmed_up_to_what_is_staged_and_then_beyond(monkeypat
         await stage(made, FIRST, b"new", id="x", delay_ms=YEAR_MS)
         unnamed = await stage(made, FIRST, b"unnamed", sequence=1, delay_ms=YEAR_MS + 1000)
         await made.schedule(*[random.randbytes(1024) for _ in range(200)], sequence=1)
-        await made.cluster.until(lambda: log.log_start == staged_at, 30.0)
+        await until(lambda: log.log_start == staged_at)
         assert await waiting(made) == [b"old"]
         await end(made, FIRST)
-        await made.cluster.until(lambda: log.log_start > staged_at + 200, 30.0)
+        await until(lambda: log.log_start > staged_at + 200)
         await made.fail_over()
         assert await waiting(made) == [b"new", b"unnamed"]
         assert await made.cancel(unnamed.id)

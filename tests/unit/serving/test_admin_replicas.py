@@ -17,6 +17,7 @@ from millpond_broker.core.metadata.commands import (
     UnfenceBroker,
 )
 from millpond_broker.core.replication.leader import Acks
+from tests.support.waiting import until
 from tests.unit.replication.brokers import TOPIC, Brokers, Node, brokers
 
 
@@ -56,7 +57,7 @@ async def test_a_returning_leader_truncates_records_that_no_other_replica_has() 
         first = cluster.leader()
         first.hold_streams()
         lost = [asyncio.ensure_future(cluster.send(b"lost")) for _ in range(3)]
-        await cluster.until(lambda: first.log().durable_end == 4)
+        await until(lambda: first.log().durable_end == 4)
         await first.crash()
         await cluster.led()
         await cluster.send(b"other")
@@ -75,7 +76,7 @@ async def test_waiting_calls_have_an_unknown_outcome_when_the_leader_epoch_ends(
         first = cluster.leader()
         first.hold_streams()
         sending = asyncio.ensure_future(cluster.send(b"who knows"))
-        await cluster.until(lambda: first.log().durable_end == 1)
+        await until(lambda: first.log().durable_end == 1)
         cluster.propose(FenceBroker(first.broker_id, first.epoch))
         with pytest.raises(NotLeader) as caught:
             await sending
@@ -120,7 +121,7 @@ async def test_without_its_lease_a_leader_answers_nothing_that_another_could_con
             if node is not leader:
                 node.close_streams()
                 cluster.cut.add(node.broker_id)
-        await cluster.until(lambda: not leader.ends)
+        await until(lambda: not leader.ends)
         with pytest.raises(NotEnoughReplicas):
             await cluster.send(b"nobody there")
 
@@ -152,7 +153,7 @@ async def test_a_follower_adopts_the_log_start_of_its_leader() -> None:
             await cluster.send(b"%d" % i)
         cluster.leader().partition().trim(15)
         there = next(node for node in cluster.nodes.values() if node not in (away, cluster.leader()))
-        await cluster.until(lambda: there.log().log_start == 15)
+        await until(lambda: there.log().log_start == 15)
         await away.up()
         assert await cluster.settled() == 20
         assert away.log().log_start == 15
@@ -170,7 +171,7 @@ async def test_a_new_replica_begins_at_the_batch_that_contains_the_log_start() -
         cluster.leader().partition().trim(5)
         await node.up()
         assert await cluster.settled() == 10
-        await cluster.until(lambda: node.log().log_start == 5)
+        await until(lambda: node.log().log_start == 5)
 
 
 async def test_a_failed_sync_of_a_follower_costs_what_was_in_doubt_and_no_more() -> None:
@@ -194,7 +195,7 @@ async def test_a_leader_whose_sync_fails_resigns_and_comes_back_as_a_follower() 
         first.files.fail_next_sync(first.segment())
         with pytest.raises(MillpondError):
             await cluster.send(b"in doubt")
-        await cluster.until(lambda: cluster.state().leader_epoch > epoch)
+        await until(lambda: cluster.state().leader_epoch > epoch)
         await cluster.led()
         assert cluster.leader() is not first
         await cluster.send(b"after")
@@ -260,7 +261,7 @@ async def test_a_damaged_batch_that_a_leader_finds_when_it_is_read_moves_the_lea
             with suppress(MillpondError):
                 first.partition().read(offset, 10)
             offset += 1
-        await cluster.until(lambda: cluster.state().leader != first.broker_id)
+        await until(lambda: cluster.state().leader != first.broker_id)
         await cluster.led()
         assert await cluster.send(b"after") == 20
         assert await cluster.settled() == 21
@@ -305,7 +306,7 @@ async def test_a_partition_moves_to_other_brokers() -> None:
         assert cluster.state().replicas == (2, 3)
         await cluster.led()
         assert await cluster.send(b"after") == 5
-        await cluster.until(lambda: not len(cluster.nodes[1].partitions))
+        await until(lambda: not len(cluster.nodes[1].partitions))
         assert not cluster.nodes[1].files.exists(cluster.nodes[1].segment())
 
 
@@ -326,7 +327,7 @@ async def test_an_unclean_stop_of_all_at_once_loses_nothing_acknowledged() -> No
     async with brokers() as cluster:
         await cluster.create()
         sends = [asyncio.ensure_future(cluster.send(b"%d" % i)) for i in range(50)]
-        await cluster.until(lambda: any(send.done() for send in sends))
+        await until(lambda: any(send.done() for send in sends))
         acknowledged = {send.result(): b"%d" % i for i, send in enumerate(sends) if send.done()}
         for node in cluster.nodes.values():
             await node.crash()
@@ -335,8 +336,8 @@ async def test_an_unclean_stop_of_all_at_once_loses_nothing_acknowledged() -> No
         await asyncio.gather(*sends, return_exceptions=True)
         for node in cluster.nodes.values():
             await node.up()
-        await cluster.until(lambda: cluster.state().leader is not None)
-        await cluster.until(lambda: len(cluster.state().isr) == 3)
+        await until(lambda: cluster.state().leader is not None)
+        await until(lambda: len(cluster.state().isr) == 3)
         await cluster.send(b"after")
         await cluster.settled()
         values = cluster.values(cluster.leader())

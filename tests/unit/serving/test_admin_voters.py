@@ -13,7 +13,7 @@ from millpond_broker.core.metadata.commands import RemoveVoter
 from millpond_broker.peers.control_messages import Failed, Ready, Reply
 from millpond_broker.peers.port import Peer, Purpose
 from millpond_broker.serving.admin_voters import Voters
-from tests.unit.cluster.members import until
+from tests.support.waiting import until
 from tests.unit.cluster.voters import address_of, directory_of
 from tests.unit.metadata.test_observers import as_voter, decide
 from tests.unit.replication.followers import Following, play
@@ -101,7 +101,7 @@ def test_only_a_member_that_runs_and_is_reached_is_added() -> None:
         with pytest.raises(BrokerNotReady, match="broker 4 at"):
             await voters_of(cluster).add(4)
         await cluster.end(4)
-        await until(lambda: cluster.nodes[2].metadata.image.brokers[4].is_lost, 5.0)
+        await until(lambda: cluster.nodes[2].metadata.image.brokers[4].is_lost, seconds=5.0)
         with pytest.raises(InvalidRequest, match="broker 4 is fenced"):
             await voters_of(cluster).add(4)
 
@@ -111,7 +111,7 @@ def test_only_a_member_that_runs_and_is_reached_is_added() -> None:
 def test_a_voter_is_removed_while_a_majority_of_the_rest_runs() -> None:
     async def story(cluster: Following) -> None:
         await cluster.kill(3)
-        await until(lambda: cluster.nodes[2].metadata.image.brokers[3].is_lost, 5.0)
+        await until(lambda: cluster.nodes[2].metadata.image.brokers[3].is_lost, seconds=5.0)
         with pytest.raises(InvalidRequest, match="without broker 1, only 1 of 2 voters"):
             await voters_of(cluster).remove(1)
         assert list((await voters_of(cluster).remove(3)).voters) == [1, 2]

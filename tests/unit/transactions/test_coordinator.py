@@ -13,6 +13,7 @@ from millpond_broker.core.transactions.state import Part
 from millpond_broker.system import SystemClock
 from millpond_broker.transactions.coordinator import TransactionCoordinator
 from millpond_broker.transactions.markers import Marker, Markers
+from tests.support.waiting import until
 from tests.unit.replication.brokers import brokers
 
 
@@ -86,7 +87,7 @@ async def test_a_question_that_crosses_the_end_of_a_transaction_writes_no_marker
             tell_group=None,
         )
         running = asyncio.create_task(made.run())
-        await cluster.until(lambda: made._tasks is not None)
+        await until(lambda: made._tasks is not None)
         name = await made.take(Take("billing", "one", 60_000, 7))
         _, outcomes, _ = await asyncio.gather(
             made.take(Take("other", "two", 60_000, 23)),  # the answer waits until this is stored

@@ -15,6 +15,7 @@ from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.core.transactions.requests import Inquiry, Outcome
 from millpond_broker.system import SystemClock
 from millpond_broker.transactions.open_transactions import OpenTransactions
+from tests.support.waiting import until
 from tests.unit.replication.brokers import Brokers, Node, brokers
 
 WRITTEN = Transaction(16, 0)
@@ -42,7 +43,7 @@ async def write(cluster: Brokers, sequence: int = 0) -> None:
 async def synced(cluster: Brokers) -> None:
     """Wait until nothing uses the disks any more."""
     logs = [partition.log for node in cluster.nodes.values() for partition in node.partitions]
-    await cluster.until(lambda: all(log is None or log.durable_end == log.log_end for log in logs))
+    await until(lambda: all(log is None or log.durable_end == log.log_end for log in logs))
 
 
 def committed_end(node: Node) -> int:
@@ -80,7 +81,7 @@ async def test_a_new_leader_knows_of_a_commit_before_it_says_where_committed_rec
             with pytest.raises(BrokerNotReady):
                 open_transactions.check_sure(after.partition())
             answer.set_result(None)
-            await cluster.until(lambda: committed_end(after) >= 1)
+            await until(lambda: committed_end(after) >= 1)
         open_transactions.check_sure(after.partition())
         running.cancel()
         await synced(cluster)
@@ -108,7 +109,7 @@ async def test_a_transaction_that_is_open_holds_up_nobody_who_asks_where_records
                 return False
             return True
 
-        await cluster.until(is_sure)
+        await until(is_sure)
         assert committed_end(after) == 0
         running.cancel()
 
