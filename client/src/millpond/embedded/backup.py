@@ -1,8 +1,8 @@
 """Copies a queue while it is in use. The copy is a queue itself, in a directory of its own.
 
-A later copy to the same directory adds what is new. Where groups and workers were is read before the records,
-and written after them, so that no position is ever past the records of the copy, also if it ends half way.
-The first copy is made beside the directory, and gets its name when it is whole.
+A later copy to the same directory adds what is new. The positions of groups and workers are read before the
+records, and written after them, so that no position is ever past the records of the copy, even if copying
+stops half way. The first copy is made beside the directory, and is renamed when it is complete.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ from millpond_broker.storage.reading import Framed
 from millpond_broker.storage.replica import parse_push
 
 UNFINISHED: Final = ".unfinished"
-"""What the name of a first copy ends in until it is whole."""
+"""The suffix of a first copy's directory until the copy is complete."""
 _READ_BYTES: Final = 1 << 20
 
 
 class Source:
-    """The open queue: the logs with records, and those that say where groups and workers are, and which
-    messages wait for their time. None of these enters a log with records inside `pause`.
+    """The logs of the open queue. `positions` hold the progress of groups and workers, and the scheduled
+    messages. While `pause` is held, no scheduled message enters one of the `records` logs.
     """
 
     def __init__(
@@ -90,7 +90,7 @@ def _back_up(files: Files, source: Source, to: Path) -> None:
 
 
 def _check_queue(files: Files, source: Path, path: Path) -> None:
-    """Raise NotADataDirectory if the copy is one of another queue."""
+    """Raise NotADataDirectory if the copy belongs to another queue."""
     settings, found = stored_settings(files, source), stored_settings(files, path)
     assert settings is not None, "the queue is open"
     if found is None:
@@ -100,7 +100,7 @@ def _check_queue(files: Files, source: Path, path: Path) -> None:
 
 
 class _Copy:
-    """The open copy. What it opens is closed with `taken`."""
+    """The copy while it is being written. Its logs are closed by the `taken` stack."""
 
     def __init__(self, files: Files, directory: DataDirectory, commits: Commits, taken: ExitStack) -> None:
         self._files = files
@@ -113,7 +113,7 @@ class _Copy:
     def run(self, source: Source) -> None:
         """Add what is new, and delete what the queue has deleted."""
         positions = [(each, self._open(each, source)) for each in source.positions]
-        with source.pause:  # so that a scheduled message either waits in the copy, or has entered it
+        with source.pause:  # each scheduled message is then either still waiting in the copy, or posted
             starts = {each: each.bounds()[0] for each in source.positions}
             read = [list(_new_in(each, copy.log.log_end)) for each, copy in positions]
             ends = {each: each.bounds()[1] for each in source.records()}
@@ -137,7 +137,7 @@ class _Copy:
         path = self._directory.partitions / partition.log.directory.name
         log = open_log_whole(self._files, self._inventory, path, partition.log.partition, LogOptions())
         self._taken.callback(log.abandon)
-        if source.is_compacted and log.log_end:  # what was deleted since could come back
+        if source.is_compacted and log.log_end:  # otherwise keys deleted since could come back
             log.restart_at(0)
         if not _continues(partition, log):
             reason = "it has records that the queue does not have; use a new directory"
@@ -152,7 +152,7 @@ class _Copy:
 
 
 def _continues(partition: Partition, copy: Log) -> bool:
-    """Whether the last batch of a copy is one of the log, or was."""
+    """Whether the last batch of a copy matches the log, or lies before the log's start."""
     with partition.lock:
         log, end = partition.log, copy.log_end
         if end > log.log_end:
@@ -164,7 +164,7 @@ def _continues(partition: Partition, copy: Log) -> bool:
 
 
 def _new_in(partition: Partition, offset: int, end: int = 1 << 63) -> Iterator[Framed]:
-    """What a log has from an offset on, or from its beginning if that is later, and before `end`."""
+    """Yield a log's batches from `offset`, or from its start if that is later, up to `end`."""
     while True:
         with partition.lock:
             offset = max(offset, partition.log.first_offset)

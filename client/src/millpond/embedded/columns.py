@@ -1,4 +1,4 @@
-"""The records of one call, by partition: what is appended together, and what the caller is told."""
+"""Groups the records of one produce call by partition, and assembles the call's result."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ class Column:
 def columns_of(
     pairs: Sequence[Pair], keyless: int, partitions: int, bytes_max: int, way: SendOptions
 ) -> dict[int, Column]:
-    """Sort records by place. Those without a key go to the partition `keyless`.
+    """Group records by place (see `lanes`). Those without a key go to the partition `keyless`.
 
     Raises TypeError for anything but bytes or None, and RecordTooLarge.
     """

@@ -16,7 +16,7 @@ from millpond.embedded.work import Group, Taker
 
 
 class Handling:
-    """One call of `run`, and the `Source` of its handlers. Made in any thread."""
+    """One call of `Worker.run`, and the `Source` of its handlers. Can be created in any thread."""
 
     is_shared = True
 
@@ -30,7 +30,7 @@ class Handling:
         self._is_told = False
 
     async def run(self, work: Work, grace: float) -> None:
-        """Handle messages until the worker ends. Raises why it cannot go on."""
+        """Handle messages until the worker ends. Raises the error that stopped it, if any."""
         self._loop = asyncio.get_running_loop()
         self._waiters, self._over = Waiters(self._loop), asyncio.Event()
         try:
@@ -60,7 +60,7 @@ class Handling:
             self._call(self._progress)
 
     def hurry(self, seconds: float) -> None:
-        """Handlers have no longer than this to end."""
+        """Shorten the time that handlers have to finish to `seconds`."""
         if self._handlers is not None:
             self._call(self._handlers.hurry, seconds)
 
@@ -75,7 +75,7 @@ class Handling:
 
     @property
     def troubles(self) -> list[str]:
-        """See `Handlers`."""
+        """See `Handlers.troubles`."""
         return [] if self._handlers is None else self._handlers.troubles
 
     # --- on the event loop ------------------------------------------------------------------------------
@@ -91,7 +91,7 @@ class Handling:
 
     @property
     def is_over(self) -> bool:
-        """See `Source`, also for the rest."""
+        """Implements `Source`, as do the methods below."""
         return self._taker.is_ending or self._group.failure is not None
 
     async def wait(self) -> None:

@@ -1,8 +1,8 @@
-"""The logs that producers write to, each known by a number, its place.
+"""The logs that producers write to, each identified by a number, its *place*.
 
 The partitions, which have the messages of normal priority, are the places from 0 on. Each other priority has
-one log, as have the messages that wait for their time. These are created for their first message. Places are
-stored: in the spool, and in the progress of workers.
+one log, as do scheduled messages. These are created for their first message. Places are stored: in the spool,
+and in the progress of workers.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ TOPIC: Final = "queue"
 PARTITIONS_MAX: Final = 1024
 """Each partition keeps a file open, and this is the usual limit of open files per process."""
 SCHEDULED: Final = 9_999
-"""The place of messages that wait for their time."""
+"""The place of scheduled messages."""
 _PRIORITY_AT: Final = {10_000 + index: name for index, name in enumerate(PRIORITIES) if name != "normal"}
 _TOPICS: Final = {place: companion(TOPIC, name) for place, name in _PRIORITY_AT.items()} | {
     SCHEDULED: "__scheduled"
@@ -40,7 +40,7 @@ def priority_at(place: int) -> str:
 
 
 class Lanes:
-    """See the module. Thread-safe."""
+    """The logs of a queue by place. Those of priorities and schedules are created on demand. Thread-safe."""
 
     def __init__(
         self,
@@ -53,7 +53,7 @@ class Lanes:
         """`options` are those of the partitions."""
         self.partitions: Final = partitions
         self.messages: Mapping[int, Partition] = dict(enumerate(partitions))
-        """The logs that workers take from, by place. It is replaced, so any thread can iterate over it."""
+        """The logs that workers take from, by place. Replaced, never mutated, so any thread can iterate."""
         self.scheduled: Partition | None = None
         self._options = replace(options, compaction=None)
         self._open_log = open_log

@@ -82,8 +82,8 @@ class GroupOffsets:
             self._compact()
 
     def clamp(self, logs: Sequence[Log]) -> None:
-        """Correct commits past the end of their partition, whose records a power loss took
-        (flush="interval"). The group would otherwise skip the new records that get the same offsets.
+        """Correct commits that lie past the end of their partition, after a power loss with flush="interval".
+        The group would otherwise skip the new records that get the same offsets.
         """
         for group, committed in self.groups().items():
             for number, offset in committed.items():

@@ -76,8 +76,8 @@ class Partition:
             return PendingAppend(self, self.log.generation, *appended)
 
     def append_once(self, batch: Batch) -> PendingAppend | None:
-        """Append a batch with a sequence, unless it is there already; None then. The caller must wait for the
-        ticket. Raises the errors of `append`.
+        """Append a batch with a sequence number; return None if the log has it already. The caller must wait
+        for the ticket. Raises the errors of `append`.
         """
         with self.lock:
             self._back_in_service()

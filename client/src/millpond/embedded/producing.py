@@ -39,7 +39,7 @@ from millpond_broker.storage.files import DISK_FULL, File, Files, OsFiles
 FILE_BYTES_MAX: Final = 16 << 20
 """After this size, a producer begins another file, so that the queue can remove the first one."""
 LOCKED_SECONDS_MAX: Final = 10.0
-"""For a lock, which is only held for one write or to remove a file."""
+"""How long to wait for a lock. Locks are only held for one write, or to remove a file."""
 PRODUCER_ID_BITS: Final = 62
 
 
@@ -54,7 +54,7 @@ def producer(path: str | os.PathLike[str], *, files: Files | None = None) -> Pro
     while (settings := stored_settings(files, home)) is None:
         try:
             Queue(files, home, None, TopicConfig(retention_ms=None)).close()
-        except DirectoryInUse:  # another process creates it right now
+        except DirectoryInUse:  # another process is creating the queue
             if time.monotonic() > deadline:
                 raise
             time.sleep(0.01)
@@ -166,10 +166,10 @@ class _Writer:
         self._file: File | None = None
         self._producer_id = 0
         self._sequences: dict[int, int] = {}
-        """The next one for each partition, in this file."""
+        """The next sequence number of each partition, in this file."""
 
     def write(self, columns: dict[int, Column]) -> None:
-        """Add all records or none. They are durable if the queue's are. Raises StorageFull, StorageFailed."""
+        """Add all records or none, as durably as the queue's own. Raises StorageFull, StorageFailed."""
         try:
             if self._file is None:
                 _make_directory(self._files, self._directory)
@@ -215,7 +215,7 @@ class _Writer:
             try:
                 file.sync()
             except OSError:
-                self._begin_another()  # nothing proves what a file has whose sync has failed
+                self._begin_another()  # after a failed sync, the file's content is unknown
                 raise
         if position + len(data) > FILE_BYTES_MAX:
             self._begin_another()

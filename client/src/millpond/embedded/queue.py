@@ -62,7 +62,7 @@ _OFFSETS_TOPIC: Final = "__offsets"
 _OFFSETS_SEGMENT_BYTES: Final = 1 << 20
 _READ_BYTES: Final = 1 << 20
 _CLOSE_SECONDS_MAX: Final = 130.0
-"""Slightly longer than a producer waits for a hanging disk, so that running calls end before."""
+"""Slightly longer than a producer waits for a hanging disk, so that running calls end first."""
 
 _logger = logging.getLogger("millpond.embedded")
 
@@ -140,7 +140,7 @@ class Queue:
         offsets = open_log(
             _OFFSETS_TOPIC, 0, LogOptions(segment_bytes=_OFFSETS_SEGMENT_BYTES, segment_ms=None)
         )
-        was_whole = False  # logs that come now are created when they are needed
+        was_whole = False  # the remaining logs are created on demand
         inventory.begin()
         self._data = self._partitions[: settings.partitions]
         self._files, self._offsets_log = files, offsets
@@ -250,7 +250,7 @@ class Queue:
         """Let a record enter the queue later, exactly once. It is as durable as after `produce`.
 
         delay: seconds from now.
-        at: a time, as an aware datetime or in ms since 1970; one that has passed is now. Give one of the two.
+        at: a time, as an aware datetime or in ms since 1970; a past time means now. Give one of the two.
         priority, ttl: as in `produce`. The time to live begins when the record is due.
 
         Raises ValueError for times that make no sense, and the errors of `produce`.
@@ -377,7 +377,7 @@ class Queue:
             left = None if timeout is None else idle_since + timeout - time.monotonic()
             if self._arrivals.wait(arrivals, POLL_SECONDS if left is None else min(left, POLL_SECONDS)):
                 return not self._closing
-            if self._shield.run(self._intake.look):  # others have produced some
+            if self._shield.run(self._intake.look):  # other processes have produced records
                 return True
             if left is not None and left <= 0:
                 return False
@@ -421,21 +421,20 @@ class Queue:
             raise UnknownPartition(topic=TOPIC, partition=number, partitions=len(self._data))
 
     def table(self, *, on_change: OnChange | None = None) -> Table:
-        """Return a dictionary with the latest value of each key, which follows what is written until it is
-        closed.
+        """Return a dictionary with the latest value of each key, which is kept up to date until it is closed.
 
-        on_change: called with key and value for each change after that, in a thread of the table; the value
-            is None if the key was deleted.
+        on_change: called with key and value for each later change, in a thread of the table; the value is
+            None if the key was deleted.
 
-        Raises InvalidConfig unless the queue was opened with `{"cleanup_policy": "compact"}`, since it would
-        lose keys in time, or grow for ever.
+        Raises InvalidConfig unless the queue was opened with `{"cleanup_policy": "compact"}`, since otherwise
+        the queue would lose keys over time, or grow for ever.
         """
         if self._config.cleanup_policy == "delete":
             raise InvalidConfig(key="cleanup_policy", reason="must be 'compact' or 'both' for a table")
         return Table(self._data, self._arrivals, self._look, self.produce, on_change)
 
     def _look(self) -> bool:
-        """Take in what other processes have produced. Return whether there was any; raises ClientClosed."""
+        """Take in records of other processes, and return whether there were any. Raises ClientClosed."""
         with self._call():
             return self._intake.look()
 
@@ -450,7 +449,7 @@ class Queue:
         *,
         priorities: Priorities | None = None,
     ) -> Worker:
-        """Return a worker, which takes messages one by one and settles each by itself.
+        """Return a worker, which takes and settles messages one by one.
 
         All workers of a group share the records of the queue, from its beginning on.
 
@@ -462,7 +461,7 @@ class Queue:
         priorities: one name or several take only those; `{"high": 3, "low": 1}` takes them in proportion.
 
         Raises InvalidGroupName, InvalidConfig (also if the queue is compacted), the errors of an append, and
-        CorruptBatch if the log of what became of messages is damaged.
+        CorruptBatch if the log of message outcomes is damaged.
         """
         check_group_name(group)
         waits, limit_s, weights = waits_of(retries), in_seconds(time_limit), weights_of(priorities)
@@ -477,8 +476,8 @@ class Queue:
         return self._shield.run(make)
 
     def dead_letters(self) -> Iterator[RawRecord]:
-        """Iterate over the messages that no worker could handle, the oldest first. Headers say why
-        (`millpond-dead-reason`), and of which group.
+        """Iterate over the messages that no worker could handle, the oldest first. Their headers give the
+        reason (`millpond-dead-reason`) and the group.
         """
         offset = 0
         while records := self._shield.run(self._dead_letters, offset):
@@ -505,8 +504,8 @@ class Queue:
             return QueueStats(with_shares(partitions), groups)
 
     def backup(self, to: str | os.PathLike[str]) -> None:
-        """Copy the queue to the directory `to` while it is in use, with groups, and without what comes
-        meanwhile. The copy is a queue: open it, or put it in the place of a lost one.
+        """Copy the queue, with its groups, to the directory `to` while it is in use. Records produced
+        meanwhile are left out. The copy is a queue: open it, or put it in the place of a lost one.
 
         Later calls add what is new to the copy. If one fails, the copy can still be used. A compacted queue
         needs a new directory each time. Raises NotADataDirectory if `to` has something else, or a copy that

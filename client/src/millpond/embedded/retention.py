@@ -1,4 +1,4 @@
-"""What retention has to leave for workers, and what it has to say when it does not (rule Q12)."""
+"""Tells retention which records workers still need, and warns if it removes them anyway (rule Q12)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _logger = logging.getLogger("millpond.embedded")
 
 
 class Needs:
-    """Who needs the records of one log. Made before the log is locked, since it takes other locks."""
+    """The groups that need a log's records. Created before the log is locked, since it takes other locks."""
 
     def __init__(self, heads: Mapping[str, int], read_to: int) -> None:
         """`heads`: the first message that each group of workers has not finished. `read_to`: the furthest
@@ -22,11 +22,11 @@ class Needs:
         self._read_to = read_to
 
     def is_needed(self, next_offset: int, _is_cut: bool) -> bool:
-        """See `IsNeeded` of the broker's retention."""
+        """Whether a worker group has unfinished messages before `next_offset`. Implements `IsNeeded`."""
         return any(head < next_offset for head in self._heads.values())
 
     def removed(self, name: object, start: int, end: int) -> None:
-        """Say so if somebody may miss these records of the log `name`."""
+        """Warn if the removed records of the log `name` were still unfinished or unread."""
         for group, head in self._heads.items():
             if max(head, start) < end:
                 _logger.warning(
@@ -41,7 +41,7 @@ class Needs:
 
 
 def needs_of(work: WorkQueues, offsets: GroupOffsets) -> Callable[[int], Needs]:
-    """Return a function that tells who needs the records of a place at the time of its call."""
+    """Return a function that gives the current `Needs` of a place."""
 
     def needs(place: int) -> Needs:
         read_to = max((committed.get(place, 0) for committed in offsets.groups().values()), default=0)

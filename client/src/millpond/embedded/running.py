@@ -1,7 +1,7 @@
-"""Which messages workers are at, for the process that comes after one that was killed.
+"""Records which messages are being handled, so that the next process knows them if this one is killed.
 
-Each takes a slot of a file, which is never synced: what was written is there when the process dies, and after
-a power loss it does not matter, since that was not the fault of a message.
+Each such message takes a slot in a file that is never synced. The writes survive the death of the process.
+They need not survive a power loss, which is not the fault of a message.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ _FREE: Final = _SLOT.pack(0, 0, 0, 0)
 
 
 class Begun(NamedTuple):
-    """A message that a worker had, and after how many failures."""
+    """A message that a handler has started, and the number of its earlier failures."""
 
     partition: int
-    """Its place (`lanes`)."""
+    """The message's place (see `lanes`)."""
     offset: int
     failures: int
 
@@ -41,24 +41,24 @@ class Running:
         whole = data[: len(data) // _SLOT.size * _SLOT.size]
         found = sorted(slot for slot in _SLOT.iter_unpack(whole) if slot[0])
         self.found: Final = [Begun(*slot[1:]) for slot in found]
-        """What the last process had when it died, in the order in which it had taken them."""
+        """The messages that the last process was handling when it died, in the order it took them."""
         self._file.truncate(0)
         self._free: list[int] = []
         self._slots = count(1)
         self._order = count(1)
 
     def begin(self, begun: Begun) -> int:
-        """A handler gets this message. Returns its slot."""
+        """Record that a handler has started a message. Returns its slot."""
         try:
             slot = self._free.pop()
         except IndexError:
             slot = next(self._slots)
-        with suppress(OSError):  # a full disk, which others report
+        with suppress(OSError):  # a full disk, which the writers of logs report
             self._file.write_at((slot - 1) * _SLOT.size, [_SLOT.pack(next(self._order), *begun)])
         return slot
 
     def end(self, slot: int) -> None:
-        """It has an outcome."""
+        """Free the slot of a message that has an outcome."""
         with suppress(OSError):
             self._file.write_at((slot - 1) * _SLOT.size, [_FREE])
         self._free.append(slot)

@@ -1,10 +1,10 @@
-"""Messages for later wait in a log of their own, and enter the queue when they are due, each once.
+"""Scheduled messages wait in a log of their own, and each enters the queue exactly once when it is due.
 
-The log has three kinds of records, and all that is known here is read from it:
+The log has three kinds of records, and the scheduler's whole state is read from it:
 
     a message    with the header `due`. Its number is the offset at which it was first written.
     posting      the numbers of messages that go to one place next, and the producer id and sequence of their
-                 batch. By those the place recognises the batch if it is posted again after a crash.
+                 batch. These let the log recognise the batch if it is posted again after a crash.
     posted       that batch is durable.
 
 There is no thread: whoever looks for records posts what is due (`Intake.look`).
@@ -33,9 +33,9 @@ from millpond.wire.partitioner import partition_for
 from millpond.wire.record import Headers
 
 MESSAGES_MAX: Final = 1_000
-"""Messages that are posted, or moved, in one step. More follow at the next look."""
+"""The most messages that are posted, or moved, in one step. The rest follow at the next `Intake.look`."""
 SPARE_RECORDS: Final = 1_000
-"""Records that are done with and stay in the log, beside as many as there are messages that wait."""
+"""How many obsolete records may stay in the log, in addition to one for each waiting message."""
 PRODUCER_ID_BITS: Final = 62
 _NUMBER: Final = "number"
 """Header of a message that was moved to the end of the log."""
@@ -60,13 +60,13 @@ class _Posting(NamedTuple):
 
 
 class Scheduler:
-    """See the module. Thread-safe."""
+    """Posts scheduled messages to their places when they are due. Thread-safe."""
 
     def __init__(self, lanes: Lanes, commits: Commits) -> None:
         self._lanes = lanes
         self._commits = commits
         self.turn: Final = threading.Lock()
-        """While it is held, no message is posted."""
+        """While this lock is held, no message is posted."""
         self._has_trouble = False
         self._forget()
 
@@ -75,13 +75,13 @@ class Scheduler:
         self._waiting: dict[int, _Waiting] = {}
         """By number, in the order of their offsets."""
         self._due: list[tuple[int, int]] = []
-        """A heap of times and numbers. It may have some that do not wait any more."""
+        """A heap of (due time, number). It may contain messages that are no longer waiting."""
         self._posting: _Posting | None = None
         self._producer_id = secrets.randbits(PRODUCER_ID_BITS)
         self._sequences: dict[int, int] = {}
 
     def post(self) -> bool:
-        """Post messages that are due, and return whether there were any. Errors are logged, since nobody here
+        """Post messages that are due, and return whether there were any. Errors are logged, since no caller
         waits for the messages.
         """
         log = self._lanes.scheduled
@@ -93,7 +93,7 @@ class Scheduler:
             if not self._has_trouble:
                 _logger.error("scheduled messages have to wait: %s", error)  # noqa: TRY400 - a traceback would not help
             self._has_trouble = True
-            self._forget()  # the log may have been cut
+            self._forget()  # the log may have been truncated
             return False
         finally:
             self.turn.release()
@@ -155,7 +155,7 @@ class Scheduler:
         return due
 
     def _finish(self, log: Partition, posting: _Posting) -> None:
-        """Each step is durable before the next, also in a queue that flushes at intervals."""
+        """Append a posting's batch, then mark it as posted. Both are synced, whatever the flush setting."""
         records = [self._record(log, number) for number in posting.numbers if number in self._waiting]
         if records:  # unless files of the log were lost
             batch = encode_batch(
@@ -169,7 +169,7 @@ class Scheduler:
         self._write(log, [_mark(_POSTED, b"")])
 
     def _tidy(self, log: Partition) -> None:
-        """Remove what is done with. The oldest messages move to the end if they keep too much in the log."""
+        """Trim obsolete records. If the oldest waiting messages hold back too many, move them to the end."""
         spent = self._read_to - self._first_offset() - len(self._waiting)
         if spent > len(self._waiting) + SPARE_RECORDS:
             moved, size_bytes = list[Batch](), 0

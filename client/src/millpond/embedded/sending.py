@@ -1,4 +1,4 @@
-"""What a call asks for beside keys and values: a priority, a time to live, a time. See `lanes` for places."""
+"""The options of a produce call: priority, time to live and due time. See `lanes` for places."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from millpond.wire.record import Headers
 from millpond.wire.schedules import AHEAD_MS_MAX
 
 DUE: Final = "due"
-"""Header of a message that waits: its time in ms since 1970, and its priority, with a space in between."""
+"""The header of a scheduled message: its due time in ms since 1970, a space, and its priority."""
 
 
 class SendOptions(NamedTuple):
     """What the records of one call have in common."""
 
     place: int | None = None
-    """The log that takes them all; None: each goes to its partition."""
+    """The log for all records of the call; None: each goes to its partition."""
     headers: Headers | None = None
     priority: str = "normal"
 
@@ -30,7 +30,7 @@ PLAIN: Final = SendOptions()
 
 
 def at_once(priority: str | None, ttl: Duration | None) -> SendOptions:
-    """The way of records that are delivered from now on. Raises TypeError and ValueError."""
+    """The options for records that are delivered at once. Raises TypeError and ValueError."""
     if priority is None and ttl is None:
         return PLAIN
     priority = _checked(priority)
@@ -42,7 +42,7 @@ def at_once(priority: str | None, ttl: Duration | None) -> SendOptions:
 def later(
     delay: Duration | None, at: int | datetime | None, priority: str | None, ttl: Duration | None
 ) -> SendOptions:
-    """The way of a record that waits for its time. Raises TypeError and ValueError."""
+    """The options for a scheduled record. Raises TypeError and ValueError."""
     now_ms = _now_ms()
     if delay is not None and at is None:
         due_ms = now_ms + delay_ms(delay)

@@ -27,7 +27,7 @@ that are read or written when the queue is opened.
 
 
 def parse_config(config: Mapping[str, str | int], flush: Literal["commit", "interval"]) -> TopicConfig:
-    """Return what the arguments of `open` mean. Raises InvalidConfig."""
+    """Convert the arguments of `open` to topic settings. Raises InvalidConfig."""
     settings = TopicConfig.parse(config, base=TopicConfig(retention_ms=None))
     for key in WITHOUT_EFFECT & config.keys():
         raise InvalidConfig(key=key, reason="has no effect in an embedded queue")
@@ -63,7 +63,7 @@ class Settings:
         self.partitions = partitions
         self.flush = flush
         self.has_workers = has_workers
-        """It has had a worker while it was not compacted, and so never will be (rule 34)."""
+        """Whether the queue has had a worker while not compacted. If so, it is never compacted (rule 34)."""
 
 
 def stored_settings(files: Files, path: Path) -> Settings | None:

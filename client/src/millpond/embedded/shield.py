@@ -90,7 +90,7 @@ def _work(jobs: SimpleQueue[_Job | None]) -> None:
 
 
 class Arrivals:
-    """Counts new records, and lets threads wait for the next ones. An interrupted one leaves no lock held."""
+    """Counts new records, and lets threads wait for the next ones. An interrupted wait holds no lock."""
 
     def __init__(self) -> None:
         self._numbers = itertools.count(1)
@@ -114,6 +114,6 @@ class Arrivals:
         left = -1 if timeout is None else min(max(0.0, timeout), threading.TIMEOUT_MAX)
         if waiter.acquire(timeout=left):
             return True
-        with suppress(ValueError):  # `notify` has it at this moment
+        with suppress(ValueError):  # `notify` has just taken the list
             self._waiters.remove(waiter)
         return False

@@ -1,7 +1,7 @@
-"""Records from other processes: a process that produces writes them to a file, and the queue takes them in.
+"""The spool: other processes write their records to files, from which the queue takes them in.
 
 <queue>/spool/<writer>-<number>    batches, each with a frame, as in the segment of a log
-<queue>/spool-more/…               the same for priorities and for later, which earlier versions do not know
+<queue>/spool-more/…               priority and scheduled messages, which earlier versions do not know
 
 Only one process can have a queue open, but any number can produce to it (`producer`). Each writes to its own
 file, and holds that file's lock while writing. The process that has the queue open appends the batches to
@@ -36,19 +36,19 @@ POLL_SECONDS: Final = 0.02
 QUIET_SECONDS: Final = 1.0
 """A file is removed once nothing has been added to it for this long."""
 _DAMAGED: Final = ".damaged"
-"""What the name of a file ends in that has damaged records. It is left for the user."""
+"""The suffix of a file with damaged records. Such a file is left for the user."""
 
 _logger: Final = logging.getLogger("millpond.embedded")
 
 
 def framed(batch: Batch, partition: int) -> bytes:
-    """A batch as it stands in a file."""
+    """Encode a batch, with its frame, for a spool file."""
     header = batch.header._replace(leader_epoch=partition).pack()
     return b"".join((pack_frame(header, 0, 0), header[:CRC_START], memoryview(batch.data)[CRC_START:]))
 
 
 class Intake:
-    """The queue's side: takes in what others have produced, and what has become due. Thread-safe."""
+    """Appends spooled records, and scheduled messages that are due, to the queue's logs. Thread-safe."""
 
     def __init__(self, files: Files, path: Path, lanes: Lanes, commits: Commits, arrivals: Arrivals) -> None:
         self._spools = [_Spool(files, path / name, lanes, commits) for name in (DIRECTORY, MORE_DIRECTORY)]
@@ -57,7 +57,7 @@ class Intake:
         self._due = 0.0
 
     def look(self) -> bool:
-        """As `take_in`, unless the last time is not long ago."""
+        """Call `take_in`, unless that was done within the last POLL_SECONDS."""
         now = time.monotonic()
         if now < self._due:
             return False
@@ -65,7 +65,7 @@ class Intake:
         return self.take_in()
 
     def take_in(self, *, is_last: bool = False) -> bool:
-        """See `_Spool.take_in` and `Scheduler.post`. Consumers that wait are woken."""
+        """Take in spooled and due records, and wake waiting consumers. Returns whether there were any."""
         found = [spool.take_in(is_last=is_last) for spool in self._spools]
         if has_posted := self.scheduler.post():
             self._due = 0.0  # there may be more
@@ -87,16 +87,16 @@ class _Spool:
         """How far each file was taken in."""
         self._quiet_since: dict[str, float] = {}
         self._troubles: set[str] = set()
-        """Files whose trouble was logged."""
+        """Files for which an error was already logged."""
         self._damaged: set[str] = set()
         """Files with records that cannot be read."""
 
     def take_in(self, *, is_last: bool = False) -> bool:
-        """Append what is new to the partitions, and return whether there was something. `is_last`: remove all
-        files that are done with. Errors are logged, since nobody here waits for the records.
+        """Append new batches to the partitions, and return whether there were any. `is_last`: remove all
+        fully read files at once. Errors are logged, since no caller waits for the records.
         """
         if not self._turn.acquire(blocking=is_last):
-            return False  # another thread does it
+            return False  # another thread is taking them in
         try:
             return self._take_in(is_last=is_last)
         except OSError as error:
@@ -109,7 +109,7 @@ class _Spool:
         try:
             found = self._files.list(self._directory)
         except FileNotFoundError:
-            return False  # nobody has ever produced from outside
+            return False  # no other process has ever produced
         names = sorted(name for name in found if not name.endswith(_DAMAGED))
         for name in self._positions.keys() - names:
             del self._positions[name]
@@ -121,7 +121,7 @@ class _Spool:
             except OSError as error:
                 trouble = error
         if self._commits.wait(tickets):  # also after an error: files are removed once they were taken in
-            self._positions = before  # the logs were cut: what they lack is read again
+            self._positions = before  # the logs were truncated: read the lost batches again
             return False
         if trouble is not None:
             raise trouble
@@ -131,12 +131,12 @@ class _Spool:
                 self._quiet_since[name] = now
             elif is_last or now - self._quiet_since.setdefault(name, now) >= QUIET_SECONDS:
                 self._remove(name)
-                if self._positions.get(name, 0) > before.get(name, 0):  # it has skipped damaged records
+                if self._positions.get(name, 0) > before.get(name, 0):  # `_remove` skipped damaged records
                     return self._take_in(is_last=is_last)
         return bool(tickets)
 
     def _read(self, name: str, tickets: list[PendingAppend]) -> None:
-        """Append the whole batches that a file has from its position on, and add what is to be synced."""
+        """Append the complete batches after a file's position, and add their tickets to `tickets`."""
         file = self._files.open(self._directory / name)
         try:
             while (found := _next_batch(file, self._positions.get(name, 0))) is not None:
@@ -183,13 +183,13 @@ class _Spool:
             lock.release()
 
     def _is_done(self, name: str, file: File) -> bool:
-        """Whether nothing is left to be taken in. Skips what cannot be read, now that nobody writes."""
+        """Whether a locked file has nothing left to take in. Skips batches that cannot be read."""
         position, size_bytes = self._positions.get(name, 0), file.size()
         if position >= size_bytes:
             return True
         try:
             if _next_batch(file, position) is not None:
-                return False  # written meanwhile, or its partition takes nothing now
+                return False  # written meanwhile, or its partition refuses appends
         except CorruptBatch:
             pass
         end = _end_of(file, position)
@@ -213,8 +213,8 @@ def _next_batch(file: File, position: int) -> tuple[Batch, int] | None:
 
 
 def _end_of(file: File, position: int) -> int | None:
-    """Where the batch at a position ends, if its frame is sound. Past the end of the file: it was not written
-    to its end.
+    """The end of the batch at a position, or None if its frame is damaged. An end past that of the file means
+    an unfinished write.
     """
     start = file.read_at(position, FRAME_BYTES + HEADER_BYTES)
     if len(start) < FRAME_BYTES + HEADER_BYTES:

@@ -23,8 +23,8 @@ _logger = logging.getLogger("millpond.embedded")
 class Table(Mapping[bytes, bytes]):
     """The latest value of each key of a queue. Made by `queue.table()`; thread-safe.
 
-    Close it, or use it in a `with` block. Looking up never waits, and iterating shows the table as it was
-    when that began.
+    Close it, or use it in a `with` block. Lookups never wait, and an iteration shows the table as it was when
+    the iteration began.
     """
 
     def __init__(
@@ -45,7 +45,7 @@ class Table(Mapping[bytes, bytes]):
         self._produce = produce
         self._values: dict[bytes, bytes] = {}
         self._positions = [partition.bounds()[0] for partition in partitions]
-        # Guards `_positions` and `_error`, for those who wait.
+        # Guards `_positions` and `_error`, for threads that wait on them.
         self._applied = threading.Condition()
         self._error: MillpondError | None = None
         self._on_change: OnChange | None = None
@@ -84,8 +84,9 @@ class Table(Mapping[bytes, bytes]):
     # --- writing --------------------------------------------------------------------------------------
 
     def set(self, key: bytes, value: bytes) -> None:
-        """Store a value. When this returns, it is durable as a produced record is, and this table has it.
-        Only `on_change` does not wait for the table. Raises the errors of `Queue.produce`, and ClientClosed.
+        """Store a value. When this returns, it is durable as a produced record is, and this table has it. A
+        call from `on_change` does not wait for the table. Raises the errors of `Queue.produce`, and
+        ClientClosed.
         """
         if value is None:
             raise TypeError("a table cannot store None; use delete()")
@@ -162,7 +163,7 @@ class Table(Mapping[bytes, bytes]):
         if self._on_change is not None:
             try:
                 self._on_change(key, value)
-            except Exception:  # the program's own: the table goes on
+            except Exception:  # the program's callback may raise anything; the table goes on
                 _logger.exception("on_change failed for key %r", key)
 
     # --- closing --------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""What an embedded queue does in the background: retention, syncs at intervals, and compaction."""
+"""The background work of an embedded queue: retention, syncs at intervals, and compaction."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ from millpond_broker.storage.scan import LogDamaged
 RETENTION_SECONDS: Final = 5.0
 """How often retention runs while records are written. Until then a queue can exceed its limits."""
 COMPACTION_SECONDS: Final = 5.0
-"""How often it is checked which partitions are due for compaction."""
+"""The interval between checks for partitions that are due for compaction."""
 SOON_SECONDS: Final = 0.5
-"""The same with `compaction_lag_ms_max`."""
+"""The same interval, if `compaction_lag_ms_max` is set."""
 SLOTS_MAX: Final = 1 << 21
 """The size of the table of keys: 24 MB, for a million and a half keys in one pass."""
 BYTES_PER_SECOND: Final = 16 << 20
@@ -44,7 +44,7 @@ class _Stopping(Exception):
 
 
 class Upkeep:
-    """See the module. `stop` must be called before the logs are closed."""
+    """Runs retention, and the threads that sync and compact. Call `stop` before the logs are closed."""
 
     def __init__(
         self,
@@ -58,7 +58,7 @@ class Upkeep:
         inventory: Inventory,
         commits: Commits,
     ) -> None:
-        """`partitions` are all logs, also later ones; `needs` says who needs the records of a place."""
+        """`partitions`: all logs, including those created later. `needs` returns the `Needs` of a place."""
         self._files = files
         self._path = path
         self._config = config
@@ -86,7 +86,7 @@ class Upkeep:
         thread.start()
 
     def stop(self) -> None:
-        """End the threads and wait for them. What has to be erased in time goes now: nothing runs later."""
+        """End the threads. With `compaction_lag_ms_max`, compact now, since nothing runs afterwards."""
         self._stopping.set()
         for thread in self._threads:
             thread.join()
@@ -149,7 +149,7 @@ class Upkeep:
                     self._try_to_compact(partition)
 
     def _compact_rest(self, partition: Partition) -> None:
-        """Each pass takes as many keys as its table holds."""
+        """Compact a partition to its end. That takes several passes if the table of keys is too small."""
         log, before = partition.log, -1
         while before < log.compacted.cleaned_to < log.log_end:
             before = log.compacted.cleaned_to

@@ -1,8 +1,9 @@
-"""The work queues of an embedded queue: who has which message, and what becomes of it.
+"""The work queues of an embedded queue: leases messages to workers, and stores their outcomes.
 
-The broker's own state machines decide: `core.queues.delivery` who gets what, and `core.queues.machine` what
-is stored. One thread for each group carries it out. Workers in any thread only take from a list of messages
-that are ready, and add to a list of those that have an outcome, so that an interrupt cannot come between.
+The broker's own state machines make the decisions: `core.queues.delivery` leases messages, and
+`core.queues.machine` decides what is stored. One thread for each group carries the decisions out. Workers, in
+any thread, only pop from a list of ready messages and append to a list of outcomes, so that an interrupt
+cannot leave an operation half done.
 """
 
 from __future__ import annotations
@@ -47,13 +48,13 @@ from millpond_broker.core.queues.progress import Progress
 from millpond_broker.storage.files import Files
 
 READY_MAX: Final = 5_000
-"""Messages that are ready for a worker in memory."""
+"""The most messages that are kept ready in memory for one worker."""
 READY_SECONDS: Final = 0.1
 """A worker's ready messages should last about this long, since other workers could be taking them."""
 STUCK_SECONDS: Final = 0.2
-"""What a worker has not begun after this long goes back, if another one is idle."""
+"""Messages that a worker has not started after this long are taken back, if another worker is idle."""
 TROUBLE_SECONDS: Final = 1.0
-"""After an error of the disk, before the next attempt."""
+"""The pause after a disk error, before the next attempt."""
 PRODUCER_ID_BITS: Final = 62
 _READ_BYTES: Final = 1 << 20
 _logger: Final = logging.getLogger("millpond.embedded")
@@ -69,7 +70,7 @@ class Job(Message[bytes | None, bytes | None]):
 
 
 class Taker:
-    """A worker, as its group sees it."""
+    """A worker's state, which it shares with its group's thread."""
 
     def __init__(self, terms: Terms, weights: Mapping[str, float]) -> None:
         self.turns: Final = Turns(weights)
@@ -77,32 +78,32 @@ class Taker:
         self.terms: Final = terms
         self.ready: Final[deque[Job]] = deque()
         self.arrivals: Final = Arrivals()
-        """Of messages, and of outcomes that became durable."""
+        """Notified of new messages, and of outcomes that became durable."""
         self.listeners: Final[dict[Callable[[], None], None]] = {}
-        """Told of messages, of durable outcomes and of the end, in any thread."""
+        """Called, in any thread, for new messages, for durable outcomes, and when the worker ends."""
         self.watch: Callable[[float], None] = _nothing
         """Called now and then with the time, for time limits."""
         self.begun: Final[dict[int, tuple[Job, float, str]]] = {}
-        """The messages being processed, by slot: since when, and in which thread."""
+        """The messages being processed, by slot, each with its start time and the name of its thread."""
         self.is_ending = False
-        """It takes no more messages."""
+        """Whether the worker takes no more messages."""
         self.is_leaving = False
-        """It has nothing to settle any more. What it still had is given back."""
+        """Whether the worker has settled all that it will. Its remaining messages are given back."""
         self.has_left = False
         self.wanted = terms.concurrency
-        """How many messages it can use at once."""
+        """How many messages the worker can use at once."""
         self._room = 0
         self._filled_at = 0.0
         self.taken_at = 0.0
-        """When it last took a message that was ready."""
+        """When the worker last took a ready message."""
 
     @property
     def is_idle(self) -> bool:
-        """Whether it could begin a message, and has none."""
+        """Whether the worker could start a message, and has none ready."""
         return not (self.ready or self.is_ending) and len(self.begun) < self.terms.concurrency
 
     def room(self, now: float) -> int:
-        """How many messages it can have. The more, the faster it has taken the last ones."""
+        """How many more messages the worker can take. The limit doubles while it uses them up quickly."""
         if self.is_ending:
             return 0
         if not self.ready:
@@ -113,24 +114,24 @@ class Taker:
         return max(0, self._room - len(self.ready))
 
     def fill(self, jobs: Sequence[Job], now: float) -> None:
-        """Give it messages."""
+        """Add ready messages, and wake the worker."""
         self._filled_at = now
         self.ready.extend(jobs)
         self.tell()
 
     def end(self) -> None:
-        """It takes no more messages. May be called in a signal handler."""
+        """Make the worker take no more messages. May be called in a signal handler."""
         self.is_ending = True
         self.tell()
 
     def tell(self) -> None:
-        """Wake whoever waits."""
+        """Wake all waiting threads, and call the listeners."""
         self.arrivals.notify()
         for listener in list(self.listeners):
             listener()
 
     def is_stuck(self, now: float) -> bool:
-        """Whether it has had messages ready for long, and does not get on with them."""
+        """Whether the worker has ready messages, and has taken none for STUCK_SECONDS."""
         return bool(self.ready) and now - max(self._filled_at, self.taken_at) > STUCK_SECONDS
 
 
@@ -173,15 +174,15 @@ class Group:
         self._has_trouble = False
         self.failure: BaseException | None = None
         self._deliveries = self._load(home.lanes.messages, self.running.found, terms)
-        """By place."""
+        """The lease table of each place."""
         self._thread = threading.Thread(target=self._work, name="millpond-work", daemon=True)
         self._thread.start()
 
     def _load(
         self, logs: Mapping[int, Partition], begun: Sequence[Begun], terms: Terms
     ) -> dict[int, LeaseTable]:
-        """`begun`: what the last process was at. `terms`: of the first worker, which are taken for those of
-        that process, too.
+        """Load the lease tables. `begun`: the messages that the last process was handling. `terms`: those of
+        the first worker, which are assumed for that process too.
         """
         now, now_ms = time.monotonic(), _now_ms()
         ends = {number: partition.bounds()[1] for number, partition in logs.items()}
@@ -194,7 +195,7 @@ class Group:
             each
             for each in begun
             if each.partition in loaded and _is_at(loaded[each.partition].progress, each)
-        ][: terms.concurrency]  # it took others, and had not begun with them
+        ][: terms.concurrency]  # the rest were taken, but not started
         deliveries = {}
         for number, found in loaded.items():
             delivery = LeaseTable(
@@ -207,11 +208,11 @@ class Group:
                 jitter=random.random,
             )
             offsets = [each.offset for each in at_work if each.partition == number]
-            if offsets:  # its process has died with these
+            if offsets:  # the last process died while handling these
                 holds = [(delivery.book.new_ticket(), Range(offset, offset + 1)) for offset in offsets]
                 delivery.connect("before", holds, now, terms)
                 delivery.disconnect("before", now)
-            # Nobody else can come back: the wait for that is over.
+            # No earlier worker can reconnect, so skip the wait for that.
             delivery.tick(now + LEADER_LEASE_SECONDS + AWAY_SECONDS, now_ms)
             deliveries[number] = delivery
         return deliveries
@@ -222,26 +223,26 @@ class Group:
     # --- for workers, in any thread -------------------------------------------------------------------
 
     def join(self, taker: Taker) -> None:
-        """A worker comes."""
+        """Add a worker to the group."""
         self._joining.append(taker)
         self._wake.notify()
 
     def leave(self, taker: Taker) -> None:
-        """It is done. `has_left` says when all that it still had is given back."""
+        """Remove a worker. Its `has_left` is set once its remaining messages are given back."""
         taker.is_ending = taker.is_leaving = True
         self._wake.notify()
 
     def settle(self, taker: Taker, ticket: int, job: Job) -> None:
-        """A message has an outcome."""
+        """Hand a message's outcome to the group's thread."""
         self._outcomes.append((taker, ticket, job))
         self._wake.notify()
 
     def look(self) -> None:
-        """There may be something to do."""
+        """Wake the group's thread, which may have something to do."""
         self._wake.notify()
 
     def close(self) -> None:
-        """End the thread once everything is stored. All workers have left."""
+        """End the thread once everything is stored. All workers must have left."""
         self._is_closing = True
         self._wake.notify()
         self._thread.join()
@@ -258,7 +259,7 @@ class Group:
                 taker.tell()
 
     def check(self) -> None:
-        """Raise what has ended the thread."""
+        """Raise the error that ended the thread, if any."""
         if self.failure is not None:
             raise self.failure
 
@@ -273,7 +274,7 @@ class Group:
                     _logger.warning("work queue %s waits: %s", self._name, str(error))
                 self._has_trouble, is_busy = True, False
                 if self._is_closing:
-                    return  # what is not stored is done again
+                    return  # messages whose outcomes are not stored are redelivered
                 time.sleep(TROUBLE_SECONDS)
             if self._is_closing and not is_busy:
                 return
@@ -286,7 +287,7 @@ class Group:
         return max(0.0, min([now + POLL_SECONDS, *due]) - now)
 
     def _step(self) -> bool:
-        """Do what there is to do. Returns whether there may be more."""
+        """Process outcomes, leases and dead letters once. Returns whether there may be more to do."""
         home, now, now_ms = self._home, time.monotonic(), _now_ms()
         self._connect(now)
         leaving = [taker for taker in self._takers if taker.is_leaving]
@@ -297,7 +298,7 @@ class Group:
                 self._take_back(taker)
         while self._outcomes:
             self._take_outcome(*self._outcomes.popleft(), now_ms)
-        for taker in leaving:  # after all that it has settled
+        for taker in leaving:  # after their last outcomes were taken
             self._disconnect(taker, now_ms)
         has_news = home.intake.look()
         self._add_new_lanes(now)
@@ -323,7 +324,7 @@ class Group:
                 delivery.connect(taker.name, (), now, taker.terms)
 
     def _add_new_lanes(self, now: float) -> None:
-        """The first message of a priority has created a log."""
+        """Load lease tables for logs that the first message of a priority has created meanwhile."""
         logs = self._home.lanes.messages
         if len(logs) > len(self._deliveries):
             new = {number: log for number, log in logs.items() if number not in self._deliveries}
@@ -333,7 +334,7 @@ class Group:
                     delivery.connect(taker.name, (), now, taker.terms)
 
     def _take_back(self, taker: Taker) -> None:
-        """What a worker has not begun."""
+        """Release the messages that a worker has not started."""
         while taker.ready:
             with suppress(IndexError):
                 taker.ready.popleft().release()
@@ -400,15 +401,16 @@ class Group:
             jobs.append(job)
         if len(jobs) < len(missing):
             for offset in set(missing) - {job.offset for job in jobs}:
-                # The log has gaps where files were lost. What is there and cannot be read now waits.
+                # Offsets whose files were lost count as done. Those that only cannot be read now are
+                # released.
                 verdict = Verdict.ACK if offset < unread_from else Verdict.RELEASE
                 settlement = Settlement(None, lease.ticket, Range(offset, offset + 1), verdict)
                 self._deliveries[number].settle(taker.name, settlement, 0)
         return jobs
 
     def _read(self, number: int, records: Range) -> tuple[list[RawRecord], int]:
-        """The records of a lease, and from which offset on it could not be read. Those of a damaged partition
-        wait until the queue is opened again.
+        """Return the records of a lease, and the first offset that could not be read. The records of a
+        damaged partition wait until the queue is opened again.
         """
         found: list[RawRecord] = []
         position, unread_from = records.start, records.end
@@ -441,7 +443,7 @@ class Group:
     # --- storing --------------------------------------------------------------------------------------
 
     def _store(self) -> bool:
-        """Store the next step of each partition, all with one sync, and tell those who wait for it."""
+        """Store the next step of each partition, all with one sync, and wake the waiting workers."""
         for number, delivery in self._deliveries.items():
             if number not in self._storing and (change := delivery.changes()) is not None:
                 self._steps[number] += 1
@@ -449,7 +451,7 @@ class Group:
                 self._storing[number] = StoreProgress(key, load, step, change)
         if not self._storing:
             return False
-        self._home.log.ask(list(self._storing.values()))  # after an error, the same again
+        self._home.log.ask(list(self._storing.values()))  # after an error, the same steps are retried
         stored, self._storing = self._storing, {}
         now, now_ms = time.monotonic(), _now_ms()
         told: dict[Taker, None] = {}
@@ -500,7 +502,7 @@ class Group:
 
 
 def wait_for(arrivals: Arrivals, holds: Callable[[], object], timeout: float | None, what: str) -> None:
-    """Wait until something holds that comes with arrivals. Raises OperationTimeout, which names `what`."""
+    """Wait until `holds()`, checking at each arrival. Raises OperationTimeout, which names `what`."""
     deadline = None if timeout is None else time.monotonic() + timeout
     while True:
         seen = arrivals.count
@@ -514,7 +516,7 @@ def wait_for(arrivals: Arrivals, holds: Callable[[], object], timeout: float | N
 
 
 class _Holder:
-    """A lease, as its messages see it."""
+    """The lease that a message belongs to. Implements `Holder`."""
 
     def __init__(self, group: Group, taker: Taker, place: int, lease: Lease) -> None:
         self.place: Final = place
@@ -525,7 +527,7 @@ class _Holder:
         self._ticket = lease.ticket
 
     def settle(self, message: Message[Any, Any]) -> None:
-        """See `Holder` of messages."""
+        """Implements `Holder`."""
         assert isinstance(message, Job), "it was made here"
         if message.slot:
             self._taker.begun.pop(message.slot, None)
@@ -534,11 +536,11 @@ class _Holder:
         self._group.settle(self._taker, self._ticket, message)
 
     def receipt(self, message: Message[Any, Any]) -> NoReturn:
-        """See `Holder` of messages."""
+        """Implements `Holder`."""
         raise InvalidRequest(reason=f"message {message.id} does not come from a cluster")
 
     async def settled(self, message: Message[Any, Any]) -> None:
-        """See `Holder` of messages."""
+        """Implements `Holder`."""
         assert isinstance(message, Job), "it was made here"
         loop, news = asyncio.get_running_loop(), asyncio.Event()
 
@@ -556,7 +558,7 @@ class _Holder:
         self.wait(message, 0.0)
 
     def wait(self, message: Message[Any, Any], timeout: float | None) -> None:
-        """See `Holder` of messages."""
+        """Implements `Holder`."""
         assert isinstance(message, Job), "it was made here"
         what = f"waiting for the outcome of {message.id}"
         group = self._group
@@ -569,7 +571,7 @@ class _Holder:
 
 
 def _is_at(progress: Progress, begun: Begun) -> bool:
-    """Whether this attempt has no outcome."""
+    """Whether the stored progress has no outcome for this attempt."""
     again = progress.again.get(begun.offset)
     return progress.is_open(begun.offset) and (0 if again is None else again.failures) == begun.failures
 

@@ -1,4 +1,4 @@
-"""What is stored of work queues: the events of the broker's state machine, in a log of the queue's own."""
+"""The stored state of work queues: the events of the broker's state machine, in a log of their own."""
 
 from __future__ import annotations
 
@@ -44,16 +44,16 @@ class WorkLog:
         self._is_sound = True
 
     def groups(self) -> list[str]:
-        """The groups of which something is stored."""
+        """The groups that have stored progress."""
         with self._lock:
             return sorted(group for group, _ in self._machine.topics())
 
     def ask(self, requests: Sequence[object]) -> list[Any]:
-        """Return the replies to requests about different partitions. What they change is as durable as the
+        """Return the replies to requests about different partitions. Their changes are as durable as the
         queue's records. Raises the errors of an append; nothing was changed then.
         """
         with self._lock:
-            if not self._is_sound:  # the log was cut after a sync that failed
+            if not self._is_sound:  # the log was truncated after a failed sync
                 self._partition.check_takes_appends()
                 self._load()
             now_ms = time.time_ns() // 1_000_000

@@ -26,7 +26,7 @@ from millpond_broker.storage.files import Files
 from millpond_broker.storage.log import LogOptions
 
 PROGRESS: Final = "__queues"
-"""The log of what became of messages."""
+"""The log of message outcomes."""
 _PROGRESS_SEGMENT_BYTES: Final = 1 << 20
 _READ_BYTES: Final = 1 << 20
 _WHY_NOT_BOTH: Final = "a later message with the same key would remove one that nobody has handled"
@@ -37,7 +37,8 @@ _logger = logging.getLogger("millpond.embedded")
 def beside_workers(options: LogOptions, settings: Settings, path: Path) -> LogOptions:
     """Return the options for the records of a queue that has had workers: they are not compacted (rule 34).
 
-    Raises InvalidConfig if they should be. Earlier versions allowed both, and their queues still open.
+    Raises InvalidConfig if the options ask for compaction. Earlier versions allowed both, and their queues
+    still open.
     """
     if options.compaction is None:
         return options
@@ -48,7 +49,7 @@ def beside_workers(options: LogOptions, settings: Settings, path: Path) -> LogOp
 
 
 class WorkQueues:
-    """See the module. Thread-safe."""
+    """Owns the worker groups of a queue, and the logs of their progress and dead letters. Thread-safe."""
 
     def __init__(
         self,
@@ -88,8 +89,8 @@ class WorkQueues:
                 self._cut_back()
 
     def _cut_back(self) -> None:
-        """A power loss may have taken records that were handled (flush="interval"). Others get their offsets
-        from now on, and nobody has handled those.
+        """Cut the stored progress back to the ends of the logs. With flush="interval", a power loss may have
+        removed handled records. New records get their offsets, and must not count as handled.
         """
         log = self._progress()
         for group in log.groups():
@@ -113,7 +114,7 @@ class WorkQueues:
         return self._stored
 
     def heads(self, place: int) -> dict[str, int]:
-        """The first message of a place that each group has not finished. If that cannot be read, none is."""
+        """Each group's first unfinished message in a place. If unreadable, all count as unfinished."""
         with self._lock:
             if not (self._stored or self._exists(PROGRESS)):
                 return {}
@@ -126,7 +127,7 @@ class WorkQueues:
             return {group: each.progress.head for group, each in zip(groups, found, strict=True)}
 
     def logs(self) -> tuple[list[Partition], list[Partition]]:
-        """The log of what became of messages, and that of dead letters, if there are any."""
+        """The log of message outcomes and the log of dead letters, each in a list: empty if absent."""
         with self._lock:
             progress = [self._open_progress()] if self._stored or self._exists(PROGRESS) else []
             return progress, [] if self._letters is None else [self._letters]
@@ -178,7 +179,7 @@ class WorkQueues:
             return worker
 
     def look(self) -> None:
-        """There are new records."""
+        """Wake all groups, because there are new records."""
         for group in self._each():
             group.look()
 
@@ -186,7 +187,7 @@ class WorkQueues:
         return iter(list(self._groups.values()))
 
     def close(self) -> None:
-        """Close all workers, and wait until what became of their messages is stored."""
+        """Close all workers, and wait until the outcomes of their messages are stored."""
         with self._lock:
             for worker in self._workers:
                 worker.close()

@@ -30,16 +30,16 @@ from millpond_broker.core.queues.leases import Terms
 CONCURRENCY_MAX: Final = 1_000
 """Each handler has a thread."""
 CLOSE_SECONDS: Final = 25.0
-"""For handlers to finish, and for outcomes to become durable."""
+"""The default time for handlers to finish, and for outcomes to become durable."""
 POLL_SECONDS: Final = 1.0
-"""How often the main thread looks whether handlers have ended. Until then, signal handlers wait."""
+"""How often the main thread checks whether handlers have ended. Signal handlers can be delayed this long."""
 _logger: Final = logging.getLogger("millpond.embedded")
 
 Handler = Callable[[Message[bytes | None, bytes | None]], object]
 
 
 class Worker:
-    """Takes messages of an embedded queue, each by itself. Made by `queue.worker(…)`.
+    """Takes and settles the messages of an embedded queue one by one. Made by `queue.worker(…)`.
 
     Any thread can use it, and there can be several workers of a group. Close it after use, or use it in a
     `with` block.
@@ -70,8 +70,7 @@ class Worker:
         is interrupted, as by Ctrl-C or SIGTERM. Handlers and options are those of `millpond.Worker.run`. An
         `async` handler runs on an event loop in a thread of its own.
 
-        At the end, handlers that are at work have `grace` seconds to finish. After that their messages are
-        given back.
+        At the end, running handlers have `grace` seconds to finish. After that their messages are given back.
         """
         handling, running = self._handling(handler, grace, options)
         failures: list[BaseException] = []
@@ -93,14 +92,14 @@ class Worker:
         finally:
             self._taker.end()
             if thread.ident is not None:
-                thread.join()  # the handlers have their grace
+                thread.join()  # waits for the handlers' grace period
         if failures:
             raise failures[0]
 
     async def run_async(
         self, handler: Handler, grace: Duration = CLOSE_SECONDS, **options: Unpack[RunOptions]
     ) -> None:
-        """As `run`, on the caller's event loop. Cancelling it ends the worker."""
+        """The same as `run`, but on the caller's event loop. Cancelling it ends the worker."""
         _, running = self._handling(handler, grace, options)
         with on_sigterm(self._taker.end, asyncio.get_running_loop()):
             await running()
@@ -115,8 +114,8 @@ class Worker:
         return handling, running
 
     def troubles(self) -> list[str]:
-        """What keeps the worker from getting on, for health checks: handlers that go on after their time
-        limit, and the error that has ended its queue.
+        """The problems that block the worker, for health checks: handlers that run past their time limit, and
+        the error that has stopped its group.
         """
         failure = self._group.failure
         found = [trouble for handling in self._handlings for trouble in handling.troubles]
@@ -147,7 +146,7 @@ class Worker:
             group.look()
         deadline = time.monotonic() + in_seconds(timeout)
         found: list[Message[bytes | None, bytes | None]] = []
-        while True:  # what is ready may have expired
+        while True:  # ready messages may turn out to have expired
             left_s = deadline - time.monotonic()
             wait_until(taker, lambda: taker.ready or taker.is_ending or group.failure, left_s)
             group.check()
@@ -157,7 +156,7 @@ class Worker:
                 return found
 
     def _take(self, *, is_watched: bool = True) -> Job | None:
-        """A message that is ready. Its handler can have begun from now on. `run` watches the time itself."""
+        """Take a ready message and record it as started. `is_watched`: `_watch` enforces its time limit."""
         try:
             while (job := self._taker.ready.popleft()).headers and has_expired(job.headers):
                 job.expire()
@@ -192,7 +191,7 @@ class Worker:
 
     @property
     def has_left(self) -> bool:
-        """Whether `close` has ended it."""
+        """Whether `close` has completed."""
         return self._taker.has_left
 
     def _give_up(self) -> None:
@@ -202,9 +201,9 @@ class Worker:
                 job.release()
 
     def close(self, timeout: Duration | None = None) -> None:
-        """Take no more messages, give back what has not begun, and wait for handlers that are at work, and
-        until all outcomes are durable. What is not settled after `timeout` seconds, by default 25, goes back
-        to the queue. Closing again does nothing. If a handler calls this, it only lets `run` end.
+        """Take no more messages, give back those not started, and wait for running handlers and until all
+        outcomes are durable. Messages not settled after `timeout` seconds, by default 25, go back to the
+        queue. Closing again does nothing. If a handler calls this, it only lets `run` end.
         """
         deadline = time.monotonic() + (CLOSE_SECONDS if timeout is None else in_seconds(timeout))
         self._taker.end()
@@ -244,6 +243,6 @@ def check_options(concurrency: int, time_limit: float | None) -> None:
 
 
 def wait_until(taker: Taker, holds: Callable[[], object], timeout: float) -> None:
-    """Wait until something holds, or the time is over."""
+    """Wait until `holds()`, or until `timeout` seconds have passed."""
     with suppress(OperationTimeout):
         wait_for(taker.arrivals, holds, timeout, "a worker")
