@@ -1,8 +1,8 @@
-"""Copies a cluster to a directory or an object store while it works, and restores it: `millpond backup` and
+"""Copies a running cluster to a directory or an object store, and restores it: `millpond backup` and
 `millpond restore`.
 
-`store` and `bucket` are where backups are, `writing` makes snapshots, and `restoring` reads them. What a
-snapshot consists of is in `_core/backup/snapshot.py`.
+`store` and `bucket` store the files, `writing` makes snapshots, and `restoring` reads them. The format of a
+snapshot is in `_core/backup/snapshot.py`.
 """
 
 from millpond.backup.restoring import Restored, RestoredRights, restore, restore_rights

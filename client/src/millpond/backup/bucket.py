@@ -1,7 +1,7 @@
 """Backups in a bucket of an object store, through obstore, which knows S3, Google Cloud Storage and Azure.
 
 Keys and endpoints come from the environment, under the names that the tools of each store use. They are
-checked first, because the library panics on some mistakes. A store that is away is asked again.
+checked first, because the library panics on some mistakes. Requests to an unavailable store are retried.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ _log: Final = logging.getLogger(__name__)
 T = TypeVar("T")
 
 PARTS_AT_ONCE: Final = 4
-"""Of a file that is uploaded. Each has 5 MiB, and by default 30 seconds: fewer suit slow links."""
+"""Parts of a file uploaded in parallel. Each has 5 MiB and by default 30 seconds; fewer suit slow links."""
 AWAY_SECONDS: Final = 120.0
-"""How long a store may be away by default: enough for a restart."""
+"""How long an unavailable store is retried by default: enough for a restart."""
 PAUSE_SECONDS: Final = (0.2, 0.5, 1.0, 2.0, 5.0)
-"""After a failure; the last one after all further ones."""
+"""The pauses after consecutive failures. The last one repeats."""
 LIBRARY_RETRIES: Final = 2
 """The library's own quick retries, which spare an upload in parts from beginning again."""
 _PREFIXES: Final[Mapping[str, tuple[str, ...]]] = {
@@ -38,12 +38,12 @@ _PREFIXES: Final[Mapping[str, tuple[str, ...]]] = {
     **dict.fromkeys(("az", "adl", "azure", "abfs", "abfss"), ("AZURE_",)),
     **dict.fromkeys(("http", "https"), ("AWS_", "AZURE_")),
 }
-"""The schemes of URLs, and how the environment variables of each begin."""
+"""The URL schemes, and the prefixes of each one's environment variables."""
 _ENDPOINT: Final = re.compile(r"(AWS|AZURE|AZURE_STORAGE)_ENDPOINT(_URL(_S3)?)?|GOOGLE_BASE_URL")
 _WORD: Final = re.compile(r".*_(ACCESS_KEY_ID|SECRET_ACCESS_KEY|TOKEN|REGION|ACCOUNT_NAME)")
 """Variables whose values go into headers and host names."""
 _MESSAGE: Final = re.compile(r"<Message>([^<]+)</Message>")
-"""What S3 and its like say themselves in the answer."""
+"""The store's own message in an error response of S3 and compatible stores."""
 _AWAY: Final = re.compile(r"HTTP error: (?!builder)|status code: (408|429|50[0234])|<Code>RequestTimeout<")
 _NO_CREDENTIALS: Final = re.compile(r"/latest/api/token|/computeMetadata/|/metadata/identity/")
 """Without credentials, the library asks the metadata service that only machines in a cloud have."""
@@ -81,7 +81,7 @@ def _is_endpoint(text: str) -> bool:
 
 class ObjectStore:
     """Implements `Store`, and `Conditional` for its lock. Raises InvalidConfig for bad settings, and OSError
-    for what the store refuses, or when it has been away for `timeout` seconds.
+    when the store refuses a request or has been unavailable for `timeout` seconds.
     """
 
     def __init__(self, url: str, *, timeout: Duration = AWAY_SECONDS) -> None:
@@ -105,7 +105,7 @@ class ObjectStore:
 
     @asynccontextmanager
     async def locked(self) -> AsyncIterator[None]:
-        """Keep other backups out. Raises DirectoryInUse, as every change does once the lock is lost."""
+        """Keep other backups out. Raises DirectoryInUse, as does every write once the lock is lost."""
         async with self._lock.held():
             yield
 
@@ -139,7 +139,7 @@ class ObjectStore:
             await self._api.put_async(self._store, name, data, max_concurrency=PARTS_AT_ONCE)
 
         await self._retried(put)
-        await self._lock.check()  # a backup that took over meanwhile may have removed what this one needs
+        await self._lock.check()  # a backup that took over meanwhile may have removed needed files
 
     async def write_if(self, name: str, data: bytes, version: Any) -> Any:
         async def put() -> Any:
@@ -148,7 +148,7 @@ class ObjectStore:
                 mode = "create" if version is None else version
                 if mode and (new := _version(await self._api.put_async(self._store, name, data, mode=mode))):
                     return new
-                raise NotImplementedError  # the store tells no versions
+                raise NotImplementedError  # the store reports no versions
             except (errors.AlreadyExistsError, errors.PreconditionError):
                 return None
             except errors.BaseError as error:
@@ -167,7 +167,7 @@ class ObjectStore:
             await self._retried(delete)
 
     async def _retried(self, ask: Callable[[], Awaitable[T]]) -> T:
-        """Repeat a request while the store is away. Raise its errors in one line."""
+        """Retry a request while the store is unavailable. Errors are raised with a one-line reason."""
         loop, failures, until = asyncio.get_running_loop(), 0, 0.0
         while True:
             try:
@@ -200,13 +200,13 @@ def _version(meta: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def is_away(error: Exception) -> bool:
-    """Whether a request failed in a way that passes. The library tells the kind only in its text."""
+    """Whether a request failed for a transient reason. The library gives the kind only in its text."""
     text = str(error)
     return bool(_AWAY.search(text)) and not _NO_CREDENTIALS.search(text) and "InvalidCertificate" not in text
 
 
 def _reason(error: Exception) -> str:
-    """The answer of a store without what surrounds it, or else the first line."""
+    """Extract the store's own message from an error, or else the first line."""
     text = str(error)
     line = text.partition("\n")[0]
     if _NO_CREDENTIALS.search(line):

@@ -29,7 +29,7 @@ POLL_SECONDS: Final = 1.0
 RELEASE_SECONDS: Final = 10.0
 """How long the holder tries to release the lock. After that it expires by itself."""
 ATTEMPTS_MAX: Final = 3
-"""Of one conditional write, which fails if an earlier one without an answer was carried out."""
+"""Attempts of one conditional write. An attempt fails if an earlier, unanswered one was carried out."""
 _FREE: Final = b"free"
 _HOLDER_CHARACTERS_MAX: Final = 200
 
@@ -44,7 +44,8 @@ class Conditional(Protocol):
 
     async def write_if(self, name: str, data: bytes, version: Any) -> Any:
         """Replace this version of an object, or create the object if `version` is None. Return the new
-        version, or None if the condition does not hold. Raises NotImplementedError if the store cannot.
+        version, or None if the condition does not hold. Raises NotImplementedError if the store has no
+        conditional writes.
         """
 
 
@@ -87,7 +88,7 @@ class BucketLock:
             raise failure
 
     async def check(self) -> None:
-        """Return if nobody can take the lock over for half a lease. Raises DirectoryInUse if somebody has."""
+        """Ensure that the lock is safe for another half lease. Raises DirectoryInUse if it was taken over."""
         await self._renew(after_seconds=LEASE_SECONDS / 2)
 
     async def _take(self) -> None:
@@ -136,7 +137,7 @@ class BucketLock:
         self._renewed_at = began
 
     async def _write(self, state: bytes) -> bytes | None:
-        """Write the lock, unless somebody else has written it. In that case return what it says."""
+        """Write the lock and return None. If another backup has written it, return its content instead."""
         data = b""
         for _ in range(ATTEMPTS_MAX):
             version = await self._store.write_if(LOCK, self._content(state), self._version)

@@ -1,8 +1,8 @@
 """Restores a snapshot to a cluster.
 
-Topics are made with the setting `restoring`, which closes them to everybody else, and are opened once all
-that belongs to them is there: records at their offsets, the positions of groups, queues, scheduled messages.
-A restore that was interrupted goes on when it is called again.
+Topics are created with the setting `restoring`, which closes them to all other clients. They are opened once
+everything is restored: records at their offsets, the positions of groups, queues and scheduled messages. An
+interrupted restore continues when it is called again.
 """
 
 from __future__ import annotations
@@ -45,9 +45,9 @@ from millpond.wire.record import TopicPartition
 from millpond.wire.schemas import SCHEMAS_TOPIC
 
 NAMED_MAX: Final = 10
-"""Topics in an error, and rights in a note."""
+"""The most topics named in an error, or rights in a note."""
 OF_GATEWAYS: Final = ("mqtt.", "kafka.")
-"""How the names of topics begin that gateways create when they start."""
+"""The prefixes of the topics that gateways create when they start."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -61,7 +61,7 @@ class Restored:
     queues: int
     scheduled: int
     notes: tuple[str, ...] = ()
-    """What is not as it was."""
+    """Differences from the original, and other things that the operator should know."""
     missing: tuple[str, ...] = ()
     """What the snapshot lacks, or the cluster has refused. If there is any, the restore is incomplete."""
 
@@ -95,7 +95,7 @@ async def restore(
 ) -> Restored:
     """Restore a snapshot: all of it, or only some topics with what belongs to them. By default it is the last
     one that has these topics. A single topic can get another name, `as_name`. With `dry_run`, only check that
-    everything can be read, and note what is in its way.
+    everything can be read, and note what would block the restore.
 
     Users, tokens, rules and quotas come only with a whole snapshot, and only to another cluster, in which no
     access was ever withdrawn. They are those of the last snapshot. Otherwise `restore_rights` brings them.
@@ -172,8 +172,9 @@ def _some(names: Sequence[str]) -> str:
 
 
 async def _last_with(store: Store, ids: Sequence[str], topics: Sequence[str]) -> tuple[Snapshot, list[str]]:
-    """The last of these snapshots that has all the topics, or else the last of all; and what to tell of that.
-    A topic is missed after it was deleted, when later snapshots have been made without it.
+    """Return the last snapshot that has all the topics, or else the last of all; and notes on that choice.
+
+    Users ask for a topic after it was deleted, when later snapshots may have been made without it.
     """
     last = await read_snapshot(store, ids[-1])
     if missing := [name for name in topics if name not in last.topics]:
@@ -194,7 +195,7 @@ async def _last_of_all(store: Store, ids: Sequence[str]) -> str | None:
 
 
 def _chosen(snapshot: Snapshot, names: Sequence[str]) -> dict[str, TopicCopy]:
-    """The topics of these names with their companions, or all, each after the one that it belongs to."""
+    """The named topics with their companions, or all topics. Each comes after its owner."""
     found = snapshot.topics
     if missing := [name for name in names if name not in found]:
         raise UnknownTopic(topic=missing[0])
@@ -206,7 +207,7 @@ def _chosen(snapshot: Snapshot, names: Sequence[str]) -> dict[str, TopicCopy]:
 
 
 def _owners(snapshot: Snapshot, name: str) -> Iterator[str]:
-    """The topic that a companion belongs to, and so on."""
+    """Yield the owner of a companion topic, then the owner's owner, and so on."""
     topics = snapshot.topics
     owner = name.rpartition(".")[0]
     if owner in topics:
@@ -236,12 +237,12 @@ class _Restore:
         self._missing: list[str] = []
 
     def _number(self, topic: TopicCopy) -> str:
-        """The value of `restoring`: by it, topics that this snapshot has begun to fill are known again."""
+        """The value of `restoring`, by which later runs recognise topics that this snapshot began to fill."""
         name = f"{self._snapshot.cluster} {self._snapshot.id} {self._snapshot.created_ms} {topic.id}"
         return _number_of(name)
 
     def _number_of_end(self) -> str:
-        """The value of `restoring` by which the last topic says that all of them only have to be opened."""
+        """The last topic's value of `restoring` once all topics are filled, and only have to be opened."""
         return _number_of(" ".join(map(self._number, self._topics.values())))
 
     async def run(self, topics: Sequence[str], *, is_dry: bool) -> Restored:
@@ -309,17 +310,17 @@ class _Restore:
         return marks[-1:] == [self._number_of_end()] and None not in marks
 
     async def _open(self) -> None:
-        """Open all topics. The last one says meanwhile that those which are open belong to this restore."""
+        """Open all topics. Meanwhile the last one's mark shows that the open ones belong to this restore."""
         alter = self._client.admin.alter_topic
         for last in [*self._topics][-1:]:
             await alter(last, config={"restoring": self._number_of_end()})
         for name in self._topics:
             await alter(name, unset=["restoring"])
 
-    # --- what is in the way ---------------------------------------------------------------------------
+    # --- checks ---------------------------------------------------------------------------------------
 
     async def _check(self, positions: dict[str, list[GroupPosition]]) -> None:
-        """Raise what is in the way. Groups that go on reading the original are taken out of `positions`."""
+        """Raise if topics or groups block the restore. Groups that read the original leave `positions`."""
         await catch_up(self._connection, self._connection.deadline(None))
         known = self._connection.view.topics
         there = [
@@ -358,14 +359,14 @@ class _Restore:
                 raise InvalidRequest(reason=found)
 
     async def _verify(self, copy: PartitionCopy) -> None:
-        """Read everything, and check it."""
+        """Read all pieces of a partition, and verify their checksums."""
         for piece in copy.pieces:
             data = await self._read(piece)
             for part in parts_of(data, piece.start):
                 self._progress.add(part.end - part.start, len(part.data))
 
     async def _read(self, piece: Piece) -> bytes:
-        """Raises CorruptBatch, which names the file."""
+        """Read and verify a piece. Raises CorruptBatch, which names the file."""
         try:
             data = await self._store.read(piece.file, piece.at, piece.size)
         except FileNotFoundError:
@@ -416,7 +417,7 @@ class _Restore:
             )
 
     async def _fill(self, key: TopicPartition, copy: PartitionCopy) -> None:
-        """Append what a partition lacks. After a fail-over that may be more than before."""
+        """Append what a partition lacks. A fail-over can move the end of its log back."""
         connection = self._connection
         begins_at = copy.pieces[0].start if copy.pieces else copy.end
         bounds = await calls.append(connection, key, -1, b"")
@@ -443,13 +444,13 @@ class _Restore:
             self._progress.add(max(0, after.log_end - bounds.log_end), len(part.data))
             bounds = after
             if bounds.log_end != part.end:
-                break  # another leader has less, or an attempt without an answer was carried out
+                break  # a new leader has fewer records, or an unanswered attempt was carried out
         return bounds
 
     # --- the rest -------------------------------------------------------------------------------------
 
     async def _schedule(self, *, is_dry: bool) -> int:
-        """Schedule the messages that waited. Return how many."""
+        """Schedule the snapshot's scheduled messages again. Return how many."""
         pages = [(piece.start, await self._read(piece)) for piece in self._snapshot.scheduled]
         known = self._connection.view
         ids = {
@@ -458,7 +459,7 @@ class _Restore:
         }
         names = {bytes.fromhex(topic.id): known.full_name(name) for name, topic in self._topics.items()}
         found = calls.waiting(pages, ids, names)
-        # Once for these topics: they may be deleted, and restored again.
+        # Includes the topic ids, since the topics may be deleted and restored again.
         once = b"".join((self._snapshot.id.encode(), *sorted(ids.values())))
         refusals = Counter[str]()
         for partition, messages in () if is_dry else found.items():
@@ -488,8 +489,8 @@ class _Restore:
             self._notes += await _repeat(self._client, rights, RIGHTS)
 
     async def _last_rights(self) -> Mapping[str, Any]:
-        """The rights of the last snapshot, since each has all of its time. None at all if that is damaged,
-        or of another cluster, which may have taken this one over: some may have been withdrawn there.
+        """The rights of the last snapshot, since each snapshot has all rights of its time. Empty if that one
+        is damaged, or is of another cluster, which may have replaced this one and withdrawn some rights.
         """
         if (name := (await snapshots(self._store))[-1]) == self._snapshot.id:
             return self._snapshot.requests

@@ -1,4 +1,4 @@
-"""Schemas in a backup: each version with the id that it had, because messages name it."""
+"""Schemas in a backup. Each version keeps its id, because messages refer to it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ Stored = Mapping[str, Any]
 
 
 async def read_schemas(client: Client) -> dict[str, Any]:
-    """Return all versions, by id, and the settings by subject; an empty one is for all others."""
+    """Return all versions, by id, and the settings by subject; the subject "" has the defaults."""
     admin, found = client.admin, []
     for each in await admin.list_schemas(deleted=True):
         with suppress(UnknownSchema):  # deleted for good meanwhile
@@ -37,7 +37,7 @@ async def read_schemas(client: Client) -> dict[str, Any]:
 
 
 async def stranger(admin: Admin, stored: Mapping[str, Any], topics: Collection[str]) -> str | None:
-    """Say which id has another schema here, if one has: restored messages would be read with that."""
+    """Describe a schema id that means another schema in this cluster: restored messages would be misread."""
     there = {each.id for each in await admin.list_schemas(deleted=True)}
     for each in _chosen(stored, topics):
         if each["id"] in there:
@@ -82,7 +82,7 @@ async def restore_schemas(admin: Admin, stored: Mapping[str, Any], topics: Colle
                 refusals.append(str(error))  # its version may be another schema here, which has to stay
             else:
                 registered.append(each)
-        for each in reversed(registered):  # none that others use
+        for each in reversed(registered):  # reversed, since a schema in use cannot be deleted
             if each["deleted"]:
                 with suppress(SchemaProtected, UnknownSchema):  # by an earlier run
                     await admin.delete_schema(each["subject"], each["version"])
@@ -104,9 +104,9 @@ def _subjects(topics: Iterable[str]) -> set[str]:
 
 
 def _schemas_of(topics: Iterable[str], schemas: Sequence[Stored]) -> list[Stored]:
-    """Those that messages of these topics can have, with all that they use."""
+    """The schemas that messages of these topics can have, with all schemas that they refer to."""
     wanted = _subjects(topics)
-    for each in reversed(schemas):  # what one uses was there before, and has a lower id
+    for each in reversed(schemas):  # a referenced schema is older, and has a lower id
         if each["subject"] in wanted:
             wanted |= {reference["subject"] for reference in each["references"]}
     return [each for each in schemas if each["subject"] in wanted]

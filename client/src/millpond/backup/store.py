@@ -1,4 +1,4 @@
-"""Where backups are: a directory, or a bucket of an object store (with the extra `backup`).
+"""The stores of backups: a directory, or a bucket of an object store (with the extra `backup`).
 
 Both have files that are written whole or not at all, and never changed.
 """
@@ -25,9 +25,9 @@ from millpond.wire.errors import DirectoryInUse, InvalidConfig, NotADataDirector
 SNAPSHOTS: Final = "snapshots"
 FILES: Final = "files"
 UNFINISHED: Final = "unfinished"
-"""What a run has copied so far. The next one goes on from there."""
+"""The file that lists what a run has copied so far. The next run continues from there."""
 BESIDE: Final = ".new"
-"""What the names of files end in until they are whole."""
+"""The suffix of a file until it is completely written."""
 _OURS: Final = frozenset((SNAPSHOTS, FILES, UNFINISHED, LOCK, UNFINISHED + BESIDE))
 _EVERYWHERE: Final = frozenset(
     ("lost+found", ".DS_Store", "Thumbs.db", "@eaDir", "#recycle", "#snapshot", ".snapshot", ".zfs")
@@ -58,14 +58,14 @@ class Store(Protocol):
 
 @runtime_checkable
 class Measured(Protocol):
-    """A store that knows how large its files are without reading them. One of a program's own need not."""
+    """A store that knows how large its files are without reading them. Optional for custom stores."""
 
     async def sizes(self, folder: str) -> dict[str, int]:
-        """Return the bytes of each file in a folder, by its name."""
+        """Return the size of each file in a folder, by its name."""
 
 
 async def sizes_in(store: Store, folder: str) -> dict[str, int | None]:
-    """Return the bytes of each file in a folder; None: the store does not tell."""
+    """Return the size of each file in a folder; None if the store does not report sizes."""
     if isinstance(store, Measured):
         return {**await store.sizes(folder)}
     return dict.fromkeys(await store.names(folder))
@@ -76,8 +76,8 @@ async def opened(
     where: str, *, is_new: bool = False, is_dry: bool = False, timeout: Duration = AWAY_SECONDS
 ) -> AsyncIterator[Store]:
     """Open the backups at a path or URL. With `is_new`, to add one: other backups are locked out, and the
-    directory is made if it is missing, unless `is_dry` says that nothing will be written. An object store
-    that is away is asked again for `timeout` seconds.
+    directory is made if it is missing, unless `is_dry` says that nothing will be written. An unavailable
+    object store is retried for `timeout` seconds.
 
     Raises NotADataDirectory for a directory with other things in it, DirectoryInUse, InvalidConfig for a URL
     or settings that cannot work, and OSError.
@@ -132,7 +132,7 @@ def _remove_half_written(root: Path) -> None:
 
 
 def _lock(root: Path, *, is_writing: bool) -> int | None:
-    """Keep others from writing meanwhile. Not every file system can, and some are read-only."""
+    """Lock out writers, where possible: some file systems have no locks, and some are read-only."""
     flags = os.O_RDWR | os.O_CREAT if is_writing else os.O_RDONLY
     try:
         lock = os.open(root / LOCK, flags | os.O_CLOEXEC, 0o600)
@@ -153,9 +153,7 @@ def _lock(root: Path, *, is_writing: bool) -> int | None:
 
 
 class DirectoryStore:
-    """Implements `Store`. Only the owner can read the files: they have records, and what recognises
-    passwords.
-    """
+    """Implements `Store`. Only the owner can read the files: they contain records and password hashes."""
 
     def __init__(self, root: Path) -> None:
         self.where = str(root)

@@ -1,10 +1,10 @@
-"""Makes snapshots of a cluster that works.
+"""Makes snapshots of a running cluster.
 
-What groups and queues have committed is read first, then where the logs end, and then the records up to
-there. So no position of a snapshot lies past its records. Only what earlier snapshots lack is copied, and a
-run that was interrupted goes on where it was. If a topic is created, or compaction passes an end meanwhile,
-all of this is done again, for what has come since (rule 25). A partition that is down does not stop a backup:
-the snapshot has what earlier ones had of it, and says that it is incomplete.
+The commits of groups and queues are read first, then the ends of the logs (the *cut*), and then the records
+up to the cut. So no position of a snapshot lies past its records. Only what earlier snapshots lack is copied,
+and an interrupted run is resumed. If a topic is created, or compaction passes the cut meanwhile, all of this
+is repeated for the newer records (rule 25). A partition that is down does not stop a backup: the snapshot
+keeps the earlier copy of it, and is marked as incomplete.
 """
 
 from __future__ import annotations
@@ -68,29 +68,29 @@ AT_ONCE: Final = 8
 """Partitions that are read at the same time."""
 PIECE_BYTES: Final = 4 << 20
 FILE_BYTES: Final = 64 << 20
-"""Files have the pieces of many partitions, because each costs an object store the same."""
+"""A file holds pieces of many partitions, because each file costs an object store the same."""
 SAVE_SECONDS: Final = 30.0
-"""Between two notes of how far a run is."""
+"""The interval at which a run saves its progress."""
 LAST_NOTE_SECONDS: Final = 10.0
-"""That a run which has failed may take to save how far it was."""
+"""How long a failed run may take to save its progress."""
 ROUNDS_MAX: Final = 20
-"""How often a run reads on because compaction has passed its ends. Each round has less to copy."""
+"""The most rounds of a run whose cut compaction keeps passing. Each round has less to copy."""
 QUEUES_TOPIC: Final = "__queues"
-"""The internal topic in which brokers store how far work queues are."""
+"""The internal topic in which brokers store the progress of work queues."""
 
 
 class Progress(Protocol):
-    """Is told how far a backup or restore is."""
+    """Receives the progress of a backup or restore."""
 
     def begin(self, records: int) -> None:
-        """This many records are to come."""
+        """Announce the total number of records."""
 
     def add(self, records: int, size_bytes: int) -> None:
-        """These are done."""
+        """Count records that are done."""
 
 
 class Silent:
-    """Implements `Progress` for nobody."""
+    """A `Progress` that reports nothing."""
 
     def begin(self, records: int) -> None:
         pass
@@ -112,7 +112,7 @@ class Saved:
     queues: int
     scheduled: int
     notes: tuple[str, ...] = ()
-    """What is not as one may expect."""
+    """Unexpected things that the operator should know."""
     missing: tuple[str, ...] = ()
     """What the snapshot lacks, because it could not be read. If there is any, the snapshot is incomplete."""
 
@@ -126,9 +126,9 @@ class Stopped:
     """What a stopped data directory lacks, which the broker that serves a copy of it does not show."""
 
     absent: Sequence[TopicPartition] = ()
-    """Partitions that it does not have."""
+    """Partitions that the directory does not have."""
     doubts: Sequence[tuple[str, str]] = ()
-    """What else may be missing: the topic, or nothing if it concerns all of them, and a sentence."""
+    """Other things that may be missing, as (topic, description). An empty topic means all."""
 
 
 async def snapshots(store: Store) -> list[str]:
@@ -138,7 +138,7 @@ async def snapshots(store: Store) -> list[str]:
 
 
 async def read_snapshot(store: Store, snapshot_id: str) -> Snapshot:
-    """Raises as `decode`."""
+    """Read a snapshot. Raises the errors of `decode`."""
     try:
         return decode(await store.read(f"{SNAPSHOTS}/{snapshot_id}"))
     except CorruptBatch as error:
@@ -155,7 +155,7 @@ class Listed(_Counts):
     """A snapshot, and how many topics and records are in it; None: it is damaged."""
 
     missing: tuple[str, ...] = ()
-    """What an incomplete snapshot lacks. It is no item of the tuple, which programs unpack."""
+    """What an incomplete snapshot lacks. Not a field, since programs unpack the tuple."""
 
 
 async def list_snapshots(store: Store) -> list[Listed]:
@@ -181,8 +181,8 @@ async def back_up(
     progress: Progress | None = None,
     stopped: Stopped | None = None,
 ) -> Saved:
-    """Add a snapshot of the cluster, or only of some topics with what belongs to them. With `keep`, only so
-    many snapshots stay of those with the same topics; earlier ones go first, which makes room on a full disk.
+    """Add a snapshot of the cluster, or only of some topics with what belongs to them. With `keep`, only that
+    many snapshots of the same topics are kept; older ones are removed first, which makes room on a full disk.
     The last complete snapshot always stays. With `dry_run`, nothing is written, and the result says what
     would be.
 
@@ -209,8 +209,8 @@ def _choice(topics: Iterable[str]) -> tuple[str, ...]:
 
 
 async def prune(store: Store, keep: int, choice: tuple[str, ...] = ()) -> None:
-    """Remove all but the last snapshots of these topics, and what only they had. Nothing is removed if a
-    later one is damaged, because nobody knows what belongs to it. The last complete one stays in any case.
+    """Remove all but the last `keep` snapshots of these topics, and the files that only they used. Nothing is
+    removed if a kept one is damaged, because its files are unknown. The last complete one always stays.
     """
     needed: set[str] = set()
     with suppress(FileNotFoundError, CorruptBatch):
@@ -239,7 +239,7 @@ async def prune(store: Store, keep: int, choice: tuple[str, ...] = ()) -> None:
 
 
 class _Wanted(NamedTuple):
-    """A partition that is to be copied: what is there of it, and up to where."""
+    """A partition to copy: the part that is copied already, and the offset up to which to copy."""
 
     copy: PartitionCopy
     end: int
@@ -253,7 +253,7 @@ class _Run:
         self._store = store
         self._progress = progress
         self._id = datetime.now(UTC).strftime("%Y%m%dT%H%M%SZ")
-        """With the number of the snapshot before it, once that is known."""
+        """The snapshot's id. Its number is prepended once that is known."""
         self._writer = _Writer(store, new_name(self._id), self._note_progress)
         self._copies: dict[TopicPartition, PartitionCopy] = {}
         self._topics: Mapping[str, calls.StoredTopic] = {}
@@ -262,13 +262,13 @@ class _Run:
         self._noted_at = time.monotonic()
         self._earlier: list[Snapshot] = []
         self._before: Mapping[str, TopicCopy] = {}
-        """The copies to go on from, by topic id."""
+        """The copies to continue from, by topic id."""
         self._files: set[str] = set()
-        """Those of earlier runs that are whole."""
+        """The intact files of earlier runs."""
         self._outage = Outage(client.connection)
         self._damaged = dict.fromkeys(stopped.absent if stopped else (), "is not in the directory")
         self._lacks: set[str] = set()
-        """What is missing beside records."""
+        """Descriptions of missing things other than records."""
 
     async def run(self, topics: Sequence[str], *, is_dry: bool) -> Saved:
         self._choice = _choice(topics)
@@ -356,7 +356,7 @@ class _Run:
                 yield Gap(topic, text)
 
     def _earlier_progress(self, key: TopicPartition, group: str) -> QueueProgress | None:
-        """How far a queue was in the last snapshot that has it."""
+        """The progress of a queue in the last snapshot that has it."""
         for snapshot in self._earlier:
             topic = snapshot.topics.get(key.topic)
             if topic is not None and topic.id == self._topics[key.topic].id.hex():
@@ -370,7 +370,7 @@ class _Run:
     async def _read_earlier(self) -> None:
         """Find what earlier runs have copied."""
         found, names = self._earlier, await snapshots(self._store)
-        # By number, because clocks are set back, and two snapshots may be made in a second.
+        # Snapshots are numbered, because clocks can be set back, and two may be made in one second.
         number = 1 + (int(names[-1].partition("-")[0]) if names else 0)
         self._id = f"{number:06}-{self._id}"
         for name in reversed(names):
@@ -380,7 +380,7 @@ class _Run:
                 self._notes.append(f"{error.reason}; this one does not rely on it")
                 continue
             if found[-1].choice in ((), self._choice):
-                break  # the others have only a part
+                break  # the newer snapshots covered only some of the topics
         with suppress(FileNotFoundError, CorruptBatch):
             found.append(decode(await self._store.read(UNFINISHED)))
         copies, sizes = merged(found), await sizes_in(self._store, FILES)
@@ -443,7 +443,7 @@ class _Run:
         return bool(gone)
 
     def _is_deleted(self, name: str) -> bool:
-        """Also if there is another topic with its name."""
+        """Whether a topic was deleted, even if another topic has its name now."""
         topic = self._connection.view.topics.get(name)
         return topic is None or name not in self._topics or topic.topic_id != self._topics[name].id
 
@@ -507,7 +507,7 @@ class _Run:
         return tuple(found[key] for key in sorted(found))
 
     async def _read_scheduled(self) -> tuple[tuple[Piece, ...], int]:
-        """Write the messages that wait to files. Return their pieces, and how many there are."""
+        """Write the scheduled messages to files. Return their pieces, and how many there are."""
         pieces, waiting = [], 0
         there = SCHEDULED_TOPIC in self._connection.view.topics
         ids = {topic.id for topic in self._topics.values()}
@@ -584,7 +584,7 @@ class _Run:
     # --- copying --------------------------------------------------------------------------------------
 
     async def _copy_all(self, wanted: dict[TopicPartition, _Wanted], cut: Cut) -> int:
-        """Copy what is wanted, and want less where that fails. Return how many records fewer were copied."""
+        """Copy the `wanted` partitions; cut short unreadable ones. Return the number of records missed."""
         self._copies = {key: each.copy for key, each in wanted.items()}
 
         async def if_there(work: Callable[[TopicPartition], Any], key: TopicPartition) -> None:
@@ -600,7 +600,7 @@ class _Run:
             for work in (cut.scan, lambda key: self._copy(key, wanted[key].end, cut)):
                 await side_by_side(partial(if_there, work), wanted)
             await self._writer.flush()
-        except BaseException:  # of any kind, also an interrupt: re-raised
+        except BaseException:  # any failure, even an interrupt, saves the progress; re-raised
             with suppress(OSError, DirectoryInUse):
                 async with asyncio.timeout(LAST_NOTE_SECONDS):
                     await self._save_progress()
@@ -613,7 +613,7 @@ class _Run:
         return fewer
 
     async def _copy(self, key: TopicPartition, end: int, cut: Cut) -> None:
-        """Copy what a partition lacks. What the log has lost or dropped meanwhile is left out."""
+        """Copy what a partition lacks. Records that the log loses meanwhile are left out."""
         topic = calls.topic_of(self._connection, key.topic)
         term = topic.partitions[key.partition].leader_epoch
         while True:
@@ -665,13 +665,13 @@ class _Run:
         self._copies[key] = replace(copy, end=end, pieces=(*copy.pieces, piece))
 
     async def _note_progress(self) -> None:
-        """Save now and then how far this run is."""
+        """Save the run's progress, at most every SAVE_SECONDS."""
         if time.monotonic() - self._noted_at >= SAVE_SECONDS:
             self._noted_at = time.monotonic()
             await self._save_progress()
 
     async def _save_progress(self) -> None:
-        """Save how far this run is, so that another one can go on there."""
+        """Save the run's progress, so that another run can continue from there."""
         files = {file for copy in self._copies.values() for file in _files(copy)} - {self._writer.name}
         copies = {key: durable(copy, files) for key, copy in self._copies.items()}
         snapshot = replace(self._snapshot(b"", copies), is_whole=False)
@@ -713,7 +713,7 @@ class _Writer:
 
     @property
     def name(self) -> str:
-        """The file that is not written yet."""
+        """The name of the file being filled."""
         return f"{FILES}/{self._run}-{self._number:05}"
 
     async def add(self, parts: Sequence[bytes], start: int, end: int) -> Piece:
@@ -742,7 +742,7 @@ class _Writer:
 
 
 async def side_by_side(work: Callable[[Any], Any], items: Iterable[Any]) -> None:
-    """Do some at a time."""
+    """Run `work` for all items, AT_ONCE at a time."""
     left = iter([*items])
 
     async def some() -> None:
