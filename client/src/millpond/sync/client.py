@@ -153,7 +153,7 @@ class Client(Closing):
     @shows_options_of(asyncio_consumer.Consumer, GroupConsumer)
     def consumer(self, *topics: str, **options: Any) -> Consumer[Any, Any]:
         """Open a consumer, which belongs to this thread. Options: see `millpond.Consumer`. `on_assign` and
-        `on_lost` are called in this thread, and `on_revoke` in the client's own, where it cannot wait.
+        `on_lost` are called in this thread, and `on_revoke` in the client's own thread, where it cannot wait.
         """
         self._thread.check()
         if isinstance(options.get("producer"), Producer):

@@ -58,8 +58,9 @@ class Consumer(Closing, Generic[K, V]):
                 raise
 
     def _take(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """As `_read`, for a call that returns records. If an interrupt comes too late to cancel it, the
-        program never gets them: they come again, and a group must not count them as finished.
+        """The same as `_read`, for a call that returns records. If an interrupt comes too late to cancel the
+        call, the program never gets its records: they are put back, and a group must not count them as
+        finished.
         """
         inner = self._inner
         taken: Any = None
@@ -76,7 +77,7 @@ class Consumer(Closing, Generic[K, V]):
                 inner._put_back()  # noqa: SLF001 - likewise
                 return
             for (topic, partition), offset in _first_offsets(taken).items():
-                with suppress(MillpondError):  # its topic was deleted, which the next call says
+                with suppress(MillpondError):  # the topic was deleted; the next call reports that
                     await inner.seek(topic, partition, offset=offset)
 
         try:
@@ -135,8 +136,8 @@ class Consumer(Closing, Generic[K, V]):
         *,
         timeout: Duration | None = None,
     ) -> None:
-        """Store where the group goes on, and wait until that is durable: behind everything that was handed
-        out, behind one record, or at the next offset of each partition given.
+        """Commit the group's offsets, and wait until they are durable: after all records handed out, after
+        one record, or at the given next offset of each partition.
 
         Raises CommitFenced for partitions that this consumer does not read any more, and InvalidConfig
         without `group`.
@@ -178,7 +179,7 @@ class Consumer(Closing, Generic[K, V]):
         self._thread.call(lambda: self._inner.pause(*partitions))
 
     def resume(self, *partitions: TopicPartition) -> None:
-        """Go on where these partitions were paused; without any, in all."""
+        """Resume these partitions where they were paused; without any, resume all."""
         self._check()
         self._thread.call(lambda: self._inner.resume(*partitions))
 
@@ -189,7 +190,9 @@ class Consumer(Closing, Generic[K, V]):
         return self._thread.call(lambda: self._inner.paused)
 
     def close(self, timeout: Duration | None = None) -> None:
-        """End its streams and tasks, within `timeout` seconds if given. Closing again does nothing."""
+        """End the consumer's streams and tasks, within `timeout` seconds if given. Closing again does
+        nothing.
+        """
         self._end(lambda: self._inner.close(timeout))
 
 

@@ -117,8 +117,8 @@ class Producer(Closing, Generic[K, V]):
         thread.run(inner._opened)  # noqa: SLF001 - the equivalent of awaiting it
 
     def topic(self, name: str, *, priority: Priority | None = None) -> BoundTopic[K, V]:
-        """Return this producer bound to one topic: the same methods, and the fastest way to send. What is
-        sent with it has this `priority`; see `millpond.Producer.send`.
+        """Return this producer bound to one topic: the same methods, and the fastest way to send. Its records
+        have this `priority`; see `millpond.Producer.send`.
         """
         own_name = name if priority is None else companion(name, priority)
         if (bound := self._topics.get(own_name)) is None or priority is not None:
@@ -285,7 +285,7 @@ class Producer(Closing, Generic[K, V]):
         *,
         max_records: int | None = None,
     ) -> None:
-        """Call `handler(record, transaction)` with all that a consumer of a group or a worker gets; see
+        """Call `handler(record, transaction)` for each record of a group's consumer or of a worker; see
         `millpond.Producer.process`. For a consumer it is called in this thread.
         """
         if isinstance(source, Worker):

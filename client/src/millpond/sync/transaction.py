@@ -21,7 +21,7 @@ class Transaction:
         self._inner = inner
         self._thread = thread
         self.send = inner.send
-        """See `millpond.Changes`, also for the next four."""
+        """This and the next four are the methods of `millpond.Changes`."""
         self.schedule = inner.schedule
         self.cancel = inner.cancel
         self.set = inner.set
@@ -42,16 +42,12 @@ class Transaction:
         self._thread.run(lambda: self._inner.__aexit__(kind, error, trace))
 
     def commit_offsets(self, consumer: Consumer[Any, Any]) -> None:
-        """Make it part of the transaction how far a consumer has got; see
-        `millpond.Transaction.commit_offsets`.
-        """
+        """Add a consumer's offsets to the transaction; see `millpond.Transaction.commit_offsets`."""
         consumer._check()  # noqa: SLF001 - its other half
         self._thread.run(lambda: self._inner.commit_offsets(consumer._inner))  # noqa: SLF001 - as above
 
     def ack(self, message: Message[Any, Any] | Received) -> None:
-        """Make it part of the transaction that a message of a work queue is done; see
-        `millpond.Transaction.ack`.
-        """
+        """Acknowledge a work queue's message in the transaction; see `millpond.Transaction.ack`."""
         self._thread.call(lambda: self._inner.ack(message))
 
     def commit(self) -> None:
@@ -59,5 +55,5 @@ class Transaction:
         self._thread.run(self._inner.commit)
 
     def abort(self) -> None:
-        """Abort now: nothing of the transaction will ever count."""
+        """Abort now: nothing that the transaction did takes effect."""
         self._thread.run(self._inner.abort)

@@ -36,7 +36,7 @@ class Worker(Closing, Generic[K, V]):
     ) -> None:
         """Call `handler` with each message, in as many threads as `concurrency` says, until the worker is
         closed or this call is interrupted; see `millpond.Worker.run`. After Ctrl-C, the end of the `with`
-        block of the worker waits for handlers that are at work.
+        block of the worker waits for running handlers.
         """
         self._run(lambda: self._inner.run(handler, grace, **options))
 
@@ -54,7 +54,7 @@ class Worker(Closing, Generic[K, V]):
         return self._inner.finished
 
     def troubles(self) -> list[str]:
-        """What keeps the worker from getting on; see `millpond.Worker.troubles`."""
+        """The problems that block the worker; see `millpond.Worker.troubles`."""
         return self._inner.troubles()
 
     def __iter__(self) -> Self:

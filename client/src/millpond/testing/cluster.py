@@ -149,7 +149,7 @@ class LocalCluster:
 
     def client(self, **options: Any) -> Client:
         """Return `millpond.connect(cluster.bootstrap, **options)`; await it or enter it with `async with`.
-        Where the cluster requires security, it is an administrator's unless the options say otherwise.
+        Where the cluster requires security, the client is an administrator unless the options say otherwise.
         """
         made: Client = import_module("millpond.client").connect(self.bootstrap, **self._known(options))
         return made
@@ -280,7 +280,7 @@ class LocalCluster:
         self._brokers = brokers
 
     def _until_open_to_administrators(self) -> Steps[None]:
-        """Wait for the tokens of administrators. A broker that waited too long is ready without its own."""
+        """Wait for each broker's admin token file. A broker that waited too long is ready without it."""
         until = time.monotonic() + START_SECONDS_MAX
         while self._has_admin_token and not all(
             self._token_file(number + 1).exists() for number in range(self._count)

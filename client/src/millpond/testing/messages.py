@@ -23,24 +23,24 @@ class _Done:
 
 
 class _Holder:
-    """What such a message belongs to."""
+    """A stand-in for the lease of a test message."""
 
     def __init__(self, failures: int, *, is_last: bool) -> None:
         self.failures = failures
         self.is_last = is_last
 
     def settle(self, message: Message[Any, Any]) -> None:
-        """Nobody is to be told."""
+        """Do nothing: there is no broker to tell."""
 
     def receipt(self, message: Message[Any, Any]) -> NoReturn:
-        """There is no broker that knows it."""
+        """Raise InvalidRequest: no broker knows the message."""
         raise InvalidRequest(reason=f"message {message.id} does not come from a cluster")
 
     def settled(self, _message: Message[Any, Any]) -> Awaitable[None]:
         return _Done()
 
     def wait(self, message: Message[Any, Any], timeout: float | None) -> None:
-        """It is durable."""
+        """Return at once: there is nothing to store."""
 
 
 def message(
@@ -53,8 +53,8 @@ def message(
     is_last_attempt: bool = False,
 ) -> Message[K | None, V]:
     """Return a message as a worker gives it to a handler. Call the handler with it, and look at what it did:
-    `message.outcome` is "ack", "nack", "reject", "release" or None, `message.reason` and `message.delay` what
-    it said.
+    `message.outcome` is "ack", "nack", "reject", "release" or None, and `message.reason` and `message.delay`
+    are the arguments that it passed.
 
     `value` and `key` are as your deserializers return them. The outcome of a handler that returns or raises
     without settling its message is up to the worker: None here.

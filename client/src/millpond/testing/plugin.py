@@ -18,8 +18,7 @@ if TYPE_CHECKING:
     from millpond.testing.cluster import LocalCluster
 
 _NAME_CHARACTERS_MAX = 100
-"""How much of a test's name goes into a topic's: less than the 249 that are allowed, so that it is readable.
-"""
+"""The most characters of a test's name in a topic's name. 249 are allowed, but would be unreadable."""
 
 
 def pytest_unconfigure() -> None:
