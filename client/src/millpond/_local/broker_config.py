@@ -156,7 +156,7 @@ def _write_config(path: Path, config: Mapping[str, Any]) -> None:
     )
     write_whole(path, HEAD.format(home=_toml("home", path.parent)) + text)
     # Report errors here, since the output of a process that fails is harder to read.
-    from millpond_broker.config import load  # noqa: PLC0415 - a crossing, and only when brokers are started
+    from millpond_broker.config import load  # noqa: PLC0415 - the server, only when brokers are started
 
     load(path, {}, {})
 

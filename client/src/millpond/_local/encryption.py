@@ -18,7 +18,7 @@ def authority_of(directory: Path) -> Path:
 
 def encrypt(directory: Path) -> dict[str, str]:
     """Make or renew the certificates in a cluster's directory, and return the brokers' settings for them."""
-    # A quarter of a second, and only for clusters that are encrypted.
+    # The import takes a quarter of a second, which only encrypted clusters should pay.
     from millpond._local.certificates import Authority  # noqa: PLC0415 - see above
 
     authority = Authority(directory.absolute() / CERTIFICATES)

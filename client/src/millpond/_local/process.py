@@ -29,7 +29,7 @@ LOG_BYTES_MAX: Final = 1 << 20
 TAIL_LINES: Final = 20
 """How many lines of the log an error message includes."""
 LOG_ENDS: Final = "; its log ends:"
-"""Stands before these lines."""
+"""Precedes these lines in an error message."""
 WITHOUT_LOG: Final = ", which logged nothing,"
 OUTPUT_BYTES_MAX: Final = 64 << 10
 """The limit of stdout, which should have one short line."""
@@ -56,13 +56,11 @@ class BrokerProcess:
         *,
         settings: Mapping[str, str] = MappingProxyType({}),
     ) -> None:
-        """`settings` are environment variables that change the broker's settings. It gets no others of that
-        kind.
-        """
+        """`settings`: environment variables for the broker's settings. It inherits no others."""
         self.number = number
         self._settings = settings
         self.ready: dict[str, Any] = {}
-        """The message of the process when it was ready, which has its addresses."""
+        """The ready message of the process, which has its addresses."""
         self._command = (*command, "--config", str(config), "--exit-with-parent")
         self._log = log
         self._process: subprocess.Popen[bytes] | None = None
@@ -70,7 +68,7 @@ class BrokerProcess:
         self._is_asked = False
         """Whether SIGTERM was sent. A second one would end the process at once."""
         self.is_paused = False
-        """Whether it was suspended by `pause`."""
+        """Whether the process was suspended by `pause`."""
 
     @property
     def pid(self) -> int | None:
@@ -190,7 +188,7 @@ class BrokerProcess:
         return self._forget()
 
     def ask_to_stop(self) -> None:
-        """Send SIGTERM, and resume a paused process. Does nothing if it is not running or has got one."""
+        """Send SIGTERM, and resume a paused process. Does nothing if it is not running or was sent one."""
         if self.pid is not None and not self._is_asked:
             self._is_asked = True
             self.resume()
@@ -296,14 +294,14 @@ def _uninterrupted() -> Iterator[None]:
     try:
         yield
     finally:
-        if before is not None:  # not Python's own
+        if before is not None:  # None: a handler that Python did not install
             signal.signal(signal.SIGINT, before)
         if caught:
             signal.raise_signal(signal.SIGINT)
 
 
 def _mark(log: BinaryIO) -> None:
-    """Lock a log for as long as the process runs that gets it as its stderr.
+    """Lock a log for the lifetime of the process that gets it as its stderr.
 
     The lock belongs to the open file description. The system releases it when the last process that has it
     open ends.

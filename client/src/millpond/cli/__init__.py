@@ -163,7 +163,7 @@ def _simpler(error: UnicodeError) -> tuple[str, int]:
 
 
 def _silence() -> None:
-    """The interpreter flushes again at its end, and would print an error then."""
+    """Redirect streams that cannot be flushed, or the interpreter's last flush would print an error."""
     for stream in (sys.stdout, sys.stderr):
         if stream is None:
             continue

@@ -102,7 +102,7 @@ class _Kind:
     do: str
     harmful: bool = True
     lacks_replicas: bool = False
-    """`do` asks to start brokers, which does not help if these are running: see `_see_logs`."""
+    """Whether `do` asks to start brokers. If they are running, `_see_logs` replaces it."""
 
 
 _OF_PARTITIONS: Final = (
@@ -199,7 +199,7 @@ def problems_of(status: ClusterStatus) -> list[Problem]:
 
 
 def _left(status: ClusterStatus) -> list[BrokerDescription]:
-    """Report brokers that were stopped for good: they do not vote and have no replicas."""
+    """Return the brokers that were stopped for good: they do not vote and have no replicas."""
     if not status.current:
         return []
     holding = {
@@ -228,7 +228,7 @@ def _of_those_who_left(status: ClusterStatus) -> Iterable[Problem]:
 
 
 def _of_throttles(status: ClusterStatus) -> Iterable[Problem]:
-    """Report topics with a limit that `rebalance --throttle` removes in the end, if it is not killed."""
+    """Report topics with a limit set by `rebalance --throttle`, which removes it at its end unless killed."""
     found = [topic.name for topic in status.topics if is_left(topic.config.get("catch_up_rate", "-1"))]
     if not found or not status.current:
         return

@@ -1,4 +1,4 @@
-"""Answers over HTTP whether `millpond work` gets on, for supervisors that restart what does not."""
+"""The HTTP health check of `millpond work`, for supervisors that restart a stuck worker."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ Metrics = Callable[[], str]
 
 @contextmanager
 def answering(host: str, port: int, troubles: Troubles, metrics: Metrics | None = None) -> Iterator[None]:
-    """Answer every GET: 200 while there are no troubles, otherwise 503 with what they are. `/metrics` answers
-    with the metrics, for Prometheus.
+    """Answer every GET: 200 while there are no troubles, otherwise 503 with a list of them. `/metrics`
+    answers with the metrics, for Prometheus.
 
     This happens in threads of its own, so that it works while the event loop is blocked. Raises OSError if
     the port is not free.
@@ -43,7 +43,7 @@ def answering(host: str, port: int, troubles: Troubles, metrics: Metrics | None 
             self.wfile.write(body)
 
         def log_message(self, format: str, *arguments: object) -> None:  # noqa: A002 - named by the standard library
-            """Supervisors ask every few seconds."""
+            """Log nothing, since supervisors ask every few seconds."""
 
     with ThreadingHTTPServer((host, port), Handler) as server, private(server.socket):
         server.daemon_threads = True

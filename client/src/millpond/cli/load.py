@@ -1,4 +1,4 @@
-"""A steady load for `millpond bench load`, and what to make of it."""
+"""Generates a steady load for `millpond bench load`, and judges the result."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ if TYPE_CHECKING:
 
 PERCENTILES: Final = {"p50": 0.5, "p90": 0.9, "p99": 0.99, "p99.9": 0.999}
 HANDLED_SECONDS_MAX: Final = 30.0
-"""For the last messages to be handled."""
+"""How long to wait for the last messages to be handled."""
 RATE_SHARE_MIN: Final = 0.95
-"""Of the wanted rate, which has to be reached."""
+"""The fraction of the requested rate that has to be reached."""
 WARM_UP_MESSAGES: Final = 20
 CONCURRENCY: Final = 100
 STAMP_BYTES: Final = 8
-"""What each value begins with: when it was sent."""
+"""Each value begins with its send time, in this many bytes."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Measured:
-    """What came of a load. Times are in ns, in the order in which they were known."""
+    """The result of a load run. Latencies are in ns, in the order in which they were measured."""
 
     messages: int
     seconds: float
@@ -35,7 +35,7 @@ class Measured:
 
     @property
     def rate(self) -> float:
-        """Messages that were sent a second."""
+        """The messages sent per second."""
         return self.messages / self.seconds
 
     def as_dict(self) -> dict[str, Any]:
@@ -67,12 +67,12 @@ class SteadyLoad:
         self._filling = bytes(size - STAMP_BYTES)
         self._acked_ns: list[int] = []
         self._handled_ns: dict[int, int] = {}
-        """By when they were sent, so that one that comes twice counts once."""
+        """Latencies by send time, so that a message delivered twice counts once."""
         self._began = 0
         self._all_handled = asyncio.Event()
 
     async def run(self, client: Client) -> Measured:
-        """The topic is deleted at the end."""
+        """Run the load on a new topic, which is deleted at the end."""
         name = f"bench-{uuid.uuid4().hex[:12]}"
         await client.admin.create_topic(name, partitions=6)
         try:
@@ -99,13 +99,13 @@ class SteadyLoad:
 
     async def _handle(self, message: Any) -> None:
         sent_at = int.from_bytes(message.value[:STAMP_BYTES], "big")
-        if self._began and sent_at >= self._began:  # those before were sent to warm up
+        if self._began and sent_at >= self._began:  # earlier messages were sent to warm up
             self._handled_ns.setdefault(sent_at, time.perf_counter_ns() - sent_at)
             if len(self._handled_ns) == self._messages:
                 self._all_handled.set()
 
     async def _send(self, topic: Any) -> float:
-        """Returns the seconds that it took."""
+        """Send all messages at the steady rate, and return the seconds that it took."""
         sent: asyncio.Queue[tuple[int, Any]] = asyncio.Queue()
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._collect(sent))

@@ -154,13 +154,13 @@ class RecordBar(_Bar):
     """
 
     def begin(self, records: int) -> None:
-        """This many records are to come."""
+        """Announce the total number of records."""
         self._start(
             "{task.completed:,} of {task.total:,} records, {task.fields[mib]:,.0f} MiB", records, mib=0.0
         )
 
     def add(self, records: int, size_bytes: int) -> None:
-        """These are done."""
+        """Count records that are done."""
         if self._bar is not None:
             done = self._bar.tasks[0].fields["mib"]
             self._bar.update(self._task, advance=records, mib=done + size_bytes / (1 << 20))

@@ -19,11 +19,11 @@ from millpond.schedules import Scheduled
 from millpond.wire.errors import MillpondError
 
 AT_ONCE_MAX: Final = 2000
-"""Messages that are scheduled at the same time."""
+"""The most messages that are scheduled at the same time."""
 
 
 class Times(NamedTuple):
-    """When messages are sent, as `Producer.schedule` takes it, and the id of the only one."""
+    """When messages are sent, as arguments of `Producer.schedule`. An `id` allows only one message."""
 
     delay: float | None
     at: datetime | None
@@ -53,7 +53,7 @@ _OPTIONS: Final = (
 
 
 def scheduling(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the options to a command, which gets what they say as `times`."""
+    """Add the scheduling options to a command, which receives them as `times`."""
 
     @wraps(command)
     def run(
@@ -82,7 +82,7 @@ def _times_of(
     *,
     every: str | None = None,
 ) -> Times | None:
-    """What the options say; None: send at once. Raises UsageError and BadParameter."""
+    """Convert the scheduling options; None: send at once. Raises UsageError and BadParameter."""
     given = [option for option in (delay, at, cron, every) if option is not None]
     if not given:
         if timezone is not None or message_id is not None:

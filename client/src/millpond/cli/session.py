@@ -35,7 +35,7 @@ CLIENT_ID: Final = "millpond-cli"
 TIMEOUT_SECONDS: Final = 15.0
 """Long enough for a broker to start, and short enough to wait for."""
 PATIENT_SECONDS: Final = 120.0
-"""For each call of commands that ask brokers for much, or that run at night on a busy machine."""
+"""The timeout of each call in commands that ask brokers for much, or run at night on a busy machine."""
 TIMEOUT_SECONDS_MAX: Final = 86_400.0
 
 
@@ -206,8 +206,8 @@ def with_client(
 ) -> T:
     """Connect, do the work, close, and return the result. Ctrl-C cancels the work and raises
     KeyboardInterrupt; SIGTERM raises Terminated. Without --timeout, calls may take `patience` seconds once
-    there is a connection. `has_program`: the user's code runs here, and logging is set up beside it.
-    `reach` connects within a time-out to another broker than the options name.
+    there is a connection. `has_program`: the user's code runs here, and logging is set up beside it. `reach`,
+    if given, is called with the timeout and connects in place of the options' cluster.
     """
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # our errors contain the same in one line
     if not has_program:
@@ -256,7 +256,7 @@ def with_client(
 
 
 def _run_beside_program(work: Callable[[], Coroutine[Any, Any, T]]) -> T:
-    """As `asyncio.run`, but `sys.exit()` in a task of the program is only the result of that task."""
+    """Like `asyncio.run`, but `sys.exit()` in a task of the user's program ends only that task."""
     from millpond._transport.runner.job import is_from_signal  # noqa: PLC0415 - only one command needs it
 
     async def until_done() -> T:
@@ -336,7 +336,7 @@ class _UnlessProgramLogs(logging.Handler):
 
 
 def log_beside_program(level: str | None, *, logs_jobs: bool) -> None:
-    """Print the client's lines, after the program was imported. What that has set up stays as it is."""
+    """Set up the client's logging after the user's program was imported, keeping the program's setup."""
     logger = logging.getLogger("millpond")
     if not any(not isinstance(handler, logging.NullHandler) for handler in logger.handlers):
         logger.addHandler(_UnlessProgramLogs())

@@ -89,7 +89,7 @@ def _number_or_time(text: str) -> float:
 def retries_of(
     _context: click.Context, _parameter: click.Parameter, text: str | None
 ) -> int | list[float] | None:
-    """What `--retries` says: a count such as 3x, or waits. A bare number is one wait. Raises BadParameter."""
+    """Parse `--retries`: a count such as 3x, or waits. A bare number is one wait. Raises BadParameter."""
     if text is None:
         return None
     if text.endswith("x") and text[:-1].isdecimal():

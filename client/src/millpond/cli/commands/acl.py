@@ -41,7 +41,7 @@ def command() -> None:
 
 
 def _rule(function: click.Command) -> click.Command:
-    """The arguments that make a rule."""
+    """Add the arguments that make up a rule to a command."""
     for name, kind in (("resource", None), ("operation", click.Choice(GRANTED)), ("subject", None)):
         function = click.argument(name, type=kind)(function)
     return function

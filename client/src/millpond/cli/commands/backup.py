@@ -90,7 +90,7 @@ def command(
 
 
 class _Directory:
-    """A stopped data directory as the source of a backup. `lacks` is set once it has been reached."""
+    """A stopped data directory as the source of a backup. `lacks` is set by `reach`."""
 
     def __init__(self, path: Path, where: str, common: CommonOptions) -> None:
         context = click.get_current_context()

@@ -33,8 +33,9 @@ LATENCY_RECORDS_MAX: Final = 10_000_000
 """The limit for latency measurements, because all of them are kept for the percentiles."""
 SEND_BYTES_MAX: Final = 1 << 20
 SENDS_AHEAD: Final = 4
-"""The bytes handed to the producer at once, and how often before the first are acknowledged. The order does
-not matter here, and the producer must never run dry."""
+"""The most bytes handed to the producer at once, and how many such sends may be unacknowledged. The order
+does not matter here, and the producer must never run dry.
+"""
 WARM_UP_RECORDS: Final = 20
 """Records sent before latency is measured, to open connections and files and to get a producer id."""
 

@@ -104,7 +104,7 @@ def status(common: CommonOptions) -> None:
 
 
 def _shares(status: ClusterStatus, topics: Sequence[TopicDescription]) -> list[tuple[object, ...]]:
-    """Print each broker with its state, whether it answers, and how many partitions it leads and has."""
+    """Return a row for each broker: its state, whether it answers, and the partitions it leads and has."""
     partitions = [partition for topic in topics for partition in topic.partitions]
     leads = Counter(partition.leader for partition in partitions)
     replicas = Counter(replica for partition in partitions for replica in partition.replicas)

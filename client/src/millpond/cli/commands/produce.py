@@ -207,7 +207,8 @@ def _run(
     common: CommonOptions, topic: str, work: Callable[[Client], Awaitable[None]], tally: SendCounts
 ) -> None:
     """Send the records, and always report how many were sent."""
-    as_objects = common.as_objects and not isinstance(tally, ScheduleCounts)  # which has printed each record
+    # ScheduledSender prints each record itself.
+    as_objects = common.as_objects and not isinstance(tally, ScheduleCounts)
     try:
         with_client(common, work)
     except (MillpondError, BadInput) as error:

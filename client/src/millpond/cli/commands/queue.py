@@ -25,10 +25,10 @@ if TYPE_CHECKING:
 
 STATES: Final = ("ready", "leased", "waiting", "dead")
 LOOKED_INTO_MAX: Final = 50
-"""Queues of a list whose workers are asked for what they brought."""
+"""The most queues in a list for which the workers' own settings are fetched."""
 POLL_SECONDS: Final = 3.0
 VALUE_CHARACTERS: Final = 60
-"""Of a value in a table."""
+"""The most characters of a value shown in a table."""
 
 T = TypeVar("T")
 Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
@@ -133,7 +133,7 @@ def list_queues(common: CommonOptions, topic: str | None) -> None:
     found, described = with_client(common, work)
     settings = {(each.topic, each.group): each.settings for each in found}
     for each in described:
-        if not isinstance(each, BaseException):  # a broker that is away hides only what workers brought
+        if not isinstance(each, BaseException):  # an unreachable broker hides only the workers' own settings
             name = each.topic, each.group
             settings[name] = _with_brought(settings[name], each.members)
     _print_settings(common, settings)
@@ -188,7 +188,7 @@ def describe(common: CommonOptions, topic: str, group: str | None) -> None:
 
 
 def _with_brought(settings: QueueSettings, members: Sequence[QueueWorker]) -> QueueSettings:
-    """Settings as they are in effect, if all workers have brought the same."""
+    """The settings in effect: the queue's, overridden by those that all its workers have set alike."""
     changed: dict[str, Any] = {}
     for name in ("order", "retries", "rate"):
         brought = {getattr(member, name) for member in members}
@@ -462,7 +462,7 @@ async def _with_secret(changed: dict[str, Any], change: Callable[[], Awaitable[T
 def _print_settings(
     common: CommonOptions, queues: Mapping[tuple[str, str], QueueSettings], secret: str | None = None
 ) -> None:
-    """`secret`: a new one, which is never shown again."""
+    """Print the settings of queues. `secret`: a new webhook secret, which is never shown again."""
     if common.as_objects:
         for (topic, group), settings in queues.items():
             more = {} if secret is None else {"webhook_secret": secret}

@@ -97,7 +97,7 @@ def command(
         return 0
     try:
         restored = with_client(common, work, patience=PATIENT_SECONDS)
-    except UnknownTopic as error:  # the usual advice is to create it, which would be in the way of a restore
+    except UnknownTopic as error:  # the usual advice, to create the topic, would block a restore
         if error.topic not in topic:
             raise
         which = "no snapshot has" if snapshot is None else f"the snapshot {snapshot} does not have"

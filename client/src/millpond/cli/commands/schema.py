@@ -44,7 +44,7 @@ def command() -> None:
 
 
 def _schema(file: Callable[..., None]) -> Callable[..., None]:
-    """The arguments of commands that read a schema."""
+    """Add the arguments of commands that read a schema."""
     for option in (
         click.option(
             "--reference",
@@ -75,7 +75,7 @@ def _read(file: BinaryIO, kind: str | None, references: tuple[str, ...]) -> Sche
 
 
 def _is_avro(text: str) -> bool:
-    """Whether it has a type that JSON Schema does not know, as Avro's files that end with .json do."""
+    """Whether a schema has a type that only Avro knows. Avro's files may end with .json too."""
     try:
         parsed = json.loads(text)
     except (ValueError, RecursionError):

@@ -78,7 +78,7 @@ def _object_of(found: MessageTrace) -> dict[str, Any]:
 
 
 def _facts(found: MessageTrace, now: datetime) -> list[tuple[str, str]]:
-    """What is true of the message for everybody."""
+    """The facts about a message that do not depend on a group, as (name, text)."""
     record, facts = found.record, [("message", found.id)]
     if record is not None:
         age_s = (now - record.datetime).total_seconds()

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 TRACE_ID: Final = re.compile(r"[0-9a-f]{32}")
 STEPS_SHOWN: Final = 8
-"""Of each trace in a list."""
+"""The most steps shown for each trace in a list."""
 
 
 def _time(_context: click.Context, _parameter: click.Parameter, text: str | None) -> int | datetime | None:
