@@ -358,7 +358,9 @@ class Share:
         return self.is_pending(_partition_of(cursor))
 
     def moved(self, cursor: Cursor, *, keeps_pending: bool = False) -> None:
-        """Note a seek by the program. The new position is committed for the group as well."""
+        """Note a seek by the program. The new position is committed for the group as well. `keeps_pending`:
+        an abort still goes back to the pending records before that position.
+        """
         partition = _partition_of(cursor)
         if self.reading.get(partition) is cursor:
             self._finished[partition] = self._uncommitted[partition] = cursor.next_offset
