@@ -2,7 +2,7 @@
 
 A send or a transaction is `invoke`d and then `ok`, `fail` (it has no effect, and never will have) or `info`
 (its outcome is unknown). Values are unique within a partition. The simulator, a real cluster and programs of
-users write the same lines: docs/reference/history.md describes them.
+users write the same lines: docs/reference/cli.md describes them.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ def command(history: BinaryIO) -> int:
     """Find what must not be in a HISTORY: lost, repeated, torn or aborted records, and reads that go back.
 
     The file has one JSON object a line, for each thing that a client did or was told.
-    docs/reference/history.md shows how to write one. The exit status is 1 if something is wrong.
+    docs/reference/cli.md shows how to write one. The exit status is 1 if something is wrong.
 
     Examples:
       millpond check history.jsonl
