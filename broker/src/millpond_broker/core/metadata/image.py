@@ -160,9 +160,7 @@ class TopicImage:
     """The queue groups of the topic, sorted by name (rule Q0)."""
 
     def min_insync_of(self, replicas: int) -> int:
-        """Return the effective minimum ISR of a partition with this many replicas (docs/protocol.md,
-        "Terms").
-        """
+        """Return the effective minimum ISR of a partition with this many replicas (rule 6)."""
         return min(self.min_insync, replicas)
 
     def changed_since(self, before: TopicImage | None) -> Iterator[tuple[int, PartitionImage]]:
