@@ -55,7 +55,7 @@ Settle = Callable[[bool], None]
 
 @dataclass(frozen=True, kw_only=True)
 class Timing:
-    """The timing of elections in seconds. See docs/internals/decisions.md for measurements."""
+    """The timing of elections in seconds. See docs/about/benchmarks.md for measurements."""
 
     election_min: float = 0.5
     """A follower without contact to a leader for this long (up to `election_max`) asks whether it should
