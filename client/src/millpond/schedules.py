@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import time
 from contextlib import nullcontext
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import TYPE_CHECKING, Any, Final
 
+from millpond._core.as_dict import AsDict
 from millpond._core.durations import Duration
 from millpond._core.retry import Deadline
 from millpond._core.schedule_times import when_of
@@ -26,7 +27,7 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Scheduled:
+class Scheduled(AsDict):
     """A message that a broker keeps until it is due. `producer.cancel(topic, id)` cancels it."""
 
     topic: str
@@ -40,14 +41,9 @@ class Scheduled:
     False also if the first response was lost, so that this is not known.
     """
 
-    def as_dict(self) -> dict[str, Any]:
-        """Return the object that the command line prints as JSON."""
-        at = self.at.isoformat(timespec="milliseconds")
-        return {"topic": self.topic, "id": self.id, "at": at, "replaced": self.replaced}
-
 
 @dataclass(frozen=True, kw_only=True)
-class ScheduledMessage:
+class ScheduledMessage(AsDict):
     """A message that waits until it is due. `cron` and `timezone` are empty if it is sent only once. An
     interval is shown as a `cron` such as `@every 10s`.
     """
@@ -63,10 +59,6 @@ class ScheduledMessage:
     timezone: str
     reason: str
     """Why the message has not been sent although it is due; empty if nothing is wrong."""
-
-    def as_dict(self) -> dict[str, Any]:
-        """Return the object that the command line prints as JSON. The key is still bytes."""
-        return {**asdict(self), "at": self.at.isoformat(timespec="milliseconds")}
 
 
 class ScheduleAdmin:

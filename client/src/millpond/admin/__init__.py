@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Final, Literal
 
+from millpond._core.as_dict import dict_of
 from millpond._core.cluster_view import BrokerView, PartitionView, TopicView
 from millpond._core.durations import Duration
 from millpond._core.retry import Deadline
@@ -69,17 +70,7 @@ class PartitionDescription:
 
     def as_dict(self) -> dict[str, Any]:
         """Return the object that the command line prints as JSON."""
-        return {
-            "partition": self.partition,
-            "leader": self.leader,
-            "leader_epoch": self.leader_epoch,
-            "replicas": list(self.replicas),
-            "isr": list(self.isr),
-            "elr": list(self.elr),
-            "log_start": self.log_start,
-            "high_watermark": self.high_watermark,
-            "log_end": self.log_end,
-        }
+        return dict_of(self, without=("last_stable", "adding", "removing"))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -95,12 +86,7 @@ class TopicDescription:
 
     def as_dict(self) -> dict[str, Any]:
         """Return the object that the command line prints as JSON."""
-        return {
-            "name": self.name,
-            "id": str(self.id),
-            "config": dict(self.config),
-            "partitions": [partition.as_dict() for partition in self.partitions],
-        }
+        return dict_of(self, without=("replicas", "min_insync")) | {"id": str(self.id)}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -122,15 +108,7 @@ class BrokerDescription:
 
     def as_dict(self) -> dict[str, Any]:
         """Return the object that the command line prints as JSON."""
-        return {
-            "id": self.id,
-            "address": self.address,
-            "rack": self.rack,
-            "state": self.state,
-            "controller": self.controller,
-            "epoch": self.epoch,
-            "version": self.version,
-        } | ({"leaving": True} if self.leaving else {})
+        return dict_of(self, without=("voter",) if self.leaving else ("voter", "leaving"))
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import secrets
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
+from millpond._core.as_dict import AsDict
 from millpond._core.durations import Duration, in_seconds
 from millpond._transport.admin import access as calls
 from millpond._transport.connection import Connection
@@ -27,17 +28,13 @@ SOON: Final = timedelta(days=7)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Identity:
+class Identity(AsDict):
     """Who the brokers take a client for. `kind` says by what: token, password, certificate or anonymous."""
 
     name: str
     kind: str
     roles: tuple[str, ...]
     tenant: str
-
-    def as_dict(self) -> dict[str, Any]:
-        """Return the object that the command line prints as JSON."""
-        return asdict(self) | {"roles": list(self.roles)}
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from datetime import datetime
 from itertools import chain
 from typing import Any, Final, Literal
 
+from millpond._core.as_dict import AsDict, dict_of
 from millpond._core.cluster_view import TopicView
 from millpond._core.durations import Duration
 from millpond._core.retry import Deadline
@@ -27,20 +28,16 @@ SHIFT_MAX: Final = 1 << 62
 
 
 @dataclass(frozen=True, kw_only=True)
-class GroupListing:
+class GroupListing(AsDict):
     """One group. `state` is empty, rebalancing while partitions move, or stable."""
 
     group: str
     state: str
     members: int
 
-    def as_dict(self) -> dict[str, Any]:
-        """Return the object that the command line prints as JSON."""
-        return asdict(self)
-
 
 @dataclass(frozen=True, kw_only=True)
-class GroupMember:
+class GroupMember(AsDict):
     """One consumer, and the partitions that it reads. `address` is where it connects from.
 
     A member is `stuck` if it has committed nothing for a minute, although it is alive and its lag grows.
@@ -51,17 +48,6 @@ class GroupMember:
     address: str
     partitions: tuple[TopicPartition, ...]
     stuck: bool = False
-
-    def as_dict(self) -> dict[str, Any]:
-        """Return the object that the command line prints as JSON."""
-        partitions = [{"topic": topic, "partition": partition} for topic, partition in self.partitions]
-        return {
-            "id": self.id,
-            "client_id": self.client_id,
-            "address": self.address,
-            "partitions": partitions,
-            "stuck": self.stuck,
-        }
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -97,14 +83,11 @@ class GroupOffset:
 
     def as_dict(self) -> dict[str, Any]:
         """Return the object that the command line prints as JSON. It has `held_up` only if there is one."""
-        found = asdict(self)
-        if self.held_up is None:
-            del found["held_up"]
-        return found
+        return dict_of(self, without=("held_up",) if self.held_up is None else ())
 
 
 @dataclass(frozen=True, kw_only=True)
-class GroupDescription:
+class GroupDescription(AsDict):
     """One group, with its members, and its offsets in all partitions of the topics that it reads or has
     read.
     """
@@ -114,16 +97,6 @@ class GroupDescription:
     epoch: int
     members: tuple[GroupMember, ...]
     offsets: tuple[GroupOffset, ...]
-
-    def as_dict(self) -> dict[str, Any]:
-        """Return the object that the command line prints as JSON."""
-        return {
-            "group": self.group,
-            "state": self.state,
-            "epoch": self.epoch,
-            "members": [member.as_dict() for member in self.members],
-            "offsets": [offset.as_dict() for offset in self.offsets],
-        }
 
 
 class GroupAdmin:

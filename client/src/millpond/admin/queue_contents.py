@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from datetime import datetime
 from itertools import zip_longest
 from types import MappingProxyType
 from typing import Any, Final, Literal, NamedTuple
 
+from millpond._core.as_dict import AsDict
 from millpond._core.durations import Duration, in_seconds
 from millpond._core.queue_lanes import dead_letter, dead_letters, lanes, place_of
 from millpond._core.retry import Deadline
@@ -61,7 +62,7 @@ class QueueWorker:
 
 
 @dataclass(frozen=True, kw_only=True)
-class QueueDescription:
+class QueueDescription(AsDict):
     """How far a queue is. Messages are `ready` to be taken, `leased` to workers, or `waiting` for their next
     attempt. `dead` are the dead letters that were neither settled nor opened again, and `expired` the
     messages that were past their time to live, so far. `oldest_seconds` is the age of the oldest message that
@@ -83,10 +84,6 @@ class QueueDescription:
     reasons: Mapping[str, int]
     members: tuple[QueueWorker, ...]
     full: int = 0
-
-    def as_dict(self) -> dict[str, Any]:
-        """Return the object that the command line prints as JSON."""
-        return asdict(self) | {"members": [asdict(member) for member in self.members]}
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -6,10 +6,11 @@ import base64
 import math
 import secrets
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from types import EllipsisType
 from typing import Any, Literal, Self
 
+from millpond._core.as_dict import AsDict
 from millpond._core.durations import RETRIES_MAX, Duration, Retries, in_seconds, waits_of
 from millpond._transport.admin import queues as calls
 from millpond._transport.connection import Connection
@@ -57,7 +58,7 @@ class Backoff(tuple[float, ...]):
 
 
 @dataclass(frozen=True, kw_only=True)
-class QueueSettings:
+class QueueSettings(AsDict):
     """The settings of a queue group. Times are in seconds; None: there is no limit.
 
     Workers follow `retries` unless they bring their own; None stands for the default, half a day in all.
@@ -77,10 +78,6 @@ class QueueSettings:
     dead_letter: bool = True
     paused: bool = False
     webhook: str | None = None
-
-    def as_dict(self) -> dict[str, Any]:
-        """Return the object that the command line prints as JSON."""
-        return asdict(self) | {"retries": None if self.retries is None else list(self.retries)}
 
 
 @dataclass(frozen=True, kw_only=True)

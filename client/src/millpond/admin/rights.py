@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from types import EllipsisType
-from typing import Any, Literal
+from typing import Literal
 
+from millpond._core.as_dict import AsDict
 from millpond._core.durations import Duration
 from millpond._transport.admin import rights as calls
 from millpond._transport.connection import Connection
@@ -15,7 +16,7 @@ Granted = Literal["read", "write", "administer"]
 
 
 @dataclass(frozen=True, kw_only=True)
-class AccessRule:
+class AccessRule(AsDict):
     """Allows `subject` an operation. Without a rule, nothing is allowed.
 
     The subject is the name of a principal, `role:NAME`, `tenant:NAME`, or `*` for everybody. The resource is
@@ -29,26 +30,18 @@ class AccessRule:
     def __str__(self) -> str:
         return f"{self.subject} {self.operation} {self.resource}"
 
-    def as_dict(self) -> dict[str, Any]:
-        """Return the object that the command line prints as JSON."""
-        return asdict(self)
-
 
 @dataclass(frozen=True, kw_only=True)
-class AccessDecision:
+class AccessDecision(AsDict):
     """Whether a principal may do something. `rule` allows it; `reason` says why there is none."""
 
     allowed: bool
     rule: AccessRule | None
     reason: str
 
-    def as_dict(self) -> dict[str, Any]:
-        """Return the object that the command line prints as JSON."""
-        return asdict(self)
-
 
 @dataclass(frozen=True, kw_only=True)
-class QuotaUsage:
+class QuotaUsage(AsDict):
     """How much of a limit is used. `limit` is its name: see `RightsAdmin.set_quota`. Each broker counts
     rates, connections and groups for itself; `used` is then that of the broker with most of them.
     """
@@ -59,10 +52,6 @@ class QuotaUsage:
     maximum: int
     throttled_seconds: float
     """For how long brokers have held answers back since their start, because the rate was exceeded."""
-
-    def as_dict(self) -> dict[str, Any]:
-        """Return the object that the command line prints as JSON."""
-        return asdict(self)
 
 
 class RightsAdmin:

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from millpond._core.as_dict import AsDict, dict_of
 from millpond._core.durations import Duration
 from millpond._transport.admin.schemas import ask
 from millpond._transport.connection import Connection
@@ -50,22 +51,17 @@ class SchemaVersion:
 
     def as_dict(self) -> dict[str, Any]:
         """Return the object that the command line prints as JSON."""
-        head = {"subject": self.subject, "version": self.version, "id": self.id, "deleted": self.deleted}
-        return head if self.schema is None else head | self.schema.as_dict()
+        return dict_of(self, without=("schema",)) | ({} if self.schema is None else self.schema.as_dict())
 
 
 @dataclass(frozen=True, kw_only=True)
-class SchemaSettings:
+class SchemaSettings(AsDict):
     """How compatible new versions have to be, and what may be changed. None: the subject has no setting of
     its own.
     """
 
     compatibility: str | None
     mode: str | None
-
-    def as_dict(self) -> dict[str, Any]:
-        """Return the object that the command line prints as JSON."""
-        return asdict(self)
 
 
 class SchemaAdmin:

@@ -6,10 +6,11 @@ import asyncio
 import json
 import math
 from collections.abc import Iterable, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, Literal, NamedTuple
 
+from millpond._core.as_dict import AsDict
 from millpond._core.durations import Duration
 from millpond._core.retry import Deadline
 from millpond._core.timestamps import milliseconds
@@ -79,16 +80,12 @@ class StepStats:
 
 
 @dataclass(frozen=True, kw_only=True)
-class TraceStats:
+class TraceStats(AsDict):
     """The number of traces, of those that have failed, and each step of them."""
 
     traces: int
     errors: int
     steps: tuple[StepStats, ...]
-
-    def as_dict(self) -> dict[str, Any]:
-        """Return the object that the command line prints as JSON."""
-        return {"traces": self.traces, "errors": self.errors, "steps": [asdict(step) for step in self.steps]}
 
 
 class _Wanted(NamedTuple):

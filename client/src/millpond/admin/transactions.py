@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
+from millpond._core.as_dict import AsDict
 from millpond._core.durations import Duration
 from millpond._transport.admin import transactions as calls
 from millpond._transport.connection import Connection
@@ -15,7 +16,7 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 @dataclass(frozen=True, kw_only=True)
-class OpenPartition:
+class OpenPartition(AsDict):
     """A partition in which a transaction is open. Consumers wait at `offset`, for `seconds` by now."""
 
     topic: str
@@ -23,18 +24,9 @@ class OpenPartition:
     offset: int
     seconds: float
 
-    def as_dict(self) -> dict[str, Any]:
-        """Return the object that the command line prints as JSON."""
-        return {
-            "topic": self.topic,
-            "partition": self.partition,
-            "offset": self.offset,
-            "seconds": self.seconds,
-        }
-
 
 @dataclass(frozen=True, kw_only=True)
-class TransactionDescription:
+class TransactionDescription(AsDict):
     """A transactional id, and its transaction.
 
     state: `open` if records of it hold up consumers; `ending` if it has ended, and some partition or group
@@ -55,22 +47,6 @@ class TransactionDescription:
     last: str
     reason: str
     partitions: tuple[OpenPartition, ...]
-
-    def as_dict(self) -> dict[str, Any]:
-        """Return the object that the command line prints as JSON."""
-        return {
-            "transactional_id": self.transactional_id,
-            "state": self.state,
-            "open_seconds": self.open_seconds,
-            "timeout": self.timeout,
-            "client_id": self.client_id,
-            "address": self.address,
-            "principal": self.principal,
-            "used_at": self.used_at.isoformat(timespec="milliseconds"),
-            "last": self.last,
-            "reason": self.reason,
-            "partitions": [partition.as_dict() for partition in self.partitions],
-        }
 
 
 class TransactionAdmin:

@@ -12,11 +12,12 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from crc32c import crc32c
 
+from millpond._core.as_dict import AsDict
 from millpond._core.backup.batches import Part, nothing_in, parts_of
 from millpond._core.backup.renaming import renamed
 from millpond._core.backup.rights import RIGHTS, absent, without_moved
@@ -51,7 +52,7 @@ OF_GATEWAYS: Final = ("mqtt.", "kafka.")
 
 
 @dataclass(frozen=True, kw_only=True)
-class Restored:
+class Restored(AsDict):
     """What was restored, or would be."""
 
     id: str
@@ -65,22 +66,14 @@ class Restored:
     missing: tuple[str, ...] = ()
     """What the snapshot lacks, or the cluster has refused. If there is any, the restore is incomplete."""
 
-    def as_dict(self) -> dict[str, Any]:
-        """Return the object that the command line prints as JSON."""
-        return {**asdict(self), "notes": list(self.notes), "missing": list(self.missing)}
-
 
 @dataclass(frozen=True, kw_only=True)
-class RestoredRights:
+class RestoredRights(AsDict):
     """The users, tokens, rules, members and quotas that were `added` to the cluster, or would be."""
 
     id: str
     added: tuple[str, ...]
     notes: tuple[str, ...] = ()
-
-    def as_dict(self) -> dict[str, Any]:
-        """Return the object that the command line prints as JSON."""
-        return {"id": self.id, "added": list(self.added), "notes": list(self.notes)}
 
 
 async def restore(

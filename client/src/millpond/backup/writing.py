@@ -13,13 +13,14 @@ import asyncio
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 from crc32c import crc32c
 
+from millpond._core.as_dict import AsDict
 from millpond._core.backup.planning import durable, lacking, merged, stand_in, usable, within
 from millpond._core.backup.snapshot import (
     NO_TERM,
@@ -100,7 +101,7 @@ class Silent:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Saved:
+class Saved(AsDict):
     """What a run has done. `new_records` and `new_bytes` were copied; the rest was there."""
 
     id: str
@@ -115,10 +116,6 @@ class Saved:
     """Unexpected things that the operator should know."""
     missing: tuple[str, ...] = ()
     """What the snapshot lacks, because it could not be read. If there is any, the snapshot is incomplete."""
-
-    def as_dict(self) -> dict[str, Any]:
-        """Return the object that the command line prints as JSON."""
-        return {**asdict(self), "notes": list(self.notes), "missing": list(self.missing)}
 
 
 @dataclass(frozen=True, kw_only=True)
