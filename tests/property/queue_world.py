@@ -12,13 +12,13 @@ from collections import Counter
 from dataclasses import dataclass, field
 
 from millpond.wire.errors import MillpondError
+from millpond.wire.ranges import Range
 from millpond_broker.core.coordination import load, slices
 from millpond_broker.core.queues import receiving
 from millpond_broker.core.queues.administration import change
 from millpond_broker.core.queues.lease_table import AWAY_SECONDS, LEADER_LEASE_SECONDS, LeaseTable
 from millpond_broker.core.queues.leases import Changed, Settlement, Terms, Verdict
 from millpond_broker.core.queues.machine import LoadProgress, QueueMachine, StoreProgress
-from millpond_broker.core.queues.offsets import Range
 
 KEY = ("emails", "ab" * 16, 0)
 STEP_SECONDS = 0.5

@@ -10,9 +10,9 @@ from typing import Any, Final
 
 from millpond._core.worker import lane
 from millpond.wire.errors import MillpondError
+from millpond.wire.ranges import Range
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Tried
-from millpond_broker.core.queues.offsets import Range
 from millpond_broker.core.queues.outcomes import Outcomes
 from millpond_broker.core.queues.pending_changes import PendingChanges
 from millpond_broker.core.queues.progress import Posting

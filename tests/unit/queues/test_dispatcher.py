@@ -10,10 +10,10 @@ import pytest
 
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.errors import BrokerNotReady, CorruptBatch
+from millpond.wire.ranges import Range
 from millpond.wire.record import TopicPartition
 from millpond_broker.core.queues.leases import Settlement, Verdict
 from millpond_broker.core.queues.machine import LoadProgress, QueueMachine, StoreProgress
-from millpond_broker.core.queues.offsets import Range
 from millpond_broker.core.queues.progress import Change, Redelivery
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 from millpond_broker.queues import dispatcher as module

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from millpond.wire.ranges import Range
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Settlement, Terms, Verdict
-from millpond_broker.core.queues.offsets import Range
 from millpond_broker.core.queues.order import preferred
 from millpond_broker.core.queues.progress import Progress
 from millpond_broker.queues.ordering import OFFER_SECONDS, YIELD_SECONDS, Turns

@@ -16,8 +16,8 @@ from types import SimpleNamespace
 import pytest
 
 from millpond.admin.queues import new_webhook_secret
+from millpond.wire.ranges import Range
 from millpond.wire.record import TopicPartition
-from millpond_broker.core.queues.offsets import Range
 from millpond_broker.core.queues.pending_changes import Death
 from millpond_broker.core.queues.settings import QueueSettings
 from millpond_broker.core.queues.webhook import is_allowed

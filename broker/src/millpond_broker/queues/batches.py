@@ -10,9 +10,9 @@ from typing import Final
 
 from millpond.wire.batch import decode_batch
 from millpond.wire.errors import MillpondError
+from millpond.wire.ranges import Range
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Lease
-from millpond_broker.core.queues.offsets import Range
 from millpond_broker.replication.partition import Partition
 
 DUE_MAX: Final = 1000

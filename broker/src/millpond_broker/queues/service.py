@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 from millpond.wire.companions import DEAD_LETTERS
 from millpond.wire.errors import BrokerNotReady, InvalidRequest
+from millpond.wire.ranges import Range
 from millpond_broker.coordinators.outbox import Outbox
 from millpond_broker.coordinators.transaction_inquiry import Ask
 from millpond_broker.core.metadata.commands import RECEIPTS_LEVEL, TRANSACTIONS_LEVEL, SetQueue
@@ -24,7 +25,6 @@ from millpond_broker.core.queues.administration import (
 )
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Changed, Settled, Settlement, Verdict
-from millpond_broker.core.queues.offsets import Range
 from millpond_broker.core.queues.settings import is_dead_letters, settings_of
 from millpond_broker.core.queues.webhook import Network
 from millpond_broker.core.transactions.log import Transaction

@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from millpond.wire.errors import MillpondError
+from millpond.wire.ranges import Range
 from millpond_broker.coordinators.transaction_inquiry import POLL_SECONDS, Ask, TransactionInquiry
 from millpond_broker.core.queues import joining
 from millpond_broker.core.queues.leases import Settled
-from millpond_broker.core.queues.offsets import Range
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.core.transactions.requests import Inquiry
 from millpond_broker.queues.dispatcher import Dispatcher, Dispatchers

@@ -13,10 +13,10 @@ from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError
+from millpond.wire.ranges import Range
 from millpond_broker.access.quotas import Hold
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Answer, Lease, Settled, Settlement, Terms, Verdict
-from millpond_broker.core.queues.offsets import Range
 from millpond_broker.observe.logs import event
 from millpond_broker.queues.batches import DUE_BYTES, DUE_MAX, SentBatches
 from millpond_broker.queues.dispatcher import Dispatcher, Dispatchers

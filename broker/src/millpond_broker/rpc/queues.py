@@ -12,11 +12,11 @@ import grpc
 
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.errors import InvalidRequest
+from millpond.wire.ranges import Range
 from millpond_broker.access.context import current
 from millpond_broker.broker import Broker
 from millpond_broker.core.queues.administration import State
 from millpond_broker.core.queues.leases import Settled, Settlement, Terms, Verdict
-from millpond_broker.core.queues.offsets import Range
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.queues.flush_timer import AWAITED_MS, NEEDED_MS
 from millpond_broker.queues.service import Queue, Wanted

@@ -20,7 +20,7 @@ from millpond.wire.compacted import keys_of
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
 from millpond.wire.frame import FRAME_BYTES, pack_frame
 from millpond.wire.header import CRC_START, BatchHeader
-from millpond_broker.core.queues.offsets import OffsetSet
+from millpond.wire.ranges import OffsetSet
 from millpond_broker.core.storage.compaction import SPAN_MAX, Compaction, Rules
 from millpond_broker.core.storage.key_map import SLOTS_MAX, KeyMap
 from millpond_broker.storage.files import Buffer, Files

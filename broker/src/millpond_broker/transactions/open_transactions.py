@@ -19,8 +19,8 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from millpond.wire.errors import BrokerNotReady, MillpondError
+from millpond.wire.ranges import OFFSET_MAX
 from millpond_broker.coordinators.transaction_inquiry import ASK_SECONDS_MAX, ASK_SECONDS_MIN, Ask
-from millpond_broker.core.queues.offsets import OFFSET_MAX
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.core.transactions.requests import Inquiry, Outcome
 from millpond_broker.observe.logs import event

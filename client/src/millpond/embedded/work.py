@@ -39,11 +39,11 @@ from millpond.wire.errors import (
     OffsetOutOfRange,
     OperationTimeout,
 )
+from millpond.wire.ranges import Range
 from millpond_broker.core.queues.dead_letter import letter_batch
 from millpond_broker.core.queues.lease_table import AWAY_SECONDS, LEADER_LEASE_SECONDS, LeaseTable
 from millpond_broker.core.queues.leases import Lease, Settled, Settlement, Terms, Verdict
 from millpond_broker.core.queues.machine import LoadProgress, StoreProgress
-from millpond_broker.core.queues.offsets import Range
 from millpond_broker.core.queues.progress import Progress
 from millpond_broker.storage.files import Files
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from millpond.wire.ranges import Range
 from millpond_broker.core.queues.administration import State, change, describe, list_records
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Changed, Verdict
-from millpond_broker.core.queues.offsets import Range
 from millpond_broker.core.queues.progress import Progress
 from tests.unit.core.queues.test_lease_table import MS, Queue
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from millpond.wire.ranges import Range
 from millpond_broker.core.queues import joining
 from millpond_broker.core.queues.leases import Settled, Verdict
-from millpond_broker.core.queues.offsets import Range
 from millpond_broker.core.transactions.log import Transaction
 from tests.unit.core.queues.test_lease_table import Queue
 from tests.unit.core.queues.test_receiving import after_a_fail_over, now_ms, received, settled

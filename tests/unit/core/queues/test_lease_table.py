@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.core.queues import lease_table as module
 from millpond_broker.core.queues import pending_changes as book
 from millpond_broker.core.queues.lease_table import AWAY_SECONDS, SILENCE_SECONDS_MIN, LeaseTable
 from millpond_broker.core.queues.leases import Settlement, Terms, Verdict
 from millpond_broker.core.queues.letters import Letters
-from millpond_broker.core.queues.offsets import OffsetSet, Range
 from millpond_broker.core.queues.order import preferred
 from millpond_broker.core.queues.pending_changes import PendingChanges
 from millpond_broker.core.queues.progress import Progress

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from millpond.wire.errors import NotLeader
+from millpond.wire.ranges import Range
 from millpond_broker.core.queues.machine import (
     DeleteProgress,
     Loaded,
@@ -14,7 +15,6 @@ from millpond_broker.core.queues.machine import (
     lost_from,
 )
 from millpond_broker.core.queues.messages import decode_reply, decode_request, encode_reply, encode_request
-from millpond_broker.core.queues.offsets import Range
 from millpond_broker.core.queues.progress import Change, Redelivery
 
 KEY = ("emails", "ab" * 16, 3)

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from millpond.wire.ranges import Range
 from millpond_broker.core.queues import receiving
 from millpond_broker.core.queues.administration import State, list_records
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Received, Settlement, Verdict
-from millpond_broker.core.queues.offsets import Range
 from millpond_broker.core.queues.settings import QueueSettings
 from tests.unit.core.queues.test_lease_table import MS, Queue
 

@@ -8,9 +8,9 @@ from enum import Enum, auto
 from itertools import islice
 from typing import Final, NamedTuple
 
+from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Changed, Terms
-from millpond_broker.core.queues.offsets import OFFSET_MAX, OffsetSet, Range
 from millpond_broker.core.queues.progress import (
     OTHER_REASONS,
     REASON_CHARACTERS_MAX,

@@ -9,9 +9,9 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator
 
+from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Settled, Settlement, Tried, Verdict
-from millpond_broker.core.queues.offsets import OffsetSet, Range
 from millpond_broker.core.queues.progress import Redelivery
 from millpond_broker.core.transactions.log import Transaction
 

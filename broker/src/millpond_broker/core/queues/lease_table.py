@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
+from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
 from millpond_broker.core.queues.leases import Held, Lease, Settlement, Terms, Tried, Worker
 from millpond_broker.core.queues.letters import Letters
-from millpond_broker.core.queues.offsets import OFFSET_MAX, OffsetSet, Range
 from millpond_broker.core.queues.order import SUSPECT_DEATHS, begun
 from millpond_broker.core.queues.outcomes import Outcomes
 from millpond_broker.core.queues.pending_changes import Death, PendingChanges

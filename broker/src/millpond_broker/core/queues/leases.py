@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from millpond_broker.core.queues.offsets import OffsetSet, Range
+from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.core.queues.settings import ORDERS
 
 RETRIES_SECONDS: Final = (5.0, 15.0, 60.0, 300.0, 900.0, *[3600.0] * 11)

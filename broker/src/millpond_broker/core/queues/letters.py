@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import islice
 
-from millpond_broker.core.queues.offsets import Range
+from millpond.wire.ranges import Range
 from millpond_broker.core.queues.pending_changes import PendingChanges
 from millpond_broker.core.queues.progress import Posting, Redelivery
 

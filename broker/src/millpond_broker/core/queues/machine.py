@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar, Final, NamedTuple
 
 from millpond.wire.errors import InvalidRequest, MillpondError, NotLeader
+from millpond.wire.ranges import Range
 from millpond_broker.core.coordination import Decision, Event
 from millpond_broker.core.queues import events as e
-from millpond_broker.core.queues.offsets import Range
 from millpond_broker.core.queues.progress import Change, Posting, Progress, Redelivery
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 

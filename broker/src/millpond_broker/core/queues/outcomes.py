@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.core.queues.leases import RETRIES_SECONDS, Settled, Settlement, Tried, Verdict
-from millpond_broker.core.queues.offsets import OffsetSet, Range
 from millpond_broker.core.queues.order import SUSPECT_DEATHS
 from millpond_broker.core.queues.pending_changes import Death, PendingChanges
 from millpond_broker.core.queues.progress import Redelivery

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.core.queues.leases import Answer
-from millpond_broker.core.queues.offsets import OffsetSet, Range
 from millpond_broker.core.queues.progress import (
     OTHER_REASONS,
     REASONS_MAX,

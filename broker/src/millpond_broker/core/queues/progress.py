@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
-from millpond_broker.core.queues.offsets import OFFSET_MAX, OffsetSet, Range
+from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
 
 REASONS_MAX: Final = 50
 """Different reasons of dead letters that are counted by themselves."""

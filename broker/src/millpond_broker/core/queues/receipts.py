@@ -10,7 +10,7 @@ import math
 from collections.abc import Iterable
 from typing import Final
 
-from millpond_broker.core.queues.offsets import OffsetSet, Range
+from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.core.queues.pending_changes import PendingChanges
 
 SPARE_MAX: Final = 1000

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Lease, Received, Settled, Settlement, Tried
-from millpond_broker.core.queues.offsets import OffsetSet, Range
 from millpond_broker.core.queues.progress import Redelivery
 
 

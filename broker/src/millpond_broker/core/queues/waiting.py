@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import heapq
 
-from millpond_broker.core.queues.offsets import OffsetSet
+from millpond.wire.ranges import OffsetSet
 
 
 class Waiting:

@@ -24,8 +24,8 @@ from millpond.wire.batch import ANONYMOUS, Batch, DecodedBatch, decode_batch, se
 from millpond.wire.compacted import delete_at_ms, keys_of, rewritten
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
 from millpond.wire.header import HEADER_BYTES, RECORDS_MAX, Attributes, BatchHeader
+from millpond.wire.ranges import OffsetSet
 from millpond.wire.record import NO_HEADERS
-from millpond_broker.core.queues.offsets import OffsetSet
 from millpond_broker.core.storage.key_map import KeyMap
 
 T = TypeVar("T")

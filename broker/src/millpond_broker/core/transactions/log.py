@@ -18,7 +18,7 @@ from millpond.wire.batch import Batch, DecodedBatch, seal
 from millpond.wire.compacted import rewritten
 from millpond.wire.compression import Codec
 from millpond.wire.header import HEADER_BYTES, NO_PRODUCER_ID, Attributes, BatchHeader
-from millpond_broker.core.queues.offsets import OffsetSet, Range
+from millpond.wire.ranges import OffsetSet, Range
 
 MARKERS_MAX: Final = 4000
 """How many marker offsets are remembered, for counting the records that a reader has left. Beyond this, every

@@ -7,7 +7,7 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from millpond_broker.core.queues.offsets import OffsetSet
+from millpond.wire.ranges import OffsetSet
 
 ranges = st.tuples(st.integers(0, 40), st.integers(0, 40))
 
