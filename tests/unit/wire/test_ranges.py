@@ -7,7 +7,7 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from millpond.wire.ranges import OffsetSet
+from millpond.wire.ranges import OffsetSet, ranges_of
 
 ranges = st.tuples(st.integers(0, 40), st.integers(0, 40))
 
@@ -28,6 +28,7 @@ def test_a_set_of_offsets_is_a_set(changes, asked):
     wanted = set(range(*asked))
     assert {offset for part in made.within(*asked) for offset in range(*part)} == wanted & model
     assert {offset for part in made.missing(*asked) for offset in range(*part)} == wanted - model
+    assert ranges_of(sorted(model, reverse=True)) == list(made)
     assert made.count == len(model)
     assert [offset in made for offset in range(41)] == [offset in model for offset in range(41)]
     assert made.copy() == made == OffsetSet(made)

@@ -25,6 +25,7 @@ from millpond.admin.queues import Order, QueueAdmin, QueueListing
 from millpond.consumer import Consumer, Isolation
 from millpond.wire.errors import GroupNotEmpty, InvalidConfig, InvalidRequest, UnknownGroup, UnsupportedFormat
 from millpond.wire.names import check_group_name
+from millpond.wire.ranges import ranges_of
 from millpond.wire.record import Record, TopicPartition
 
 State = Literal["ready", "leased", "waiting", "dead"]
@@ -289,7 +290,7 @@ class QueueContents(QueueAdmin):
             offsets.setdefault(each.key, set()).add(each.listed.offset)
         if dry_run:
             return sum(map(len, offsets.values()))
-        ranges = {key: calls.ranges_of(sorted(of_it)) for key, of_it in offsets.items()}
+        ranges = {key: ranges_of(of_it) for key, of_it in offsets.items()}
         return await calls.change(self._connection, wanted.group, ranges, wanted.deadline, reopen=reopen)
 
     async def _check_order_allows(self, topic: str, partitions: int, deadline: Deadline) -> None:

@@ -2,5 +2,5 @@
 
 Apart from generated code, this is the only package that client and broker share. `batch` encodes and decodes
 whole record batches; it uses `header`, `columns` and `compression`. `frame` is what a replica writes before
-each stored batch. The other modules are `record`, `names`, `partitioner` and `errors`.
+each stored batch. The other modules are `record`, `names`, `partitioner`, `ranges` and `errors`.
 """

@@ -1,4 +1,4 @@
-"""Sets of offsets, as ranges: what of a partition is settled, leased or waiting."""
+"""Sets of offsets, kept as ranges: for example the settled, leased or aborted offsets of a partition."""
 
 from __future__ import annotations
 
@@ -41,6 +41,11 @@ class OffsetSet:
         if ends and start == ends[-1]:  # the usual case: in order
             self.count += end - start
             ends[-1] = end
+            return
+        if not ends or start > ends[-1]:
+            self.count += end - start
+            starts.append(start)
+            ends.append(end)
             return
         first, last = bisect_left(ends, start), bisect_right(starts, end)
         self.count -= sum(ends[first:last]) - sum(starts[first:last])
@@ -101,7 +106,21 @@ class OffsetSet:
         return f"OffsetSet({[tuple(part) for part in self]})"
 
     def copy(self) -> OffsetSet:
-        """Another set with the same offsets."""
+        """Return another set with the same offsets."""
         made = OffsetSet()
         made._starts, made._ends, made.count = self._starts.copy(), self._ends.copy(), self.count
         return made
+
+
+def ranges_of(offsets: Iterable[int]) -> list[tuple[int, int]]:
+    """Return distinct offsets, in any order, as sorted ranges with exclusive ends."""
+    ordered = sorted(offsets)
+    if ordered and ordered[-1] - ordered[0] + 1 == len(ordered):  # the usual case: no gaps
+        return [(ordered[0], ordered[-1] + 1)]
+    made: list[tuple[int, int]] = []
+    for offset in ordered:
+        if made and made[-1][1] == offset:
+            made[-1] = (made[-1][0], offset + 1)
+        else:
+            made.append((offset, offset + 1))
+    return made

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from millpond._core.receipts import Receipt
 from millpond._core.worker.messages import Message, Verdict
-from millpond._core.worker.ranges import Ranges
 from millpond.wire.errors import LeaseLost
+from millpond.wire.ranges import OffsetSet, Range
 
 if TYPE_CHECKING:
     from millpond._core.worker.lane import Partition
@@ -99,16 +99,16 @@ class Lease:
         """Whether the lease is in `Inbox.leases`."""
         self._acknowledged: list[int] = []
         """Acknowledged offsets, until they are collected."""
-        self._durable = Ranges()
-        self._lost: Ranges | None = None
+        self._durable = OffsetSet()
+        self._lost: OffsetSet | None = None
         """Offsets whose outcomes arrived after the lease had ended."""
         self._waiting: dict[int, Any] | None = None
         """Futures by offset."""
 
     @property
-    def held(self) -> list[tuple[int, int]]:
+    def held(self) -> list[Range]:
         """Ranges without a durable outcome."""
-        return self._durable.missing(self.start, self.end)
+        return list(self._durable.missing(self.start, self.end))
 
     def settle(self, message: Message[Any, Any]) -> None:
         """Implements `Holder`."""
@@ -164,7 +164,7 @@ class Lease:
         self._durable.add(start, end)
         for each in lost:
             if self._lost is None:
-                self._lost = Ranges()
+                self._lost = OffsetSet()
             self._lost.add(*each)
         if not self._waiting:
             return

@@ -15,8 +15,8 @@ from millpond._core.consumer.record_batch import Reading
 from millpond._core.worker.lane import HUNGRY_SECONDS, REFILL, Lane, Leased, Request, Stream
 from millpond._core.worker.lease import Inbox, Lease, Loop, Outcome
 from millpond._core.worker.messages import REASON_CHARACTERS_MAX, Message, Verdict
-from millpond._core.worker.ranges import in_a_row
 from millpond._core.worker.ready import Now, lease_of
+from millpond.wire.ranges import ranges_of
 
 AHEAD_SECONDS: Final = 0.2
 """Messages that cannot start within this time are released, so that other workers get them."""
@@ -215,7 +215,7 @@ class Prefetcher:
         for (lease, verdict, delay, reason), each in found.items():
             assert isinstance(lease, Lease), "it came from a broker"
             lease.partition.outcomes += [
-                Outcome(lease, start, end, verdict, delay, reason) for start, end in in_a_row(each)
+                Outcome(lease, start, end, verdict, delay, reason) for start, end in ranges_of(each)
             ]
             if lease.partition.order is not None and verdict not in (Verdict.NACK, Verdict.RELEASE):
                 for offset in each:
@@ -231,7 +231,7 @@ class Prefetcher:
             self._settled += len(offsets)
             self.outcomes["ack"] += len(offsets)
             partition.outcomes += [
-                Outcome(lease, start, end, Verdict.ACK) for start, end in in_a_row(offsets)
+                Outcome(lease, start, end, Verdict.ACK) for start, end in ranges_of(offsets)
             ]
             if partition.order is not None:
                 for offset in offsets:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, Final, Literal, NamedTuple
 
@@ -111,17 +111,6 @@ async def begin(
         if offset
     }
     await _ask(connection, "Settle", requests, deadline)
-
-
-def ranges_of(offsets: Iterable[int]) -> list[tuple[int, int]]:
-    """Sorted offsets as ranges with exclusive ends."""
-    found: list[tuple[int, int]] = []
-    for offset in offsets:
-        if found and found[-1][1] == offset:
-            found[-1] = (found[-1][0], offset + 1)
-        else:
-            found.append((offset, offset + 1))
-    return found
 
 
 def _queue(connection: Connection, group: str, key: TopicPartition) -> dict[str, Any]:
