@@ -1,4 +1,4 @@
-"""What administrators ask of a queue in one partition, and change in it (rule Q10)."""
+"""Administrative queries and changes of a queue in one partition (rule Q10)."""
 
 from __future__ import annotations
 
@@ -20,22 +20,22 @@ from millpond_broker.core.queues.progress import (
 )
 
 LISTED_MAX: Final = 10_000
-"""Records in one answer."""
+"""The most records listed in one answer."""
 
 
 class State(Enum):
-    """What may be the case with a record."""
+    """The state of a record, as administrators see it."""
 
     READY = auto()
     LEASED = auto()
     WAITING = auto()
-    """For its next attempt."""
+    """Waiting for its next attempt."""
     DEAD = auto()
-    """A dead letter that is to be posted; among dead letters all that the group has not settled."""
+    """Waiting to be posted as a dead letter. In a dead-letter topic: neither reopened nor finished."""
 
 
 class ConnectedWorker(NamedTuple):
-    """A worker, and how many records it has."""
+    """A worker, and how many records it holds."""
 
     worker: str
     leased: int
@@ -43,36 +43,36 @@ class ConnectedWorker(NamedTuple):
 
 
 class Description(NamedTuple):
-    """How far a group is in a partition."""
+    """The progress of a group in one partition."""
 
     ready: int
     leased: int
     waiting: int
     dead: int
-    """So far."""
+    """The total of dead letters so far."""
     expired: int
-    """So far."""
+    """The total of expired records so far."""
     oldest_offset: int | None
-    """Of what is not settled."""
+    """The offset of the oldest unsettled record."""
     workers: Sequence[ConnectedWorker]
     reasons: Mapping[str, int]
-    """Why records have failed that wait or are dead letters."""
+    """The failure reasons of waiting records and dead letters, with their counts."""
     finished: int
-    """Among dead letters: those that are not to be opened again."""
+    """In a dead-letter topic: the number of letters that cannot be reopened any more."""
     is_full: bool = False
     """Whether so many messages are open that nothing new is leased (rule Q13)."""
     has_begun: bool = False
-    """Whether a worker of the group has ever been here."""
+    """Whether the group has ever had a worker in this partition."""
 
 
 class Listed(NamedTuple):
-    """A record, and what is known of it."""
+    """A record's offset and delivery state."""
 
     offset: int
     failures: int = 0
     reason: str = ""
     due_ms: int = 0
-    """When it may be leased again; 0: it does not wait."""
+    """When the record may be leased again; 0: it does not wait."""
     worker: str = ""
 
 
@@ -87,8 +87,8 @@ def describe(
     *,
     count_hidden: Callable[[int, int], int] = _none,
 ) -> Description:
-    """How far the group is with the records before `end`. `count_hidden`: how many offsets of a range are no
-    records, but markers of transactions or aborted.
+    """Describe the group's progress with the records before `end`. `count_hidden` returns how many offsets of
+    a range are transaction markers or aborted records.
     """
     progress = delivery.book.progress
     held, waiting = _who_has_what(delivery, now_ms)
@@ -126,7 +126,7 @@ def describe(
 def list_records(
     delivery: LeaseTable, state: State, now_ms: int, start: int, limit: int, *, reason: str = ""
 ) -> list[Listed]:
-    """Records in this state from offset `start` on, whose latest failure has this text in its reason."""
+    """List records in this state from offset `start` on, whose latest failure's reason contains `reason`."""
     found = _listed(delivery, state, now_ms, start, has_failed=bool(reason))
     return list(islice((each for each in found if reason in each.reason), min(limit, LISTED_MAX)))
 
@@ -143,8 +143,8 @@ def change(
 
 
 def begin(delivery: LeaseTable, caller: object, offset: int) -> None:
-    """A group that has never been here begins at this offset, whenever its first worker comes (rule Q11).
-    `Changed` reports when this is stored.
+    """Make a new group begin at this offset, whenever its first worker connects (rule Q11). `Changed` reports
+    when this is stored.
     """
     settled = _settle(delivery, OffsetSet([(0, offset)])) if delivery.is_new else 0
     delivery.book.pending.answers.append(Changed(caller, settled, 0))
@@ -166,7 +166,7 @@ def _settle(delivery: LeaseTable, records: OffsetSet) -> int:
 
 
 def _finish(delivery: LeaseTable, records: OffsetSet) -> int:
-    """Dead letters are dealt with, whether they were opened again or not."""
+    """Mark dead letters as finished, whether or not they were reopened. Return how many."""
     book = delivery.book
     records.discard(0, delivery.log_start)
     found = OffsetSet(part for each in records for part in book.progress.finished.missing(*each))
@@ -181,7 +181,7 @@ def _finish(delivery: LeaseTable, records: OffsetSet) -> int:
 def _reopen(delivery: LeaseTable, records: OffsetSet) -> int:
     book, progress = delivery.book, delivery.book.progress
     records.discard(0, delivery.log_start)
-    # What was never leased is not opened again, but leased when its turn comes.
+    # A record that was never leased is not reopened; it is leased when its turn comes.
     records.discard(delivery.high_watermark if delivery.is_closed else delivery.next_offset, OFFSET_MAX)
     if not records:
         return 0
@@ -201,7 +201,7 @@ def _reopen(delivery: LeaseTable, records: OffsetSet) -> int:
 
 
 def _close_up_to(delivery: LeaseTable, end: int) -> None:
-    """Of dead letters the group gets only those that are opened again: all others count as settled."""
+    """In a dead-letter topic, count the records before `end` as settled: only reopened ones are leased."""
     book = delivery.book
     if end > delivery.next_offset:
         closed = Range(delivery.next_offset, end)
@@ -216,7 +216,7 @@ def _close_up_to(delivery: LeaseTable, end: int) -> None:
 
 
 def _open_to(delivery: LeaseTable, end: int | None = None) -> int:
-    """Up to where records can belong to the group."""
+    """The end of the offsets that can be unsettled for the group."""
     last = delivery.next_offset if delivery.is_closed else delivery.high_watermark
     return last if end is None else min(last, end)
 
@@ -238,7 +238,7 @@ def _who_has_what(delivery: LeaseTable, now_ms: int) -> tuple[dict[int, str], li
 
 
 def _held_up(delivery: LeaseTable, held: Mapping[int, str], waiting: Sequence[int]) -> list[int]:
-    """Records that their worker does not begin, because an earlier one with the same key waits (rule Q7)."""
+    """Records that their worker cannot start, because an earlier one with the same key waits (rule Q7)."""
     if not waiting or not held:
         return []
     first: dict[object, int] = {}
@@ -252,7 +252,7 @@ def _held_up(delivery: LeaseTable, held: Mapping[int, str], waiting: Sequence[in
         order = terms.order_with(delivery.settings.order)
         if order == "key":
             key = delivery.key_of(offset)
-            # An older worker does not say what it does with those that have no key.
+            # An older worker does not say whether records without a key wait for each other.
             is_free = key is None and (terms.is_keyless_free or not terms.follows_order)
             if not is_free and first.get(key, offset) < offset:
                 found.append(offset)
@@ -263,7 +263,7 @@ def _held_up(delivery: LeaseTable, held: Mapping[int, str], waiting: Sequence[in
 
 def _held(delivery: LeaseTable) -> dict[int, str]:
     """Return the worker that holds each record, by offset. The name is empty for a receipt. After a leader
-    change, a record counts once its worker has named it: most of those that are doubtful were never leased.
+    change, a record counts once its worker has reclaimed it: most doubtful records were never leased.
     """
     held = dict.fromkeys(delivery.receipts.offsets(), "")
     for name, worker in delivery.workers.items():
@@ -322,7 +322,7 @@ def _listed(
             offsets = _missing(
                 Range(max(start, delivery.log_start), delivery.high_watermark), progress.finished, is_open
             )
-        case State.READY if has_failed:  # a few among millions
+        case State.READY if has_failed:  # failed records are a few among millions
             busy = _offsets(held, waiting, letters)
             offsets = (at for at in sorted(progress.again) if at not in busy and progress.is_open(at))
         case State.READY:

@@ -1,4 +1,4 @@
-"""What a dead letter has: the key, the value and the headers of the message, and why it is one (rule Q9)."""
+"""Encodes dead letters: the message's key, value and headers, and the reason of its failure (rule Q9)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Message = Record[bytes | None, bytes | None]
 def letter_batch(
     letters: Sequence[tuple[Message, Redelivery]], group: str, posting: Posting, now_ms: int
 ) -> Batch:
-    """Return dead letters as one batch. With the same `posting`, a log recognises it as the same one."""
+    """Return dead letters as one batch. With the same `posting`, a log detects a repeated batch."""
     keys = [message.key for message, _ in letters]
     return encode_batch(
         [message.value for message, _ in letters],

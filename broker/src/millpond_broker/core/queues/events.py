@@ -1,4 +1,4 @@
-"""What is stored of work queues: the events of a coordinator's log that concern them.
+"""The events of a coordinator's log that store the state of work queues.
 
 Topics are named by their ids in hexadecimal. Fields are only added at the end, with a default that means what
 their absence did.
@@ -13,15 +13,15 @@ from millpond_broker.core.metadata.commands import RECEIPTS_LEVEL
 
 
 class ProgressLoaded(NamedTuple):
-    """A leader of the partition has begun to deliver to the group. Steps of earlier loads count no more."""
+    """A leader of the partition has begun to deliver to the group. Steps of earlier loads are refused."""
 
     group: str
     topic_id: str
     partition: int
     load: int
-    """Greater than that of any load before, of any group."""
+    """Greater than the number of any earlier load, of any group."""
     cut_from: int
-    """The log has lost what the state says about records from this offset on; -1: nothing."""
+    """The log has lost its records from this offset on, so their state is dropped; -1: none."""
     epochs: tuple[int, ...]
     """The leader epochs of the log, and where each began."""
     epoch_starts: tuple[int, ...]
@@ -47,13 +47,13 @@ class ProgressChanged(NamedTuple):
     reasons: tuple[str, ...] = ()
     are_dead: tuple[bool, ...] = ()
     posting: tuple[int, ...] = ()
-    """The producer id for dead letters and the next sequence, if they have changed. From `LETTERS_LEVEL` on
-    also how many go together, if they do.
+    """The producer id for dead letters and the next sequence, if they have changed. From `LETTERS_LEVEL` on,
+    a third item is the size of the next batch, if it has several letters.
     """
 
 
 class ProgressExtended(NamedTuple):
-    """The rest of a step, which `ProgressChanged` of the same batch has no fields for."""
+    """The parts of a step for which `ProgressChanged`, earlier in the same batch, has no fields."""
 
     group: str
     topic_id: str
@@ -67,15 +67,15 @@ class ProgressExtended(NamedTuple):
     dead_counts: tuple[int, ...] = ()
     is_closed: bool = False
     are_out: tuple[int, ...] = ()
-    """Offsets of records that were handed out as receipts, of those in `again`."""
+    """The offsets in `ProgressChanged.again` that were handed out with receipts."""
     joined: tuple[int, ...] = ()
-    """Offsets of those that are part of a transaction."""
+    """The offsets among `are_out` that are part of a transaction."""
     producer_ids: tuple[int, ...] = ()
     epochs: tuple[int, ...] = ()
 
 
 class ProgressDeleted(NamedTuple):
-    """The group, or the topic, is gone."""
+    """The group or the topic was deleted."""
 
     group: str
     topic_id: str
@@ -97,4 +97,4 @@ CODEC: Final = EventCodec(
     },
     levels={"progress-extended": RECEIPTS_LEVEL},
 )
-"""These names are stored."""
+"""The names of the events are stored, and must not change."""

@@ -1,7 +1,7 @@
 """Messages that are settled as part of a transaction (rule 23).
 
-They leave their worker before the transaction is decided, and are out until then, whatever becomes of the
-worker. No deadline ends that, only what has become of the transaction.
+Such messages leave their worker before the transaction is decided, and are *out* (held by a receipt) until
+then, whatever happens to the worker. They have no deadline: only the transaction's outcome frees them.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from millpond_broker.core.transactions.log import Transaction
 def join(
     delivery: LeaseTable, caller: object, transaction: Transaction, held: Iterable[tuple[int, Range]]
 ) -> None:
-    """Messages, with their tickets, are part of a transaction from now on. `Settled` says when that is
-    stored, and names what the caller no longer had.
+    """Add messages, given with their tickets, to a transaction. `Settled` reports when that is stored, and
+    lists the messages that the caller no longer held.
     """
     book, lost = delivery.book, OffsetSet()
     for ticket, records in held:
@@ -54,8 +54,8 @@ def joined(delivery: LeaseTable) -> dict[Transaction, list[tuple[int, Range]]]:
 def end(
     delivery: LeaseTable, caller: object, transaction: Transaction, now_ms: int, *, is_committed: bool
 ) -> int:
-    """The transaction has ended: its messages are settled, or given back without a failure. Return how many
-    answers say that it is stored.
+    """Settle a committed transaction's messages, or release an aborted one's without a failure. Return how
+    many answers will report that this is stored.
     """
     messages = joined(delivery).get(transaction, [])
     verdict = Verdict.ACK if is_committed else Verdict.RELEASE

@@ -1,9 +1,9 @@
-"""Who works on what: the leader's part of a queue group in one partition (rules Q2 to Q7).
+"""The leader's part of a queue group in one partition: which worker holds which record (rules Q2 to Q7).
 
-It leases records below the high watermark to workers, and takes their outcomes. What must outlast this leader
-is stored by the group's coordinator, step by step: `book` has the next one. Nothing that rests on a change
-leaves before that is stored. `now` is seconds of a monotonic clock, `now_ms` the time of day, which is only
-stored: a clock that jumps may delay a record, never repeat one.
+The table leases records below the high watermark to workers, and accepts their outcomes. State that must
+outlast this leader is stored by the group's coordinator, step by step: `book` has the next step. No answer or
+lease that depends on a change is sent before the change is stored. `now` is seconds of a monotonic clock.
+`now_ms` is the time of day, which is only stored: a clock that jumps may delay a record, never repeat one.
 """
 
 from __future__ import annotations
@@ -23,20 +23,20 @@ from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings
 from millpond_broker.core.queues.waiting import Waiting
 
 AWAY_SECONDS: Final = 5.0
-"""For a worker whose stream broke to come back, and for all of them after a fail-over."""
+"""The time that a worker has to reconnect after its stream broke, or after a fail-over."""
 SILENCE_SECONDS_MIN: Final = 10.0
-"""However short the leases of a queue are: a worker says every 3 or 4 s that it is alive."""
+"""The least silence that ends a worker, however short the queue's lease: workers ping every 3 or 4 s."""
 LEADER_LEASE_SECONDS: Final = 5.0
 """How long after an election the previous leader may still grant leases."""
 AHEAD_MAX: Final = 20_000
 AHEAD_MIN: Final = 200
-"""Records that may be leased before the next change is stored."""
+"""The bounds of how far `leased_to` is stored ahead of the records actually leased."""
 AHEAD_SECONDS: Final = 0.2
-"""They are only as many as are leased in this time, because after a fail-over they have to wait."""
+"""`leased_to` leads by only this time at the current pace: after a fail-over, the records below it wait."""
 OPEN_MAX: Final = 10_000
-"""Records that are leased or to be leased again. With more, nothing new is leased (rule Q13)."""
+"""The most records that are leased or await redelivery. Beyond it, nothing new is leased (rule Q13)."""
 REOPENED_MAX: Final = 1_000
-"""Reopened records that get a ticket in one step."""
+"""The most reopened records that get a ticket in one step."""
 
 
 class LeaseTable:
@@ -55,17 +55,19 @@ class LeaseTable:
         has_letters: bool = True,
         is_quiet: bool = False,
     ) -> None:
-        """`progress`: as loaded, for this object alone. `load`: its number, greater than that of any load
-        before. `epoch_start`, `epoch_began`: the offset and the time at which this leadership began. No
-        leader before it leased anything from that offset on. `has_letters`: whether records can become dead
-        letters, and are none yet. `is_quiet`: no worker can have anything.
+        """Take over a group's stored progress.
+
+        `progress`: as loaded; this object owns it. `load`: the number of the load, greater than any before.
+        `epoch_start`, `epoch_began`: the offset and the time at which this leadership began. No earlier
+        leader leased anything from that offset on. `has_letters`: whether records can become dead letters;
+        False in a dead-letter topic. `is_quiet`: no worker can hold a lease of an earlier leader.
         """
         self.book: Final = PendingChanges(progress, load)
         self.letters: Final = Letters(self.book)
         self._doubtful_until = (
             now if is_quiet else max(now, epoch_began + LEADER_LEASE_SECONDS) + AWAY_SECONDS
         )
-        # Those that want to settle something may have had no leader for a time.
+        # Holders of receipts may have been unable to settle while there was no leader.
         self.receipts: Final = Receipts(self.book, now, now_ms, not_before=self._doubtful_until)
         self.waiting: Final = Waiting()
         self.outcomes: Final = Outcomes(self.book, self.waiting, jitter, has_letters=has_letters)
@@ -75,7 +77,8 @@ class LeaseTable:
         self._progress = progress
         self.log_start = 0
         self.high_watermark = self._next = max(progress.head, min(progress.leased_to, epoch_start))
-        # Maybe in work: workers have some time to come back and say so.
+        # Records that an earlier leader may have leased. Workers have some time to reconnect and reclaim
+        # them.
         self.doubtful = OffsetSet(progress.settled.missing(progress.head, self._next))
         for offset, entry in progress.again.items():
             if entry.is_dead or entry.is_out:
@@ -83,27 +86,27 @@ class LeaseTable:
         for part in progress.reopened:
             self.doubtful.discard(*part)
         self.is_new = progress.leased_to == 0
-        """No worker of the group has ever been here."""
+        """Whether the group has never had a worker in this partition."""
         self.owner: str | None = None
-        """The worker that has the partition alone, if its records are leased in order."""
+        """In ordered delivery, the one worker that has the partition."""
         self.key_of: Callable[[int], object] = lambda _offset: None
-        """The key of a record, which is asked for only when something has failed (rule Q7)."""
+        """Returns the key of a record. It is called only after a failure (rule Q7)."""
         self._opened_last = -1
-        """The last of the reopened records that have got a ticket."""
+        """The offset of the last reopened record that was given a ticket."""
         self.members = 0
-        """Changes when workers come or go."""
+        """A counter that increases when workers join or leave."""
         self.interrupted: dict[str, None] = {}
-        """Workers that an administrator has taken something from, in order: they have to connect again."""
+        """Ordered workers that must reconnect, because records were taken from them or the order changed."""
         self._look_at = now
-        """When the first worker may have been silent or away for too long."""
-        self._move_to(self._next)  # records behind it may be settled, by an administrator
+        """The earliest time at which a worker may have been silent or disconnected for too long."""
+        self._move_to(self._next)  # an administrator may have settled the records that follow
         self._ahead = AHEAD_MIN
         self._ahead_since = now, self._next
 
     # --- the partition --------------------------------------------------------------------------------
 
     def advance(self, log_start: int, high_watermark: int) -> None:
-        """Records between the two may be leased. Those before are gone."""
+        """Update the bounds of the leasable records. Records before `log_start` count as settled."""
         self.high_watermark = max(self.high_watermark, high_watermark)
         self.log_start = max(self.log_start, log_start)
         if log_start > self._progress.head:
@@ -112,7 +115,7 @@ class LeaseTable:
                 gone.discard(offset, offset + 1)
             if not gone:
                 return
-            # The coordinator has to know, too: it would keep what it has of these records for ever.
+            # The coordinator must be told too, or it would keep the state of these records for ever.
             self.book.pending.settled += gone
             self.letters.drop_before(log_start)
             self._progress.apply(Change([*gone]))
@@ -123,7 +126,7 @@ class LeaseTable:
             self._move_to(log_start)
 
     def _move_to(self, offset: int) -> None:
-        """Records before this offset were leased, or are never going to be."""
+        """Advance the next offset to lease to at least `offset`, and past any settled records there."""
         self._next = max(self._next, offset)
         for part in self._progress.settled.within(self._next, OFFSET_MAX):
             if part.start > self._next:
@@ -131,7 +134,7 @@ class LeaseTable:
             self._next = part.end
 
     def _discard_waiting(self, records: OffsetSet) -> None:
-        """In order, workers may have messages that wait for one of these: they have to connect again."""
+        """Cancel redeliveries. Ordered workers must reconnect: their messages may wait for one of these."""
         if self.waiting.discard(records):
             self._interrupt()
 
@@ -160,13 +163,13 @@ class LeaseTable:
 
     @property
     def is_closed(self) -> bool:
-        """Whether the group gets only what was opened again: so it is with dead letters (rule Q10)."""
+        """Whether the group gets only reopened records, as in a dead-letter topic (rule Q10)."""
         return self._progress.is_closed or (not self.has_letters and self.is_new)
 
     @property
     def unsettled(self) -> int:
-        """Records that are leased, or to be leased again. Those that are only to be stored as settled do not
-        count: a fast worker would be held up by them.
+        """The number of records that are leased or await redelivery. Those whose settlement only has to be
+        stored do not count, since they would hold up a fast worker.
         """
         progress = self._progress
         settled = progress.settled.count
@@ -190,10 +193,11 @@ class LeaseTable:
         begin: int | None = None,
         redriven_only: bool = False,
     ) -> None:
-        """A worker comes, or comes back and says what it holds: tickets with ranges, also those whose
-        outcome it has sent without an answer. What it had here and does not name never reached it. If it is
-        the first one of the group, records before `begin` count as settled. `redriven_only`: of dead letters
-        it wants only those that were opened again.
+        """Add a worker, or let it reclaim its leases after a reconnect.
+
+        `holds`: its tickets with their ranges, including those whose outcome it sent without getting an
+        answer. Leases that it does not list never reached it, and are given back. If it is the group's first
+        worker, records before `begin` count as settled. `redriven_only`: it wants only reopened dead letters.
         """
         if self.is_new and begin is not None:
             self.book.pending.settled.append(Range(self._progress.head, max(self._progress.head, begin)))
@@ -219,7 +223,7 @@ class LeaseTable:
                     self._give_back(held, missing)
             self._close(known, held)
         if self.owner == worker:
-            self.owner = None  # what it has not named comes first
+            self.owner = None  # the records that it did not reclaim must go first
         self.look_ahead(now)
 
     def _adopt(self, worker: Worker, ticket: int, records: Range) -> None:
@@ -237,7 +241,7 @@ class LeaseTable:
                 held.left.add(offset, offset + 1)
 
     def disconnect(self, worker: str, now: float) -> None:
-        """Its stream broke. It has AWAY_SECONDS to come back."""
+        """Note that a worker's stream broke. The worker has AWAY_SECONDS to reconnect."""
         if (known := self.workers.get(worker)) is not None and known.away_since is None:
             known.away_since = now
             self._look_at = min(self._look_at, now + AWAY_SECONDS)
@@ -256,7 +260,7 @@ class LeaseTable:
         return not self.settings.is_paused and (self.is_closed or not redriven_only)
 
     def leave(self, worker: str, now_ms: int) -> None:
-        """It is done: what it still has comes again at once, without a failure."""
+        """Remove a worker that has finished. Its remaining records are redelivered without a failure."""
         known = self.workers.pop(worker, None)
         self.members += 1
         for held in [] if known is None else known.held.values():
@@ -265,7 +269,7 @@ class LeaseTable:
         self._arrange()
 
     def renew(self, worker: str, now: float) -> bool:
-        """It is alive, and works on all that it holds. False: `tick` has given it up."""
+        """Renew all leases of a worker. Returns False if `tick` has already given the worker up."""
         if (known := self.workers.get(worker)) is None:
             return False
         known.silent_since = now
@@ -278,7 +282,7 @@ class LeaseTable:
 
     @property
     def silence_s(self) -> float:
-        """For how long a worker may be silent. It renews all that it holds at once, every few seconds."""
+        """How long a worker may be silent. It renews all its leases at once, every few seconds."""
         return max(self.lease_s, SILENCE_SECONDS_MIN)
 
     # --- order (rule Q7) ------------------------------------------------------------------------------
@@ -289,16 +293,16 @@ class LeaseTable:
         return self.waiting.is_in_order
 
     def follow(self, settings: QueueSettings) -> None:
-        """The queue's settings have changed."""
+        """Apply new settings of the queue."""
         for name, worker in self.workers.items():
             if worker.terms.order_with(settings.order) != worker.terms.order_with(self.settings.order):
-                self.interrupted[name] = None  # it forgets what waits for its turn in the old order
+                self.interrupted[name] = None  # so that it drops messages queued in the old order
         self.settings = self.outcomes.settings = settings
         self._look_at = 0.0  # leases may be shorter now
         self._arrange()
 
     def _arrange(self) -> None:
-        """If one worker wants order, all get it."""
+        """Deliver in order if the queue's settings or any one worker ask for it."""
         wants_order = any(worker.terms.is_in_order for worker in self.workers.values())
         self.waiting.sort(in_order=wants_order or self.settings.order != "none")
 
@@ -308,13 +312,13 @@ class LeaseTable:
         return self._is_free_for(None)
 
     def has_waiting(self, until: float) -> bool:
-        """Whether a worker has a record that it does not begin before this time: it may keep it for hours."""
+        """Whether a worker holds a record that cannot start by `until`. It may keep that one for hours."""
         return any(
             held.begins_at > until for worker in self.workers.values() for held in worker.held.values()
         )
 
     def is_held_up(self, name: str) -> bool:
-        """Whether a worker has records that stand behind one that it does not have any more."""
+        """Whether a worker holds records that follow one which awaits redelivery."""
         worker, first = self.workers.get(name), self.waiting.first()
         if worker is None or first is None:
             return False
@@ -336,7 +340,7 @@ class LeaseTable:
         self.owner = name
         if worker.terms.order_with(self.settings.order) != "none":
             return OPEN_MAX
-        # It knows no order, but keeps it if it has one record at a time.
+        # This worker does not support ordering, but keeps the order if it gets one record at a time.
         first = self.waiting.first()
         is_due = first is None or first[1] <= now
         return 1 if is_due and not worker.held and not self._is_giving_back else 0
@@ -349,12 +353,12 @@ class LeaseTable:
         return self._next
 
     def has_due(self, now: float) -> bool:
-        """Whether records are to be leased again now."""
+        """Whether a redelivery is due now."""
         first = self.waiting.first()
         return first is not None and (self.is_in_order or first[1] <= now)
 
     def available(self, now: float) -> int:
-        """How many records can be leased now, about."""
+        """Roughly how many records can be leased now."""
         if self.settings.is_paused:
             return 0
         again = len(self.waiting) if self.has_due(now) else 0
@@ -374,7 +378,7 @@ class LeaseTable:
         if known is None or known.away_since is not None or self.settings.is_paused:
             return []
         if known.redriven_only and not self.is_closed:
-            return []  # the group works on all dead letters, which is another job
+            return []  # the group consumes all dead letters, not only redriven ones
         if self.is_in_order:
             records_max = min(records_max, self._room_in_order(worker, known, now))
         leases, order = [], known.terms.order_with(self.settings.order)
@@ -391,7 +395,7 @@ class LeaseTable:
     def pick(
         self, records_max: int, now: float, end: int | None
     ) -> Iterator[tuple[Range, Redelivery, float]]:
-        """Records that belong to nobody, with what is known of them, and for how long they have to wait."""
+        """Yield free records to lease, with their history, and how long they must wait before they start."""
         while records_max > 0 and self.has_due(now):
             offset, due_at = self.waiting.pop()
             entry = self._progress.again.get(offset)
@@ -411,7 +415,7 @@ class LeaseTable:
             yield records, Redelivery(0), 0.0
 
     def look_ahead(self, now: float) -> None:
-        """Have it stored how far records may be leased, before that is reached."""
+        """Advance the stored `leased_to` before leasing reaches it, and give tickets to reopened records."""
         if self._progress.reopened:
             self._open_again()
         if self.is_closed:
@@ -427,7 +431,7 @@ class LeaseTable:
             self.book.pending.leased_to = self._next + self._ahead
 
     def _open_again(self) -> None:
-        """Reopened records get tickets before they are leased, which make those of their first lives void."""
+        """Give reopened records new tickets before they are leased, which void all their earlier ones."""
         room = min(REOPENED_MAX, OPEN_MAX - self.unsettled)
         if len(self.waiting) >= REOPENED_MAX or any(
             self._opened_last in step.again for step in self.book.unstored()
@@ -444,7 +448,7 @@ class LeaseTable:
     # --- outcomes -------------------------------------------------------------------------------------
 
     def settle(self, worker: str, settlement: Settlement, now_ms: int) -> None:
-        """Take an outcome. `book.answers` has what became of it once it is stored."""
+        """Accept a worker's outcome. The answer appears in `book.answers` once the outcome is stored."""
         known = self.workers.get(worker)
         held = None if known is None else known.held.get(settlement.ticket)
         parts = [] if held is None else list(held.left.within(*settlement.records))
@@ -457,7 +461,7 @@ class LeaseTable:
         self.outcomes.conclude(settlement, parts, tried, now_ms)
 
     def take_back(self, ticket: int, records: Range) -> list[tuple[Range, Tried]]:
-        """Workers have records of this ticket no more. Return them."""
+        """Take these records of a lease from their worker, and return them with their history."""
         found = []
         for worker in self.workers.values():
             if (held := worker.held.get(ticket)) is not None:
@@ -480,7 +484,7 @@ class LeaseTable:
     # --- time -----------------------------------------------------------------------------------------
 
     def tick(self, now: float, now_ms: int) -> None:
-        """End the leases of workers that are gone or silent, and the wait for those of the leader before."""
+        """Expire lost or silent workers, overdue receipts, and the wait for an earlier leader's workers."""
         if now >= self._look_at:
             self._end_leases(now, now_ms)
         for offset in self.receipts.late(now):
@@ -499,7 +503,7 @@ class LeaseTable:
             self.look_ahead(now)
 
     def _end_leases(self, now: float, now_ms: int) -> None:
-        """Every worker is looked at, but only when the first one may be due."""
+        """Give up workers that are silent or disconnected for too long, and schedule the next check."""
         self._look_at = now + self.silence_s
         for name, worker in list(self.workers.items()):
             ends = worker.silent_since + self.silence_s
@@ -515,7 +519,7 @@ class LeaseTable:
         self._arrange()
 
     def _died(self, worker: Worker, now_ms: int, reason: str) -> None:
-        """Only records that it can have begun count an attempt (rule Q6)."""
+        """Free a dead worker's records. Only those that it may have started count a failure (rule Q6)."""
         can_have_begun = self._begun(worker, now_ms)
         for held in worker.held.values():
             tried = Tried(
@@ -535,7 +539,7 @@ class LeaseTable:
         found, count, has_suspect = OffsetSet(), worker.terms.concurrency, False
         for held in worker.held.values():
             for start, end in held.left:
-                if held.lease.deaths >= SUSPECT_DEATHS:  # they run one at a time
+                if held.lease.deaths >= SUSPECT_DEATHS:  # suspects run one at a time
                     end = start if has_suspect else start + 1  # noqa: PLW2901 - the others cannot have begun
                     has_suspect = True
                 begun_to = min(end, start + count)
@@ -544,8 +548,8 @@ class LeaseTable:
         return found
 
     def wake_at(self, now: float) -> float | None:
-        """When `tick` or `take` has something to do by the passing of time alone. Records that are due
-        already wait for a worker instead.
+        """The next time at which `tick` or `take` has something to do without any other event. Records that
+        are due already wait for a worker instead.
         """
         times = [self._look_at] if self.workers else []
         if self.doubtful:
@@ -560,7 +564,7 @@ class LeaseTable:
 
     @property
     def is_urgent(self) -> bool:
-        """Whether messages wait for the next step: no other outcomes are waited for then."""
+        """Whether leasing is blocked until the next step is stored, so the step must not be delayed."""
         return self.book.pending.leased_to > 0 and self._progress.leased_to <= self._next
 
     def changes(self) -> Change | None:
@@ -568,7 +572,7 @@ class LeaseTable:
         return self.book.changes()
 
     def stored(self, now: float, now_ms: int) -> Sequence[Death]:
-        """The step that `changes` returned is durable. Return which messages have failed for good."""
+        """Apply the step that `changes` returned, now durable. Return the messages that failed for good."""
         step = self.book.stored()
         for offset, entry in step.again.items():
             if offset not in self._progress.again:  # retention has removed the message meanwhile

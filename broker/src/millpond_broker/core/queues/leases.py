@@ -1,4 +1,4 @@
-"""What workers, and those who administer a queue, say about messages and are told, as values."""
+"""The values that workers and administrators exchange with a lease table: leases, outcomes and answers."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.core.queues.settings import ORDERS
 
 RETRIES_SECONDS: Final = (5.0, 15.0, 60.0, 300.0, 900.0, *[3600.0] * 11)
-"""Before each further attempt, half a day in all. After the last the record is a dead letter."""
+"""The default waits before retries, half a day in all. After the last the record is a dead letter."""
 
 
 class Verdict(Enum):
-    """What a worker makes of a record."""
+    """A worker's verdict on a record."""
 
     ACK = auto()
     """Done."""
@@ -30,16 +30,16 @@ class Verdict(Enum):
 
 
 class Lease(NamedTuple):
-    """Records for one worker. A range has no record in it that failed before."""
+    """Records leased to one worker. A record that has failed before is leased alone."""
 
     ticket: int
     records: Range
     failures: int = 0
     deaths: int = 0
     wait_s: float = 0.0
-    """The worker does not begin before; only in order (rule Q7)."""
+    """How long the worker must wait before it starts; only in ordered delivery (rule Q7)."""
     is_last: bool = False
-    """A failure of this attempt is final."""
+    """Whether a failure of this attempt is final."""
     order: str = "none"
     """The order that the worker is to keep."""
 
@@ -52,7 +52,7 @@ class Settlement(NamedTuple):
     records: Range
     verdict: Verdict
     delay_s: float | None = None
-    """None: as the list of retries says."""
+    """The delay before redelivery. None: from the list of retries."""
     reason: str = ""
     may_bury: bool = True
     """Whether the caller has the right to make dead letters."""
@@ -63,15 +63,15 @@ class Settled(NamedTuple):
 
     caller: object
     lost: Sequence[Range] = ()
-    """Records that the worker no longer had: others may have got them."""
+    """Records that the worker no longer held. Other workers may have got them."""
     unknown: Sequence[Range] = ()
-    """Records that are settled: maybe by this very settlement, sent before."""
+    """Records that were settled already, perhaps by an earlier copy of this settlement."""
     dead: Sequence[Range] = ()
-    """Dead letters now: they do not come again."""
+    """Records that are dead letters now, and are not redelivered."""
 
 
 class Changed(NamedTuple):
-    """An administrator's change is stored: how many records it has concerned."""
+    """The answer once an administrator's change is stored: how many records it settled and reopened."""
 
     caller: object
     settled: int
@@ -89,7 +89,7 @@ Answer = Settled | Changed | Received
 
 
 class Tried(NamedTuple):
-    """What is known of a record that was leased."""
+    """The history of a leased record, and the retry policy that applies to it."""
 
     failures: int
     deaths: int
@@ -101,16 +101,16 @@ class Tried(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class Held:
-    """A lease, and what of it is not settled yet."""
+    """A lease, and its records that are not settled yet."""
 
     lease: Lease
     left: OffsetSet
     begins_at: float = 0.0
-    """The worker does not begin before."""
+    """The earliest time at which the worker may start the records."""
 
 
 class Terms(NamedTuple):
-    """What a worker says of itself."""
+    """The options that a worker connects with."""
 
     concurrency: int = 1
     retries_s: Sequence[float] | None = None
@@ -118,34 +118,34 @@ class Terms(NamedTuple):
     client_id: str = ""
     address: str = ""
     order: str = "none"
-    """As in the settings of a queue. It keeps an order if it gets a partition alone (rule Q7)."""
+    """One of `ORDERS`, as in a queue's settings. An ordered worker gets a partition alone (rule Q7)."""
     rate: float = 0.0
     """Messages a second for the whole group; 0: as the queue's settings say."""
     follows_order: bool = False
-    """It keeps the order that its leases name."""
+    """Whether the worker keeps the order that its leases specify."""
     is_keyless_free: bool = False
-    """Records without a key do not wait for each other."""
+    """Whether records without a key may run without waiting for each other."""
     may_bury: bool = True
-    """Whether it has the right to make dead letters. The broker sets this, not the worker."""
+    """Whether the worker has the right to make dead letters. The broker sets this, not the worker."""
 
     def order_with(self, of_queue: str) -> str:
-        """The order that it keeps in a queue with this setting."""
+        """The order that the worker keeps in a queue whose setting is `of_queue`."""
         return max(self.order, of_queue, key=ORDERS.index) if self.follows_order else self.order
 
     @property
     def is_in_order(self) -> bool:
-        """Whether it keeps an order."""
+        """Whether the worker asks for an order."""
         return self.order != "none"
 
 
 @dataclass(slots=True, eq=False)
 class Worker:
-    """One that has connected, and has not been given up."""
+    """A worker that has connected, and has not been given up."""
 
     terms: Terms
     silent_since: float
     away_since: float | None = None
     redriven_only: bool = False
-    """Of dead letters it takes those that were opened again."""
+    """Whether the worker wants only reopened dead letters."""
     held: dict[int, Held] = field(default_factory=dict)
-    """By ticket, in the order of leases."""
+    """The worker's leases by ticket, in the order in which they were granted."""

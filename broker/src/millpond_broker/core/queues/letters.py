@@ -1,7 +1,7 @@
 """Dead letters that a leader has to post, in the order in which their messages died, each exactly once (Q9).
 
-The first one goes alone. While more wait, several go as one batch. How many is stored before it is posted, so
-that the next leader posts the same ones in the same way, and the log recognises them.
+The first letter is posted alone. While more wait, several go as one batch. The size of a batch is stored
+before it is posted, so that the next leader posts the same batch, and the log recognises it as a repetition.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ Letter = tuple[int, Redelivery]
 
 
 class Letters:
-    """See the module."""
+    """The dead letters of one group and partition that wait to be posted."""
 
     def __init__(self, book: PendingChanges) -> None:
         self._book = book
@@ -32,25 +32,25 @@ class Letters:
         return len(self._waiting)
 
     def offsets(self) -> list[int]:
-        """Of all that wait, in the order in which they go."""
+        """The offsets of all waiting letters, in the order of posting."""
         return list(self._waiting.values())
 
     def add(self, offset: int, entry: Redelivery) -> None:
-        """It is stored that this record is one."""
+        """Add a record whose death is stored."""
         self._waiting[entry.ticket] = offset
 
     @property
     def has_next(self) -> bool:
-        """Whether some can be posted now: what became of the last ones has to be stored first."""
+        """Whether letters can be posted now. The result of the last posting has to be stored first."""
         return bool(self._waiting) and all(step.posting is None for step in self._book.unstored())
 
     def next(self) -> list[Letter]:
-        """Those to be posted next, in one batch."""
+        """The letters to post next, in one batch."""
         count = 1 if self.posting is None else max(1, self.posting.together)
         return self._first(count) if self.has_next else []
 
     def after(self, letters: Sequence[Letter], count_max: int) -> list[Letter]:
-        """Those behind the ones that are being posted."""
+        """Up to `count_max` letters that follow the `letters` being posted."""
         return self._first(len(letters) + count_max)[len(letters) :]
 
     def _first(self, count: int) -> list[Letter]:
@@ -58,8 +58,8 @@ class Letters:
         return [(offset, again[offset]) for offset in islice(self._waiting.values(), count)]
 
     def drop_before(self, log_start: int) -> None:
-        """Retention has removed messages. The first one may have been posted without an answer, and its
-        sequence must not be used for another one, which would be taken for a repetition.
+        """Drop letters whose messages retention has removed. The first may have been posted without an
+        answer, so its sequence is skipped: another letter with that sequence would be taken for a repetition.
         """
         kept = self.kept
         dropped = [
@@ -73,8 +73,8 @@ class Letters:
 
     @property
     def kept(self) -> dict[int, None]:
-        """Messages that are not dropped yet if retention has removed them: they may have been posted in one
-        batch, which has to be posted again as it was.
+        """The offsets of letters that stay even if retention has removed their messages: they may have been
+        posted in one batch, which has to be posted again unchanged.
         """
         postings = [self.posting, *(step.posting for step in self._book.unstored())]
         together = max((posting.together for posting in postings if posting is not None), default=0)
@@ -82,15 +82,15 @@ class Letters:
 
     @property
     def posting(self) -> Posting | None:
-        """How to post the next ones; None: a producer id is needed first."""
+        """The producer id and sequence of the next letters; None: `post_as` must be called first."""
         return self._book.progress.posting
 
     def post_as(self, producer_id: int) -> None:
-        """Post them under a new id, as soon as that is stored."""
+        """Use a new producer id for letters, as soon as that is stored."""
         self._book.pending.posting = Posting(producer_id, 0)
 
     def posted(self, letters: Sequence[Letter], together: int = 0) -> None:
-        """They are in their topic. `together`: this many of those behind them go next, in one batch."""
+        """Settle the messages of posted letters. `together`: how many letters the next batch has."""
         assert self.posting is not None, "they were posted"
         there = [self._waiting.pop(again.ticket, None) for _, again in letters]
         if None in there:
@@ -103,8 +103,8 @@ class Letters:
             self._book.count_dead(Range(offset, offset + 1), again.reason)
 
     def refused(self, letters: Sequence[Letter]) -> None:
-        """Their topic does not take them. Of several, fewer are tried next. A single one lets others go
-        first. This order is stored before the next ones are posted, because the next leader has to use the
+        """Handle letters that their topic refused. A batch is retried with fewer; a single letter moves to
+        the end. This order is stored before the next ones are posted, because the next leader has to use the
         same sequence for the same letter.
         """
         assert self.posting is not None, "they were posted"

@@ -1,7 +1,7 @@
 """The coordinator's part of work queues, as a replicated state machine: what leaders store (rule Q1).
 
 A partition's leader loads the state of a group when it begins to deliver, and stores each change of it in
-numbered steps. A later load, by the next leader, makes the steps of the earlier one void.
+numbered steps. After a later load, by the next leader, steps of the earlier one are refused.
 """
 
 from __future__ import annotations
@@ -18,26 +18,26 @@ from millpond_broker.core.queues.progress import Change, Posting, Progress, Rede
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 
 ROWS_MAX: Final = 50
-"""Records to be leased again in one event of a snapshot. Each may have a long reason."""
+"""The most redeliveries in one event of a snapshot. Each may have a long reason."""
 
 RANGES_MAX: Final = 10_000
-"""Ranges of offsets in one event of a snapshot."""
+"""The most ranges of offsets in one event of a snapshot."""
 
 Key = tuple[str, str, int]
 """Group, topic id and partition."""
 
 
 class LoadProgress(NamedTuple):
-    """A leader begins to deliver. The reply is `Loaded`. Raises NotLeader if a later one has loaded."""
+    """A leader begins to deliver. The reply is `Loaded`. Raises NotLeader if a later leader has loaded."""
 
     key: Key
     epochs: Sequence[tuple[int, int]]
-    """The leader epochs of its log, the current one included: where each began."""
+    """The leader epochs of the leader's log, the current one included, each with its start offset."""
     log_end: int
 
 
 class Loaded(NamedTuple):
-    """The state, for the leader alone."""
+    """The number of a load, and a copy of the state that the leader owns."""
 
     load: int
     progress: Progress
@@ -59,7 +59,7 @@ class ReadProgress(NamedTuple):
 
 
 class DeleteProgress(NamedTuple):
-    """The group, or the topic, is gone."""
+    """Delete the progress of a group on a topic, because one of them was deleted."""
 
     group: str
     topic_id: str
@@ -74,7 +74,7 @@ class _Stored:
 
 
 class QueueMachine:
-    """See the module."""
+    """The stored progress of queue groups, by group, topic id and partition."""
 
     codec = e.CODEC
 
@@ -83,18 +83,18 @@ class QueueMachine:
         self._load = 0
 
     def decide(self, request: Any, _now_ms: int) -> Decision:
-        """As `coordination.StateMachine`."""
+        """Implements `coordination.StateMachine`."""
         try:
             return self._deciders[type(request)](self, request)
         except MillpondError as error:
             return Decision(reply=error)
 
     def apply(self, event: Event) -> None:
-        """As `coordination.StateMachine`."""
+        """Implements `coordination.StateMachine`."""
         self._appliers[type(event)](self, event)
 
     def topics(self) -> set[tuple[str, str]]:
-        """Groups and topic ids of which something is stored."""
+        """The (group, topic id) pairs that have stored progress."""
         return {key[:2] for key in self._stored}
 
     # --- deciding -------------------------------------------------------------------------------------
@@ -106,7 +106,7 @@ class QueueMachine:
             _, topic_id, partition = request.key
             raise NotLeader(topic=topic_id, partition=partition)
         cut_from = None
-        if stored.epochs and request.epochs[-1][0] > stored.epochs[-1][0]:  # one leader loses nothing
+        if stored.epochs and request.epochs[-1][0] > stored.epochs[-1][0]:  # no loss within one epoch
             cut_from = lost_from(stored.epochs, request.epochs, request.log_end)
         progress = stored.progress.copy()
         if cut_from is not None and cut_from < max(progress.head, progress.leased_to):
@@ -124,7 +124,7 @@ class QueueMachine:
             _, topic_id, partition = request.key
             raise NotLeader(topic=topic_id, partition=partition)
         if request.step == stored.step:
-            return Decision()  # its answer was lost
+            return Decision()  # a repeated step, whose answer was lost
         if request.step != stored.step + 1:
             raise InvalidRequest(reason=f"step {request.step} cannot follow step {stored.step}")
         return Decision(changed(request.key, request.step, request.change))
@@ -182,7 +182,7 @@ class QueueMachine:
     }
 
     def snapshot(self) -> Iterator[Event]:
-        """As `coordination.StateMachine`."""
+        """Implements `coordination.StateMachine`."""
         copies = [
             (key, _Stored(stored.load, stored.step, stored.epochs, stored.progress.copy()))
             for key, stored in self._stored.items()
@@ -208,7 +208,7 @@ def _events(copies: Sequence[tuple[Key, _Stored]], load: int) -> Iterator[Event]
 
 
 def changed(key: Key, step: int, change: Change) -> list[e.ProgressChanged | e.ProgressExtended]:
-    """A change as events. There is a second one if the first has no fields for all of it."""
+    """Encode a change as events: a `ProgressChanged`, and a `ProgressExtended` if the change needs it."""
     offsets = tuple(offset for offset, _ in change.again)
     *columns, are_out, transactions = (
         zip(*(entry for _, entry in change.again), strict=True) if offsets else [()] * len(Redelivery._fields)
@@ -217,7 +217,7 @@ def changed(key: Key, step: int, change: Change) -> list[e.ProgressChanged | e.P
     ends = tuple(part.end for part in change.settled)
     posting = tuple(change.posting or ())
     if change.posting is not None and not change.posting.together:
-        posting = posting[:2]  # as older brokers know it
+        posting = posting[:2]  # the form that older brokers know
     event = e.ProgressChanged(*key, step, change.leased_to, starts, ends, offsets, *columns)
     rest = e.ProgressExtended(
         *key,
@@ -239,7 +239,7 @@ def changed(key: Key, step: int, change: Change) -> list[e.ProgressChanged | e.P
 
 
 def change_of(event: e.ProgressChanged, rest: e.ProgressExtended | None = None) -> Change:
-    """The change that the events were made of."""
+    """Decode a change from its events: the inverse of `changed`."""
     columns = event.tickets, event.due_ms, event.failures, event.deaths, event.reasons, event.are_dead
     again = dict(zip(event.again, map(Redelivery, *columns), strict=True))
     for offset in () if rest is None else rest.are_out:
@@ -266,8 +266,8 @@ def _with_rest(change: Change, rest: e.ProgressExtended) -> Change:
 def lost_from(
     before: Sequence[tuple[int, int]], epochs: Sequence[tuple[int, int]], log_end: int
 ) -> int | None:
-    """The offset from which a log with these leader epochs has other records than one with those of `before`,
-    by where epochs end (rule 3). None: from nowhere that matters.
+    """The offset at which a log with these leader epochs diverges from one with the epochs `before`, judged
+    by where epochs end (rule 3). None: no divergence that matters.
     """
     if not before:
         return None

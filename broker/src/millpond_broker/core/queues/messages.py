@@ -1,4 +1,4 @@
-"""What a partition's leader asks of a group's coordinators on another broker, as bytes.
+"""Encodes the requests of a partition's leader to a group's coordinators on another broker, and the replies.
 
 The same encoding as that of events: fields are only added at the end, with defaults.
 """
@@ -91,7 +91,7 @@ def encode_request(request: Request) -> bytes:
 
 
 def decode_request(data: bytes) -> Request:
-    """What `encode_request` was given. Raises UnsupportedFormat."""
+    """The inverse of `encode_request`. Raises UnsupportedFormat."""
     first, *others = map(_CODEC.decode, data.split(b"\n"))
     if isinstance(first, DeleteProgress | ClaimName | ReleaseName):
         return first
@@ -113,7 +113,7 @@ def encode_reply(reply: Loaded | None) -> bytes:
 
 
 def decode_reply(data: bytes) -> Loaded | None:
-    """What `encode_reply` was given. Raises UnsupportedFormat."""
+    """The inverse of `encode_reply`. Raises UnsupportedFormat."""
     first, *others = map(_CODEC.decode, data.split(b"\n"))
     if isinstance(first, _Done):
         return None

@@ -1,4 +1,4 @@
-"""Order: who has a partition whose messages are worked on one after the other, and what it has begun (Q7)."""
+"""Ordered delivery: which worker gets a partition, and which records it may have started (rule Q7)."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from millpond_broker.core.queues.progress import Redelivery
 SUSPECT_DEATHS: Final = 2
 """A message that this many workers have died with runs when nothing else does, one at a time (rule Q6)."""
 CHOICES_MAX: Final = 2000
-"""Of one partition out of many and one worker out of many, to be weighed for one partition."""
+"""Above this product of workers and partitions, `preferred` uses plain hashing, without even shares."""
 
 
 def preferred(workers: Iterable[str], partition: int, partitions: int) -> str | None:
-    """The worker that is to have a partition, out of this many. All leaders know the workers, and come to the
-    same result. Each worker has its share, and most partitions stay where they are when one joins or leaves.
+    """Choose the worker for one of a topic's `partitions`. All leaders know the workers, and choose the same.
+    Each worker has its share, and most partitions stay where they are when one joins or leaves.
     """
     names = sorted(workers)
     if not names:
         return None
-    if len(names) * partitions > CHOICES_MAX:  # many are even enough by themselves
+    if len(names) * partitions > CHOICES_MAX:  # with this many, hashing alone is even enough
         return max(names, key=partial(_weight, partition))
     left = dict.fromkeys(names, -(-partitions // len(names)))
     chosen = names[0]
@@ -45,7 +45,7 @@ def begun(
     is_strict: bool,
     now_ms: int,
 ) -> list[int]:
-    """Records that a worker can have begun: the first one of each key, unless it waits for its time."""
+    """The records that a worker may have started: the first one of each key, unless it is not due yet."""
     offsets = sorted(offset for held in worker.held.values() for part in held.left for offset in range(*part))
     found, keys, has_suspect = [], set(), False
     for offset in offsets:

@@ -14,13 +14,13 @@ from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings
 from millpond_broker.core.queues.waiting import Waiting
 
 REPEATED_MAX: Final = 1000
-"""Records of one outcome for which it is found out whether it came before."""
+"""The most records in a range of an outcome that are checked for being a repetition."""
 WITHOUT_RIGHT_SECONDS: Final = 60.0
-"""A record comes again after this time if it would be a dead letter, but its worker may not make any."""
+"""The redelivery delay of a record that would be a dead letter, if its worker has no right to make any."""
 
 
 class Outcomes:
-    """Decides what becomes of records after their lease. They belong to no worker any more."""
+    """Decides what happens to records after their lease has ended."""
 
     def __init__(
         self, book: PendingChanges, waiting: Waiting, jitter: Callable[[], float], *, has_letters: bool
@@ -32,7 +32,7 @@ class Outcomes:
         self._has_letters = has_letters
 
     def conclude(self, settlement: Settlement, parts: Sequence[Range], tried: Tried, now_ms: int) -> None:
-        """An outcome counts for `parts` of what it names."""
+        """Apply a settlement to `parts`, the records that the caller still held, and queue its answer."""
         gone, dead = OffsetSet([settlement.records]), []
         for part in parts:
             gone.discard(*part)
@@ -42,14 +42,14 @@ class Outcomes:
         for part in unknown:
             gone.discard(*part)
         if settlement.verdict not in (Verdict.ACK, Verdict.EXPIRE):
-            dead += unknown  # they do not come again either
+            dead += unknown  # settled records are not redelivered either
             dead += self._find_repeated(settlement.ticket, gone)
         answer = Settled(settlement.caller, tuple(gone), tuple(unknown), tuple(dead))
         self._book.pending.answers.append(answer)
 
     def _find_repeated(self, ticket: int, gone: OffsetSet) -> list[Range]:
-        """Some records came back to the queue, and nobody has got them since: this outcome was stored, and
-        its answer lost. They are not gone. Return those that are dead letters.
+        """Detect an outcome that is repeated because its answer was lost: its records await redelivery or are
+        dead. Remove those records from `gone`, and return the dead ones.
         """
         dead = []
         for start, end in list(gone):
@@ -96,13 +96,13 @@ class Outcomes:
         is_last: bool = False,
         is_death: bool = False,
     ) -> bool:
-        """An attempt has failed. Whether it was the last one."""
+        """Count a failed attempt, and schedule a retry or bury the records. Return whether they are dead."""
         retries_s = self._retries_s(tried)
         failures, deaths = tried.failures + 1, tried.deaths + is_death
         is_last = is_last or failures > len(retries_s)
         if is_last and is_death and retries_s and tried.deaths < SUSPECT_DEATHS:
-            # Another message may have killed the worker. This one has a last attempt, at which it is alone,
-            # unless it is never to be repeated.
+            # Another message may have killed the worker. This one gets a last attempt, running alone, unless
+            # retries are disabled.
             is_last, deaths, delay_s = False, SUSPECT_DEATHS, 0.0
         if is_last and self._may_bury:
             if self._has_right(tried):
@@ -111,7 +111,7 @@ class Outcomes:
             delay_s = WITHOUT_RIGHT_SECONDS
         listed_s = retries_s[min(failures, len(retries_s)) - 1] if retries_s else RETRIES_SECONDS[-1]
         ticket = self._book.new_ticket()
-        for offset in range(*records):  # those that fail together do not come back together
+        for offset in range(*records):  # jitter, so that records that fail together do not return together
             wait_s = listed_s * (0.9 + 0.2 * self._jitter()) if delay_s is None else delay_s
             entry = Redelivery(ticket, now_ms + round(1000 * wait_s), failures, deaths, reason)
             self._book.again(Range(offset, offset + 1), entry)
@@ -122,12 +122,12 @@ class Outcomes:
         return self._may_bury and self._has_right(tried) and tried.failures >= len(self._retries_s(tried))
 
     def _has_right(self, tried: Tried) -> bool:
-        """Whether the holder may end a record for good. That needs a right only if it posts a letter."""
+        """Whether the holder may end a record for good. A right is needed only if that posts a letter."""
         return tried.may_bury or self._book.progress.is_closed or not self.settings.dead_letter
 
     @property
     def _may_bury(self) -> bool:
-        """A group that works on dead letters has no place for its own, and goes on trying."""
+        """Whether records can die. A group that consumes a dead-letter topic directly retries for ever."""
         return self._has_letters or self._book.progress.is_closed
 
     def _retries_s(self, tried: Tried) -> Sequence[float]:
@@ -140,19 +140,19 @@ class Outcomes:
         book = self._book
         book.pending.deaths.append(Death(records, failures, reason))
         if book.progress.is_closed:
-            book.settle(records, is_finished=False)  # it is a dead letter, and stays where it is
+            book.settle(records, is_finished=False)  # already a dead letter, which stays where it is
         elif not self.settings.dead_letter:
             book.settle(records)
             book.count_dead(records, reason)
         else:
-            for offset in range(*records):  # each has its own ticket, in the order of which they are posted
+            for offset in range(*records):  # each gets its own ticket, which sets the order of posting
                 entry = Redelivery(book.new_ticket(), 0, failures, deaths, reason, is_dead=True)
                 book.again(Range(offset, offset + 1), entry)
 
     def give_back(self, records: Range, tried: Tried, due_ms: int = 0) -> None:
-        """They come again, without a failure more."""
+        """Schedule records for redelivery, without counting a failure."""
         entry = Redelivery(self._book.new_ticket(), due_ms, tried.failures, tried.deaths)
         known = self._book.latest(records.start) if records.end - records.start == 1 else None
-        if known is not None and not known.is_out:  # in order, it was leased before its time
+        if known is not None and not known.is_out:  # ordered delivery leases records before they are due
             entry = entry._replace(due_ms=max(due_ms, known.due_ms), reason=known.reason)
         self._book.again(records, entry)

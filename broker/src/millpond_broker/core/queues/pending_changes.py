@@ -1,7 +1,7 @@
-"""What a leader knows to be stored of a queue, what is to be stored next, and who waits for it (rule Q1).
+"""A leader's stored state of a queue, its changes not stored yet, and the answers that wait (rule Q1).
 
-Changes are gathered in `pending`. `changes` makes the next step of them, one at a time, and `stored` says
-that it is durable. Only then does it change `progress`, and do the answers leave that rest on it.
+Changes are gathered in `pending`. `changes` makes the next step of them, one at a time, and `stored` reports
+that the step is durable. Only then is `progress` changed, and are the answers sent that depend on the step.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ TICKETS_OF_LOAD: Final = 1 << 32
 REASON_CHARACTERS_MAX: Final = 1000
 """Longer reasons are shortened."""
 STEP_CHARACTERS_MAX: Final = 40_000
-"""Of reasons in one step. A step is one record of the coordinator's log, which has a limit."""
+"""The most characters of reasons in one step, which has to fit in one record of the coordinator's log."""
 STEP_RECORDS_MAX: Final = 4_000
-"""Records to be leased again in one step."""
+"""The most redeliveries in one step."""
 
 
 class Death(NamedTuple):
@@ -42,7 +42,7 @@ class Death(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class Step:
-    """What is stored together, and who waits for it."""
+    """Changes that are stored together, and the answers that wait for them."""
 
     settled: list[Range] = field(default_factory=list)
     again: dict[int, Redelivery] = field(default_factory=dict)
@@ -55,18 +55,18 @@ class Step:
     dead: dict[str, int] = field(default_factory=dict)
     is_closed: bool = False
     deaths: list[Death] = field(default_factory=list)
-    """To be reported to any listener."""
+    """Messages that failed for good in this step, to be reported to any listener."""
     settling: int = 0
     """The number of records that were settled with `PendingChanges.settle`."""
 
     def __bool__(self) -> bool:
-        # Whatever else there is comes with something settled.
+        # The other fields are only ever set together with one of these.
         return bool(
             self.settled or self.again or self.answers or self.leased_to or self.posting or self.reopened
         )
 
     def change(self) -> Change:
-        """What the coordinator stores of it."""
+        """The part of the step that the coordinator stores."""
         return Change(
             tuple(self.settled),
             tuple(self.again.items()),
@@ -81,47 +81,47 @@ class Step:
 
 
 class PendingChanges:
-    """See the module."""
+    """The stored `progress`, the step that is `storing`, and the step that is `pending` after it."""
 
     def __init__(self, progress: Progress, load: int) -> None:
         self.progress: Final = progress
         self.pending = Step()
         self.storing: Step | None = None
         self.answers: Final[deque[Answer]] = deque()
-        """For callers, as soon as they are there."""
+        """Answers whose steps are stored, ready to be sent to their callers."""
         self._ticket = load * TICKETS_OF_LOAD
 
     def new_ticket(self) -> int:
-        """One that is later than all before (rule Q2)."""
+        """Return a ticket that is greater than all earlier ones (rule Q2)."""
         self._ticket += 1
         return self._ticket
 
     # --- what is to be stored -------------------------------------------------------------------------
 
     def settle(self, records: Range, *, is_finished: bool = True) -> None:
-        """Nobody gets these records any more. Dead letters that are not finished can be opened again."""
+        """Settle records, so that they are not leased again. Unfinished dead letters can be reopened."""
         self.pending.settled.append(records)
         self.pending.settling += records.end - records.start
         if is_finished and self.progress.is_closed:
             self.pending.finished.append(records)
 
     def again(self, records: Range, entry: Redelivery) -> None:
-        """Records that were leased belong to nobody, or to the holder of a receipt."""
+        """Set the `Redelivery` of leased records: waiting, dead, or held by a receipt."""
         entry = entry._replace(reason=entry.reason[:REASON_CHARACTERS_MAX])
         again = self.pending.again
         for offset in range(*records):
-            again.pop(offset, None)  # they are stored in the order of their tickets, and posted in it (Q9)
+            again.pop(offset, None)  # keeps the order of tickets, in which letters are posted (Q9)
             again[offset] = entry
 
     def count_dead(self, records: Range, reason: str) -> None:
-        """Records became dead letters."""
+        """Count records that became dead letters, by reason."""
         dead, reason = self.pending.dead, reason[:COUNTED_CHARACTERS_MAX]
         if reason not in dead and len(dead) >= REASONS_MAX:
             reason = OTHER_REASONS
         dead[reason] = dead.get(reason, 0) + records.end - records.start
 
     def latest(self, offset: int) -> Redelivery | None:
-        """What is known of a record that was leased before, or will be with the next steps."""
+        """The latest `Redelivery` of a record, stored or not; None if it has none."""
         for step in self.unstored():
             if offset in step.again:
                 return step.again[offset]
@@ -136,7 +136,7 @@ class PendingChanges:
             yield self.storing
 
     def settled_in(self, records: Range) -> list[Range]:
-        """Which of them are settled, or will be with the next steps."""
+        """The parts of `records` that are settled, or will be once the pending steps are stored."""
         progress = self.progress
         settled = OffsetSet([(records.start, min(records.end, progress.head))])
         for part in progress.settled.within(*records):
@@ -148,19 +148,19 @@ class PendingChanges:
 
     @property
     def settling(self) -> int:
-        """Records that are settled as soon as that is stored."""
+        """The number of records whose settlement is not stored yet."""
         return self.pending.settling + (0 if self.storing is None else self.storing.settling)
 
     @property
     def has_changes(self) -> bool:
-        """Whether something is to be stored, or on its way."""
+        """Whether a step is pending or being stored."""
         return bool(self.pending) or self.storing is not None
 
     # --- storing --------------------------------------------------------------------------------------
 
     def changes(self) -> Change | None:
         """The next step to store. None while one is under way, or if there is nothing to store. A step whose
-        outcome is not known is repeated until it is.
+        outcome is not known must be repeated until it is known.
         """
         if self.storing is not None or not self.pending:
             return None
@@ -170,8 +170,8 @@ class PendingChanges:
         return self.storing.change()
 
     def _first_part(self) -> Step | None:
-        """Some of the records to be leased again, if there are too many for one step. Answers wait for the
-        last part.
+        """Split off a step with the first redeliveries, if there are too many for one step. Answers wait for
+        the last part.
         """
         step, characters = Step(leased_to=self.pending.leased_to), 0
         for offset, entry in self.pending.again.items():
@@ -187,7 +187,7 @@ class PendingChanges:
         return step
 
     def stored(self) -> Step:
-        """The step that `changes` returned is durable."""
+        """Apply the step that `changes` returned, now that it is durable, and return it."""
         step, self.storing = self.storing, None
         assert step is not None, "a step was under way"
         self.progress.apply(step.change())

@@ -1,4 +1,4 @@
-"""How far a queue group is in one partition, and the changes that are stored of it.
+"""The stored progress of a queue group in one partition, and the changes that are applied to it.
 
 The coordinator keeps a `Progress` for each partition, and the partition's leader, which is the only one to
 change it, works on a copy. Both change it by the same `Change`, so that they cannot differ.
@@ -13,9 +13,9 @@ from typing import Final, NamedTuple
 from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
 
 REASONS_MAX: Final = 50
-"""Different reasons of dead letters that are counted by themselves."""
+"""The most distinct reasons of dead letters that are counted separately."""
 REASON_CHARACTERS_MAX: Final = 200
-"""Of a reason that is counted. Longer ones that begin alike count as one."""
+"""The length to which reasons are cut for counting. Longer ones that begin alike count as one."""
 OTHER_REASONS: Final = "other"
 
 
@@ -25,19 +25,19 @@ class Redelivery(NamedTuple):
     ticket: int
     """Leases with earlier tickets are void: a late answer changes nothing (rule Q2)."""
     due_ms: int = 0
-    """Not to be leased before this time, in ms since 1970."""
+    """The record is not leased before this time, in ms since 1970."""
     failures: int = 0
     deaths: int = 0
     """How many of the failures were deaths of workers."""
     reason: str = ""
-    """Of the latest failure."""
+    """The reason of the latest failure."""
     is_dead: bool = False
-    """It is not leased again, but posted to the dead letters."""
+    """Whether the record is to be posted as a dead letter instead of being leased again."""
     is_out: bool = False
     """Until `due_ms`, the record belongs to the holder of this ticket, which was handed out as a receipt."""
     transaction: tuple[int, int] | None = None
-    """It is out, and becomes what this transaction becomes: settled, or given back. `due_ms` does not count.
-    Producer id and epoch.
+    """The producer id and epoch of the transaction that holds the record. The record is out until a commit
+    settles it or an abort gives it back; `due_ms` does not apply.
     """
 
 
@@ -48,32 +48,32 @@ class Posting(NamedTuple):
 
     producer_id: int
     sequence: int
-    """That of the next one."""
+    """The sequence number of the next letter."""
     together: int = 0
-    """This many, the first ones, go as one batch; 0: one at a time. More than 0 needs `LETTERS_LEVEL`."""
+    """How many letters the next batch has; 0: one at a time. More than 0 needs `LETTERS_LEVEL`."""
 
 
 class Change(NamedTuple):
     """What is stored in one step."""
 
     settled: Sequence[Range] = ()
-    """For good: these are never leased again."""
+    """Records that are settled for good, and are not leased again."""
     again: Sequence[tuple[int, Redelivery]] = ()
-    """By offset."""
+    """Redeliveries, as (offset, entry)."""
     leased_to: int = 0
-    """Records from this offset on were never leased. Stored before any below it is."""
+    """Records from this offset on were never leased. It is stored before any below it is leased."""
     posting: Posting | None = None
     """How the next dead letter is posted; None: as before."""
     reopened: Sequence[Range] = ()
-    """Settled before, and to be leased again (rule Q10). The fields from here on need `RECEIPTS_LEVEL`."""
+    """Settled records to be leased again (rule Q10). This and later fields need `RECEIPTS_LEVEL`."""
     finished: Sequence[Range] = ()
-    """Dead letters that the group has dealt with: they are not opened again."""
+    """Dead letters that the group has dealt with, which cannot be reopened."""
     expired: int = 0
     """How many of the settled records were past their time to live."""
     dead: Sequence[tuple[str, int]] = ()
     """How many became dead letters, by reason."""
     is_closed: bool = False
-    """The group gets only reopened records of this partition."""
+    """Whether the group gets only reopened records of this partition."""
 
 
 @dataclass(slots=True)
@@ -81,24 +81,24 @@ class Progress:
     """The stored state of a queue group in one partition."""
 
     head: int = 0
-    """Everything below it is settled, or was dropped from the log."""
+    """All records below this offset are settled, or were dropped from the log."""
     leased_to: int = 0
     settled: OffsetSet = field(default_factory=OffsetSet)
-    """From `head` on."""
+    """The settled records from `head` on."""
     again: dict[int, Redelivery] = field(default_factory=dict)
     posting: Posting | None = None
     reopened: OffsetSet = field(default_factory=OffsetSet)
-    """Not settled any more, and not leased since."""
+    """Records that were reopened, and have not been given a ticket since."""
     finished: OffsetSet = field(default_factory=OffsetSet)
-    """Settled for good, where `is_closed`."""
+    """If `is_closed`: the records that cannot be reopened."""
     expired: int = 0
     dead: dict[str, int] = field(default_factory=dict)
-    """By reason."""
+    """The number of dead letters, by reason."""
     is_closed: bool = False
-    """Nothing is leased but what was reopened: so it is with dead letters."""
+    """Whether only reopened records are leased, as in a dead-letter topic."""
 
     def apply(self, change: Change) -> None:
-        """The only way in which a leader changes the state."""
+        """Apply a change. This is the only way in which a leader changes the stored state."""
         self.leased_to = max(self.leased_to, change.leased_to)
         self.posting = change.posting or self.posting
         for offset, entry in change.again:
@@ -140,13 +140,13 @@ class Progress:
                 self.again[offset] = self.again[offset]._replace(is_out=True)
 
     def join(self, offsets: Sequence[int], transactions: Iterable[tuple[int, int]]) -> None:
-        """Records that are out are part of transactions."""
+        """Mark records that are out as part of these transactions."""
         for offset, transaction in zip(offsets, transactions, strict=True):
             if offset in self.again:
                 self.again[offset] = self.again[offset]._replace(transaction=transaction)
 
     def drop_before(self, log_start: int) -> None:
-        """The log begins later now: what was there counts as settled."""
+        """Count all records before a new log start as settled."""
         if log_start > self.head:
             self._forget(self.head, log_start)
             self.settled.discard(self.head, log_start)
@@ -157,7 +157,7 @@ class Progress:
         self.leased_to = max(self.leased_to, self.head)
 
     def cut_from(self, end: int) -> None:
-        """The log has lost what it had from this offset on: other records come there."""
+        """Drop the state from `end` on, where the log has lost its records and will get others."""
         for offsets in (self.settled, self.reopened, self.finished):
             offsets.discard(end, OFFSET_MAX)
         self._forget(end, self.leased_to)
@@ -168,7 +168,7 @@ class Progress:
         return offset >= self.head and offset not in self.settled
 
     def whole(self) -> Change:
-        """The change that makes this state in a new object."""
+        """The change that recreates this state when applied to an empty `Progress`."""
         settled = [Range(0, self.head), *self.settled] if self.head else [*self.settled]
         return Change(
             settled,

@@ -14,22 +14,22 @@ from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.core.queues.pending_changes import PendingChanges
 
 SPARE_MAX: Final = 1000
-"""Deadlines of records that are settled, besides as many as are out."""
+"""How many obsolete deadlines the heap may hold, in addition to one for each record that is out."""
 
 
 class Receipts:
-    """See the module. Times are those of a monotonic clock: a time of day that jumps ends none early."""
+    """The records that are out. Times are monotonic, so a jump of the time of day ends no receipt early."""
 
     def __init__(self, book: PendingChanges, now: float, now_ms: int, *, not_before: float = 0.0) -> None:
-        """`not_before`: until then no deadline counts."""
+        """`not_before`: no stored deadline expires before this time."""
         self._out: dict[int, tuple[int, float]] = {}
         """Ticket and deadline by offset, until there is an outcome."""
         self.joined: Final[set[int]] = set()
-        """Those that are part of a transaction."""
+        """The offsets that are part of a transaction."""
         self.not_to_bury: Final[set[int]] = set()
-        """Those whose receiver may not make dead letters. A new leader does not know them."""
+        """The offsets whose receiver may not make dead letters. Not stored, so a new leader lacks them."""
         self._deadlines: list[tuple[float, int]] = []
-        """A heap. Some were put off since."""
+        """A heap of (deadline, offset). Some entries are obsolete, as after an extension."""
         for offset, entry in sorted(book.progress.again.items()):
             if entry.is_out:
                 deadline = max(not_before, now + (entry.due_ms - now_ms) / 1000)
@@ -44,11 +44,11 @@ class Receipts:
         return offset in self._out
 
     def offsets(self) -> list[int]:
-        """Of all that are out, in order."""
+        """The offsets of all records that are out, in order."""
         return sorted(self._out)
 
     def add(self, records: Range, ticket: int, deadline: float) -> None:
-        """Records are handed out, or their deadline is put off."""
+        """Add records that are handed out, or extend their deadline."""
         for offset in range(*records):
             self._out[offset] = ticket, deadline
             if deadline == math.inf:
@@ -59,7 +59,7 @@ class Receipts:
             heapq.heapify(self._deadlines)
 
     def held(self, ticket: int, records: Range) -> list[Range]:
-        """Which of them belong to the holder of this ticket."""
+        """The parts of `records` that belong to the holder of this ticket."""
         found = [offset for offset in self._named(records) if self._out.get(offset, (None,))[0] == ticket]
         return list(OffsetSet((offset, offset + 1) for offset in found))
 
@@ -69,7 +69,7 @@ class Receipts:
         return [offset for offset in self.offsets() if offset in records]
 
     def end(self, records: Range) -> None:
-        """There is an outcome."""
+        """Remove records that have an outcome."""
         for offset in self._named(records):
             self._out.pop(offset, None)
             self.joined.discard(offset)
@@ -77,11 +77,11 @@ class Receipts:
 
     @property
     def next_deadline(self) -> float | None:
-        """When the first one may end."""
+        """The earliest time at which a receipt may expire."""
         return self._deadlines[0][0] if self._deadlines else None
 
     def late(self, now: float) -> list[int]:
-        """Records that were not settled in time. They are out no more."""
+        """Remove and return the records that were not settled in time."""
         found = []
         while self._deadlines and self._deadlines[0][0] <= now:
             _, offset = heapq.heappop(self._deadlines)

@@ -1,4 +1,4 @@
-"""Records for callers without a stream, and what these make of them: by receipts (rule Q2).
+"""Hands out records with receipts to callers without a stream, and accepts their outcomes (rule Q2).
 
 The lease, its ticket and its deadline are stored before the caller gets the records.
 """
@@ -44,7 +44,7 @@ def receive(
 
 
 def settle(delivery: LeaseTable, settlements: Iterable[Settlement], now_ms: int) -> None:
-    """Take outcomes. Each has its own answer, `Settled`."""
+    """Accept outcomes. Each gets its own answer, `Settled`."""
     for settlement in settlements:
         parts = delivery.receipts.held(settlement.ticket, settlement.records)
         tried = Tried(0, 0)
@@ -65,7 +65,7 @@ def extend(
     now: float,
     now_ms: int,
 ) -> None:
-    """Put off deadlines. `Settled` names what the caller no longer had."""
+    """Extend deadlines. `Settled` lists the records that the caller no longer held."""
     lost = OffsetSet()
     for ticket, records in held:
         lost.add(*records)

@@ -1,6 +1,4 @@
-"""The state of a work queue from a backup, as steps that make it again with the coordinator of another
-cluster.
-"""
+"""Converts a work queue's state from a backup to steps that recreate it at another cluster's coordinator."""
 
 from __future__ import annotations
 
@@ -14,10 +12,10 @@ T = TypeVar("T")
 
 
 def steps_of(progress: Progress, log_end: int) -> Iterator[Change]:
-    """Yield the steps. What the state says about records from `log_end` on is left out: the log has none.
+    """Yield the steps. The state of records from `log_end` on is left out, since the log lacks them.
 
-    Tickets, and the producer of dead letters, belonged to the other cluster. The last step has what counts,
-    so that a state without it was not restored whole.
+    Tickets, and the producer of dead letters, belonged to the other cluster. The last step has `leased_to`
+    and the counters, so a state without them is not completely restored.
     """
     progress.cut_from(log_end)
     whole = progress.whole()

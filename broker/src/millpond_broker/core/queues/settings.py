@@ -1,7 +1,7 @@
 """The settings of a queue group on a topic, which the cluster's metadata have (rule Q0).
 
-Commands and snapshots have them as texts by key, without those that are as by default. What a text means, and
-which ones are refused, is the same on all brokers, so that a new key or meaning needs a new feature level.
+Commands and snapshots hold them as texts by key, omitting defaults. All brokers must interpret and refuse
+texts alike, so a new key or meaning needs a new feature level.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ Pairs = tuple[tuple[str, str], ...]
 
 ORDERS: Final = ("none", "key", "strict")
 MS_MAX: Final = 366 * 24 * 3_600_000
-"""A year, for every time here."""
+"""The limit of every duration in the settings: a year."""
 LEASE_MS_MIN: Final = 1000
 """A worker renews its leases several times within this."""
 RETRIES_MAX: Final = 200
-"""Of one message. Every broker has the list, in every image."""
+"""The most retries of one message. Every broker holds the list, in every metadata image."""
 DEPTH_MAX: Final = 1 << 53
 RATE_MIN: Final = 1e-6
 RATE_MAX: Final = 1e9
@@ -42,7 +42,7 @@ class QueueSettings:
     """The settings of a queue group on a topic. Times are in ms."""
 
     retries_ms: tuple[int, ...] | None = None
-    """The delays before each further attempt. None: those that the worker brings, or the default."""
+    """The delays before each further attempt. None: the worker's own, or the default."""
     lease_ms: int = 120_000
     """A worker that is silent for this long is considered failed."""
     ttl_ms: int | None = None
@@ -54,11 +54,11 @@ class QueueSettings:
     dead_letter: bool = True
     """Whether a message that has failed for good is kept in the dead letters."""
     webhook: str = ""
-    """An address that is told of messages that have failed for good."""
+    """The URL that is notified of messages that have failed for good."""
     rate: float | None = None
     """Messages a second for the whole group."""
     is_paused: bool = False
-    """Nothing is leased."""
+    """Whether leasing is paused."""
     seen_day: int = 0
     """The latest day, since 1970, on which the group is known to have had workers."""
     since: int = 0
@@ -77,9 +77,9 @@ def settings_of(image: MetadataImage, topic_id: bytes, group: str) -> QueueSetti
 
 
 def queue_topic(image: MetadataImage, topic_id: bytes, group: str) -> TopicImage | None:
-    """The topic that has the settings of a group on this one, which may be a companion: one of another
-    priority always belongs to its topic, and dead letters to the groups of their topic. None: it does not
-    exist.
+    """The topic that holds a group's settings for this topic; None if this topic does not exist. For a
+    priority topic that is always its owner. For a dead-letter topic it is the owner if the group has a queue
+    there.
     """
     topic = image.topics.get(topic_id)
     if topic is None:
@@ -95,7 +95,7 @@ def queue_topic(image: MetadataImage, topic_id: bytes, group: str) -> TopicImage
 
 
 def is_dead_letters(image: MetadataImage, topic_id: bytes) -> bool:
-    """Whether dead letters of another topic go to this one, whoever has made it (rule Q8)."""
+    """Whether dead letters of another topic go to this one, whoever created it (rule Q8)."""
     topic = image.topics.get(topic_id)
     if topic is None or not topic.name.endswith(DEAD_LETTERS):
         return False
@@ -123,7 +123,7 @@ def changed(base: QueueSettings, put: Pairs, unset: Sequence[str] = ()) -> Queue
 
 
 def to_pairs(settings: QueueSettings) -> Pairs:
-    """What makes these settings of the defaults, by key."""
+    """The settings that differ from the defaults, as (key, text)."""
     return tuple(
         (key, setting.format(getattr(settings, setting.field)))
         for key, setting in sorted(_SETTINGS.items())
@@ -132,7 +132,7 @@ def to_pairs(settings: QueueSettings) -> Pairs:
 
 
 def shown_pairs(settings: QueueSettings) -> Pairs:
-    """The same for clients, without secrets."""
+    """The same as `to_pairs`, without secrets, for clients."""
     return tuple((key, text) for key, text in to_pairs(settings) if key not in SECRETS)
 
 
@@ -143,7 +143,7 @@ def new_settings(defaults: Mapping[str, QueueSettings], topic: str) -> QueueSett
 
 
 def matches(pattern: str, name: str) -> bool:
-    """Whether a name is as the pattern says, in which `*` stands for any text."""
+    """Whether a name matches a pattern, in which `*` stands for any text."""
     first, *parts = pattern.split("*")
     if not parts:
         return pattern == name
@@ -162,7 +162,7 @@ def matches(pattern: str, name: str) -> bool:
 class _Setting(NamedTuple):
     field: str
     parse: Callable[[str, str], object]
-    """Of a key and its text. Raises InvalidConfig."""
+    """Converts (key, text) to the value. Raises InvalidConfig."""
     format: Callable[[Any], str] = str
 
 
@@ -252,8 +252,8 @@ _SETTINGS: Final[Mapping[str, _Setting]] = {
     "since": _Setting("since", _integer(0, (1 << 64) - 1)),
     "webhook_secret": _Setting("webhook_secret", _secret),
 }
-"""By the key that commands, snapshots and errors have."""
+"""The settings, by the key used in commands, snapshots and errors."""
 _GUESSED: Final = tuple(key for key in _SETTINGS if key != "webhook_secret")
-"""What an unknown key may be meant for. Brokers of all versions have to refuse it with the same words."""
+"""The keys suggested for an unknown one. Brokers of all versions have to refuse it with the same words."""
 SECRETS: Final = ("webhook_secret",)
-"""Keys whose values nobody is shown."""
+"""Keys whose values are never shown."""

@@ -1,4 +1,4 @@
-"""Records that are to be leased again: which one is next, and when."""
+"""The queue of records that await redelivery."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from millpond.wire.ranges import OffsetSet
 
 
 class Waiting:
-    """The first one is that which is due first, or in order the one with the lowest offset (rule Q7)."""
+    """Redeliveries, ordered by due time, or by offset in ordered delivery (rule Q7)."""
 
     def __init__(self) -> None:
         self.is_in_order = False
         self._heap: list[tuple[float, int, float]] = []
-        """A key to sort by, the offset, and when it is due."""
+        """(sort key, offset, due time) of each record."""
         self._there: dict[int, None] = {}
 
     def __contains__(self, offset: int) -> bool:
@@ -23,29 +23,29 @@ class Waiting:
         return len(self._heap)
 
     def sort(self, *, in_order: bool) -> None:
-        """From now on, go by offset or by time."""
+        """Order redeliveries by offset (ordered queues) or by due time."""
         if in_order is not self.is_in_order:
             self.is_in_order = in_order
             self._heap = [(0.0 if in_order else due_at, offset, due_at) for _, offset, due_at in self._heap]
             heapq.heapify(self._heap)
 
     def add(self, offset: int, due_at: float) -> None:
-        """A record is to be leased again, from this time on."""
+        """Add a record that may be leased again from `due_at` on."""
         self._there[offset] = None
         heapq.heappush(self._heap, (0.0 if self.is_in_order else due_at, offset, due_at))
 
     def first(self) -> tuple[int, float] | None:
-        """The next one, and when it is due."""
+        """The offset and due time of the next record, or None."""
         return self._heap[0][1:] if self._heap else None
 
     def pop(self) -> tuple[int, float]:
-        """Take the next one out."""
+        """Remove the next record, and return its offset and due time."""
         _, offset, due_at = heapq.heappop(self._heap)
         self._there.pop(offset, None)
         return offset, due_at
 
     def discard(self, records: OffsetSet) -> bool:
-        """Some are settled. Whether one of them was here."""
+        """Remove records that are settled. Return whether any of them was waiting."""
         kept = [item for item in self._heap if item[1] not in records]
         if len(kept) == len(self._heap):
             return False
@@ -55,5 +55,5 @@ class Waiting:
         return True
 
     def offsets(self) -> list[int]:
-        """Of all, in no order."""
+        """The offsets of all waiting records, in no order."""
         return [offset for _, offset, _ in self._heap]

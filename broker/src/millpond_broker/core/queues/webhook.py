@@ -1,4 +1,4 @@
-"""What a webhook is told of messages that have failed for good, by whom, and where it may be.
+"""The webhook for messages that have failed for good: its request body, signature and allowed addresses.
 
 Requests are signed as in Standard Webhooks (https://www.standardwebhooks.com), for which there are libraries
 in many languages.
@@ -40,12 +40,12 @@ def is_allowed(address: str, networks: Iterable[Network]) -> bool:
     if any(found in network for network in networks):
         return True
     if isinstance(found, IPv6Address) and (found not in _PUBLIC_IPV6 or found.sixtofour is not None):
-        return False  # some of the others lead to private networks, too
+        return False  # some of these IPv6 ranges lead to private networks
     return found.is_global and not found.is_multicast
 
 
 def body(topic: str, group: str, dead: Sequence[Dead], count: int, now_ms: int) -> bytes:
-    """What is told. `count`: of all that died, of which `dead` has the first ones."""
+    """The request body. `count` is the number of all dead messages; `dead` lists the first ones."""
     at = datetime.fromtimestamp(now_ms / 1000, UTC).isoformat(timespec="milliseconds")
     messages = [each._replace(reason=each.reason[:REASON_CHARACTERS_MAX])._asdict() for each in dead]
     data = {"topic": topic, "group": group, "count": count, "messages": messages}
@@ -61,7 +61,7 @@ def secret_bytes(secret: str) -> bytes:
 
 
 def signature(secret: str, number: str, now_ms: int, told: bytes) -> dict[str, str]:
-    """The headers by which the receiver knows who tells it, and when. `number`: the same at each attempt."""
+    """The headers that prove the sender and the time. `number`: the request's id, equal in retries."""
     at = str(now_ms // 1000)
     signed = hmac.digest(secret_bytes(secret), f"{number}.{at}.".encode() + told, "sha256")
     return {
