@@ -21,8 +21,8 @@ from millpond_broker.core.coordination import Call
 from millpond_broker.core.groups.requests import Commit, Join
 from millpond_broker.core.groups.state import Position
 from millpond_broker.groups.coordinator import GroupCoordinator
-from tests.integration.broker.raw import RawClient
-from tests.integration.broker.serving import OPTIONS, Served, serving
+from tests.support.raw_client import RawClient
+from tests.support.served_broker import OPTIONS, Served, serving
 
 COMMITS = 1_000_000
 A_BATCH = 100

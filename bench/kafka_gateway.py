@@ -20,7 +20,7 @@ from bench.kafka import JARS, kafka
 from bench.metadata import Row, row
 from bench.serving import RECORD_BYTES
 from millpond.testing import LocalCluster
-from tests.integration.gateway.conftest import running
+from tests.support.gateway import running
 
 PARTITIONS = 4
 RECORDS = 300_000

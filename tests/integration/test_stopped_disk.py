@@ -13,8 +13,8 @@ from millpond.wire.record import TopicPartition
 from millpond_broker.storage.files import OsFiles, OsFileSystem
 from millpond_broker.storage.group_commit import FILES_SYNCED_ONE_BY_ONE_MAX, GroupCommit
 from millpond_broker.storage.log import Log
-from tests.integration.cluster.disks import fill as fill_disk
-from tests.unit.storage.builders import begun, fill, tiny
+from tests.support.builders.storage import begun, fill, tiny
+from tests.support.faulty_disks import fill as fill_disk
 
 IMAGE_BYTES = 32 << 20
 MANY = FILES_SYNCED_ONE_BY_ONE_MAX + 1

@@ -28,8 +28,8 @@ from millpond_broker.core.metadata.commands import (
     StopBroker,
 )
 from millpond_broker.metadata.command_codec import decode_snapshot, encode_snapshot
-from tests.unit.core.metadata.clusters import topic
-from tests.unit.core.replication.replicas import ORDERS, Replicated, replicated, said
+from tests.support.builders.metadata import topic
+from tests.support.builders.replicas import ORDERS, Replicated, replicated, said
 
 BROKERS: Final = (1, 2, 3, 4)
 Record = tuple[int, int]

@@ -12,8 +12,8 @@ import pytest
 
 from millpond.wire.errors import BrokerNotReady
 from millpond_broker.core.metadata.commands import TOPIC_SETTINGS_LEVEL
+from tests.support.fakes.brokers import Brokers, Node, brokers
 from tests.support.waiting import until
-from tests.unit.replication.brokers import Brokers, Node, brokers
 from tests.unit.replication.test_cleaner import clean, put, table
 
 SEEDS = int(os.environ.get("REPLICA_SEEDS", "6"))

@@ -31,7 +31,7 @@ from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.log import Log, LogOptions, PendingSync
 from millpond_broker.storage.replica import parse_push
 from tests.sim.disk import SimFiles, SimulatedCrash
-from tests.unit.storage.builders import placed
+from tests.support.builders.storage import placed
 
 DIRECTORY = Path("/log")
 FAR_FUTURE_MS = 10**12

@@ -61,7 +61,7 @@ from millpond_broker.core.metadata.commands import (
 )
 from millpond_broker.core.metadata.topic_changes import changed_topics, tally
 from millpond_broker.metadata.command_codec import decode, decode_snapshot, encode, encode_snapshot
-from tests.unit.core.metadata.clusters import alive
+from tests.support.builders.metadata import alive
 
 PLANS_MAX: Final = 9
 """After which a controller has nothing to do: whoever comes and goes, then who leads, then who moves."""

@@ -14,9 +14,9 @@ import sys
 import time
 
 from millpond.testing import LocalCluster
-from tests.integration.gateway.conftest import running
 from tests.soak.mix import Mix
 from tests.soak.resources import Usage, leaks, slopes, usage_of
+from tests.support.gateway import running
 from tests.support.results import print_result
 
 POLL_SECONDS = 5.0

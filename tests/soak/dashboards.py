@@ -28,9 +28,9 @@ import yaml
 
 from millpond._local.ports import free_ports
 from millpond.testing import LocalCluster
-from tests.integration.gateway.conftest import running
 from tests.soak.mix import Mix
 from tests.soak.picture import Shown, photograph
+from tests.support.gateway import running
 
 MONITORING: Final = Path(__file__).parents[2] / "deploy" / "monitoring"
 VARIABLES: Final = {"$job": "millpond", "$__rate_interval": "30s"}

@@ -23,9 +23,9 @@ from millpond._local.certificates import Authority
 from millpond._local.encryption import BROKER, CERTIFICATES
 from millpond.errors import MillpondError
 from millpond.testing import LocalCluster
-from tests.integration.cluster.disks import LOGS, FaultyCluster, fill, small_disk
 from tests.soak.alerts import QUIET_SECONDS, Watch
 from tests.soak.dashboards import prometheus
+from tests.support.faulty_disks import LOGS, FaultyCluster, fill, small_disk
 
 WAIT_SECONDS: Final = 1500.0
 """The slowest alert waits for a message that is ten minutes old, and then for ten more."""

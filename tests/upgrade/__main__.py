@@ -20,7 +20,7 @@ from pathlib import Path
 
 from millpond.client import Client
 from millpond.errors import InvalidConfig
-from tests.integration.cluster.conftest import healed
+from tests.support.cluster import healed
 from tests.support.results import print_result
 from tests.upgrade.account import Account
 from tests.upgrade.client import PARTITIONS

@@ -21,7 +21,7 @@ from millpond.client import Client
 from millpond.errors import CorruptBatch, GroupNotEmpty, InvalidRequest, TopicExists, UnsupportedFormat
 from tests.integration.backup.everything import contents, fill, taken, write
 from tests.integration.backup.object_store import bucket_served
-from tests.integration.broker.serving import serving
+from tests.support.served_broker import serving
 
 
 @pytest_asyncio.fixture(scope="module")

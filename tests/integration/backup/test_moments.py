@@ -12,7 +12,7 @@ from millpond._transport.admin import ends
 from millpond._transport.backup import cut
 from millpond.backup import back_up, opened, restore, writing
 from millpond.errors import InvalidRequest, OperationTimeout, TopicExists
-from tests.integration.broker.serving import serving
+from tests.support.served_broker import serving
 
 
 @pytest_asyncio.fixture(scope="module")

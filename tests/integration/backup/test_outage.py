@@ -10,8 +10,8 @@ from millpond.backup import back_up, list_snapshots, opened, restore
 from millpond.errors import CorruptBatch
 from millpond.testing import LocalCluster
 from tests.integration.backup.everything import fill
-from tests.integration.broker.serving import serving
-from tests.integration.cli.conftest import Cli
+from tests.support.cli import Cli
+from tests.support.served_broker import serving
 
 
 async def values(client, topic):

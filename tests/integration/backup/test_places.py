@@ -12,7 +12,7 @@ import millpond
 from millpond.backup import back_up, opened, restore
 from millpond.client import Client
 from millpond.errors import UnknownTopic
-from tests.integration.broker.serving import serving
+from tests.support.served_broker import serving
 
 
 @pytest_asyncio.fixture(scope="module")

@@ -10,7 +10,7 @@ from millpond.backup import back_up, opened, restore, restore_rights
 from millpond.backup.store import SNAPSHOTS
 from millpond.errors import InvalidRecord, InvalidRequest, InvalidTopicName
 from tests.integration.backup.everything import contents, fill
-from tests.integration.broker.serving import serving
+from tests.support.served_broker import serving
 
 
 @pytest_asyncio.fixture

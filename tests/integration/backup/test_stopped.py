@@ -21,8 +21,8 @@ from millpond_broker.storage.cluster_record import DirectoryRole, read_cluster_r
 from millpond_broker.storage.files import OsFiles
 from tests.integration.backup import everything
 from tests.integration.cluster import test_disasters as disasters
-from tests.integration.cluster.conftest import healed
 from tests.integration.cluster.test_disasters import millpond
+from tests.support.cluster import healed
 
 MANUAL = Path(__file__).parents[3] / "docs/operate/backup.md"
 

@@ -8,8 +8,8 @@ from itertools import count
 import pytest
 import pytest_asyncio
 
-from tests.integration.broker.raw import RawClient
-from tests.integration.broker.serving import Served, serving
+from tests.support.raw_client import RawClient
+from tests.support.served_broker import Served, serving
 
 NewTopic = Callable[..., Awaitable[bytes]]
 

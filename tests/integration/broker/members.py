@@ -6,7 +6,7 @@ import asyncio
 from collections import deque
 
 from millpond.v1 import groups_pb2 as pb
-from tests.integration.broker.raw import serialize
+from tests.support.raw_client import serialize
 
 JOIN = "/millpond.v1.GroupService/Join"
 

@@ -23,8 +23,8 @@ from hypothesis import strategies as st
 from millpond.v1 import admin_pb2, errors_pb2, fetch_pb2, metadata_pb2, offsets_pb2, produce_pb2
 from millpond.wire.errors import ERRORS, ErrorCode
 from tests.integration.broker.conftest import NewTopic
-from tests.integration.broker.raw import RawClient, batch, code_of, detail_of
-from tests.integration.broker.serving import Served
+from tests.support.raw_client import RawClient, batch, code_of, detail_of
+from tests.support.served_broker import Served
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.real

@@ -10,8 +10,8 @@ import pytest
 from millpond.v1 import admin_pb2, fetch_pb2, offsets_pb2, produce_pb2
 from millpond.wire.errors import InvalidRequest, StorageFailed
 from millpond_broker.rpc.convert import TEXT_BYTES_MAX, error_detail
-from tests.integration.broker.raw import RawClient, code_of, detail_of
 from tests.integration.broker.turns import cost, longest_turn
+from tests.support.raw_client import RawClient, code_of, detail_of
 
 LONG = (300, 3_000, 9_000, 20_000, 200_000, 2_000_000)
 

@@ -11,7 +11,7 @@ import pytest
 import millpond
 from millpond_broker.observe.logs import JsonLines
 from millpond_broker.serving.clients import NAMED_MAX, OTHERS, Clients
-from tests.integration.broker.serving import Served, serving
+from tests.support.served_broker import Served, serving
 from tests.support.waiting import until
 
 

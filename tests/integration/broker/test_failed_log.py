@@ -13,10 +13,10 @@ from millpond.v1 import admin_pb2, produce_pb2
 from millpond_broker.core.replication.leader import LeaderTerm
 from millpond_broker.replication.partition import Partition
 from millpond_broker.storage.log import Log
-from tests.integration.broker.raw import RawClient, batch, code_of
-from tests.integration.broker.serving import OPTIONS, serving
 from tests.integration.broker.test_lifecycle import used_bytes
 from tests.sim.disk import SimFiles
+from tests.support.raw_client import RawClient, batch, code_of
+from tests.support.served_broker import OPTIONS, serving
 
 NO_UPKEEP = replace(OPTIONS, upkeep_seconds=1000.0)
 """Whatever is answered is answered by the event itself, not by the next round of upkeep."""

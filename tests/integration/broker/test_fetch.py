@@ -13,8 +13,8 @@ import pytest
 
 from millpond.v1 import admin_pb2, fetch_pb2
 from tests.integration.broker.conftest import NewTopic
-from tests.integration.broker.raw import Bidi, RawClient, batch, code_of, detail_of, drain, values_of
-from tests.integration.broker.serving import OPTIONS, Served, serving
+from tests.support.raw_client import Bidi, RawClient, batch, code_of, detail_of, drain, values_of
+from tests.support.served_broker import OPTIONS, Served, serving
 
 pytestmark = pytest.mark.interpreter
 

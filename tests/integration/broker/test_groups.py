@@ -14,9 +14,9 @@ import pytest_asyncio
 
 from millpond.v1 import admin_pb2, groups_pb2, metadata_pb2
 from tests.integration.broker.members import Member, partitions
-from tests.integration.broker.raw import RawClient, batch, code_of, detail_of
-from tests.integration.broker.serving import OPTIONS, serving
 from tests.sim.disk import SimFiles
+from tests.support.raw_client import RawClient, batch, code_of, detail_of
+from tests.support.served_broker import OPTIONS, serving
 
 _numbers = count()
 

@@ -14,9 +14,9 @@ from millpond.wire.errors import BrokerNotReady, CoordinatorLoading
 from millpond_broker.core.groups.requests import Commit, FetchPositions, Join
 from millpond_broker.core.groups.state import Position
 from tests.integration.broker.members import Member, partitions
-from tests.integration.broker.raw import RawClient
-from tests.integration.broker.serving import OPTIONS, serving
 from tests.sim.disk import SimFiles
+from tests.support.raw_client import RawClient
+from tests.support.served_broker import OPTIONS, serving
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.real

@@ -12,9 +12,9 @@ import pytest
 from millpond.v1 import metadata_pb2, produce_pb2
 from millpond.wire.batch import Producer
 from millpond.wire.errors import DirectoryInUse
-from tests.integration.broker.raw import RawClient, batch, code_of, detail_of, drain
-from tests.integration.broker.serving import DiskOnThread, serving
 from tests.sim.disk import SimFiles
+from tests.support.raw_client import RawClient, batch, code_of, detail_of, drain
+from tests.support.served_broker import DiskOnThread, serving
 
 pytestmark = pytest.mark.interpreter
 

@@ -21,9 +21,9 @@ from millpond.wire.compression import Codec
 from millpond.wire.header import CRC_START
 from millpond.wire.record import Headers
 from tests.integration.broker.conftest import NewTopic
-from tests.integration.broker.raw import RawClient, code_of, now_ms
-from tests.integration.broker.serving import Served
 from tests.integration.broker.turns import cost, longest_turn
+from tests.support.raw_client import RawClient, code_of, now_ms
+from tests.support.served_broker import Served
 
 pytestmark = pytest.mark.real
 

@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from millpond.v1 import produce_pb2
 from millpond.wire.batch import Producer
 from tests.integration.broker.conftest import NewTopic
-from tests.integration.broker.raw import RawClient, batch, code_of, detail_of, drain
-from tests.integration.broker.serving import Served
+from tests.support.raw_client import RawClient, batch, code_of, detail_of, drain
+from tests.support.served_broker import Served
 
 pytestmark = pytest.mark.interpreter
 

@@ -11,7 +11,7 @@ import pytest
 
 import millpond
 from millpond_broker.rpc import server
-from tests.integration.broker.serving import serving
+from tests.support.served_broker import serving
 from tests.support.waiting import until
 
 CONNECTIONS = 500

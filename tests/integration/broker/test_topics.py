@@ -16,8 +16,8 @@ import millpond
 from millpond import errors
 from millpond.v1 import admin_pb2, metadata_pb2
 from millpond_broker.core.storage.batch_checks import AdmissionLimits
-from tests.integration.broker.raw import RawClient, code_of, detail_of
-from tests.integration.broker.serving import OPTIONS, Served, serving
+from tests.support.raw_client import RawClient, code_of, detail_of
+from tests.support.served_broker import OPTIONS, Served, serving
 
 
 @pytest_asyncio.fixture(loop_scope="session")

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from millpond_broker.rpc import server
 from millpond_broker.rpc.server import PING_ANSWER_MS_MAX, SILENCE_MS
-from tests.integration.broker.raw import RawClient
-from tests.integration.broker.serving import serving
-from tests.integration.peers.proxy import Wire
+from tests.support.proxy import Wire
+from tests.support.raw_client import RawClient
+from tests.support.served_broker import serving
 from tests.support.waiting import until
 
 

@@ -11,7 +11,7 @@ from millpond._transport.channel import Link
 from millpond.errors import BrokerNotReady
 from millpond.v1 import metadata_pb2
 from millpond_broker.rpc.metadata import LOST_SECONDS, NEVER_SECONDS, POLL_SECONDS, ControllerContact
-from tests.integration.broker.serving import Served
+from tests.support.served_broker import Served
 
 METADATA = metadata_pb2.DESCRIPTOR.services_by_name["MetadataService"]
 

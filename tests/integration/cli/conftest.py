@@ -1,82 +1,13 @@
-"""A broker for the session, and the command as people run it: a process with its standard streams."""
+"""A broker for the session, and the command that talks to it."""
 
 from __future__ import annotations
 
-import json
-import os
-import subprocess
-import sys
-import uuid
 from collections.abc import Iterator
-from dataclasses import dataclass
-from pathlib import Path
-from subprocess import PIPE
-from typing import Any
 
 import pytest
 
-import millpond.sync
 from millpond.testing import LocalCluster
-from tests.integration.cli import quick
-
-COMMAND = (sys.executable, "-m", "millpond")
-DEADLINE_SECONDS = 60
-
-
-@dataclass(frozen=True)
-class Cli:
-    """Runs the command against one cluster, named in the environment."""
-
-    bootstrap: str
-    command: tuple[str, ...] = COMMAND
-
-    @property
-    def environment(self) -> dict[str, str]:
-        return {**os.environ, "MILLPOND_BOOTSTRAP": self.bootstrap, "COLUMNS": "100"}
-
-    def run(self, *words: str, stdin: bytes = b"", status: int = 0) -> subprocess.CompletedProcess[bytes]:
-        """To its end, which is to be that status; and what it printed."""
-        done = quick.run(words, stdin, self.environment, DEADLINE_SECONDS)
-        assert done.returncode == status, (done.returncode, done.stdout[-2000:], done.stderr[-2000:])
-        assert b"Traceback" not in done.stderr
-        return done
-
-    def text(self, *words: str) -> str:
-        """What it printed; nothing was said on stderr."""
-        done = self.run(*words)
-        assert done.stderr == b""
-        return done.stdout.decode()
-
-    def json(self, *words: str) -> list[dict[str, Any]]:
-        """The objects it printed with -o json, one a line."""
-        return [json.loads(line) for line in self.text(*words, "-o", "json").splitlines()]
-
-    def refusal(self, *words: str, stdin: bytes = b"", status: int = 1) -> str:
-        """The one line with which it failed."""
-        done = self.run(*words, stdin=stdin, status=status)
-        assert done.stdout == b""
-        assert done.stderr.count(b"\n") == 1, done.stderr
-        return done.stderr.decode().rstrip()
-
-    def start(
-        self, *words: str, stdin: int = PIPE, stdout: int = PIPE, directory: Path | None = None
-    ) -> subprocess.Popen[bytes]:
-        """A process with pipes, to be used as a context manager."""
-        return subprocess.Popen(
-            [*COMMAND, *words],
-            env=self.environment,
-            stdin=stdin,
-            stdout=stdout,
-            stderr=PIPE,
-            cwd=directory,
-        )
-
-    def topic(self, *, partitions: int = 1, **config: object) -> str:
-        """A new topic, made without the command."""
-        name = f"t-{uuid.uuid4().hex[:12]}"
-        with millpond.sync.connect(self.bootstrap) as client:
-            client.admin.create_topic(name, partitions=partitions, config=config)
-        return name
+from tests.support.cli import Cli
 
 
 @pytest.fixture(scope="session")

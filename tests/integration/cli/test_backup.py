@@ -6,7 +6,7 @@ import fcntl
 from pathlib import Path
 
 import millpond.sync
-from tests.integration.cli.conftest import Cli
+from tests.support.cli import Cli
 
 
 def test_a_topic_is_backed_up_deleted_and_restored(cli: Cli, tmp_path: Path) -> None:

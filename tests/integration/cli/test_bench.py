@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from tests.integration.cli.conftest import DEADLINE_SECONDS, Cli
+from tests.support.cli import DEADLINE_SECONDS, Cli
 
 COMMON = [
     "bench",

@@ -9,7 +9,7 @@ import socket
 from pathlib import Path
 
 from millpond.testing import LocalCluster
-from tests.integration.cli.conftest import Cli
+from tests.support.cli import Cli
 
 CONFIG = """
 [broker]

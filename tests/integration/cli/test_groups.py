@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.integration.cli.conftest import Cli
+from tests.support.cli import Cli
 
 
 def test_a_group_continues_behind_what_was_printed(cli: Cli) -> None:

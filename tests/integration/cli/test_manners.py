@@ -14,7 +14,7 @@ from subprocess import PIPE
 import pytest
 
 from millpond.testing import LocalCluster
-from tests.integration.cli.conftest import DEADLINE_SECONDS, Cli
+from tests.support.cli import DEADLINE_SECONDS, Cli
 
 pytestmark = pytest.mark.interpreter
 

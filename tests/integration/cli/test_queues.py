@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import millpond.sync
-from tests.integration.cli.conftest import Cli
+from tests.support.cli import Cli
 
 FIELDS = (
     "topic group ready leased waiting dead expired oldest_seconds workers paused reasons members full".split()

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.integration.cli.conftest import Cli
+from tests.support.cli import Cli
 
 
 def produced(cli: Cli, topic: str, stdin: bytes, *words: str) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from tests.integration.cli.conftest import Cli
+from tests.support.cli import Cli
 
 
 def produced(cli: Cli, lines: bytes, *options: str) -> list[dict[str, Any]]:

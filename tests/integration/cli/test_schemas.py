@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cli.conftest import Cli
+from tests.support.cli import Cli
 
 pytest.importorskip("avro", reason="the extra `schemas` is not installed")
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from millpond.testing import LocalCluster
-from tests.integration.cli.conftest import Cli
+from tests.support.cli import Cli
 
 
 @pytest.fixture(scope="module")

@@ -6,7 +6,7 @@ import json
 import uuid
 
 import millpond
-from tests.integration.cli.conftest import Cli
+from tests.support.cli import Cli
 
 DESCRIBED = ["name", "id", "config", "partitions"]
 PARTITION = [

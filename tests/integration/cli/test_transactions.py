@@ -8,7 +8,7 @@ import pytest
 
 from millpond.errors import TransactionAborted
 from millpond.testing import LocalCluster
-from tests.integration.cli.conftest import Cli
+from tests.support.cli import Cli
 
 
 def test_an_open_transaction_is_listed_and_aborted(cli: Cli, cluster: LocalCluster) -> None:

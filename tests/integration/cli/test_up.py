@@ -24,8 +24,8 @@ import pytest
 from millpond._local.ports import free_ports, is_taken
 from millpond._local.up.checks import LOCK
 from millpond._transport.default_address import default_bootstrap
-from tests.integration.cli.conftest import COMMAND, DEADLINE_SECONDS, Cli
-from tests.integration.gateway.mqtt_client import MqttClient
+from tests.support.cli import COMMAND, DEADLINE_SECONDS, Cli
+from tests.support.mqtt_client import MqttClient
 from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.real

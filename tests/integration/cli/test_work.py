@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from millpond.testing import LocalCluster
-from tests.integration.cli.conftest import Cli
+from tests.support.cli import Cli
 
 HANDLER = """
 def handle(message):

@@ -15,9 +15,9 @@ from millpond_broker.core.groups import requests as r
 from millpond_broker.core.groups.events import Assigned, Released, Revoked
 from millpond_broker.core.groups.sessions import Sessions
 from millpond_broker.core.groups.state import Position
-from tests.integration.client.scripted import ScriptedBroker, detail_of
-from tests.unit._core.producer.leader import TOPIC_ID
-from tests.unit.core.groups.hosting import Host
+from tests.support.fakes.group_host import Host
+from tests.support.fakes.leader import TOPIC_ID
+from tests.support.scripted_broker import ScriptedBroker, detail_of
 
 Partition = tuple[str, int]
 TICK_SECONDS = 0.02

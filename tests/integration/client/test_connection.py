@@ -11,7 +11,7 @@ import pytest_asyncio
 from millpond._transport.connection import Connection
 from millpond._transport.tasks import Tasks
 from millpond.errors import ClientClosed, ClusterUnavailable, OperationTimeout
-from tests.integration.client.scripted import ScriptedBroker
+from tests.support.scripted_broker import ScriptedBroker
 
 pytestmark = pytest.mark.interpreter
 

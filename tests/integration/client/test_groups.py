@@ -25,11 +25,11 @@ from millpond.errors import (
 from millpond.group_consumer import GroupConsumer
 from millpond.wire.record import TopicPartition
 from millpond_broker.core.groups.state import Position
-from tests.integration.client.scripted import ScriptedBroker
 from tests.integration.client.scripted_groups import ScriptedCoordinator
 from tests.support.awake import awake
+from tests.support.fakes.leader import TOPIC_ID
+from tests.support.scripted_broker import ScriptedBroker
 from tests.support.waiting import until
-from tests.unit._core.producer.leader import TOPIC_ID
 
 BEGUN = dict.fromkeys(range(4), 0)
 """What a group has stored before it has read anything."""

@@ -8,9 +8,9 @@ from millpond._transport.channel import Link
 from millpond._transport.connection import METADATA
 from millpond.errors import ClusterUnavailable, OperationTimeout
 from millpond.v1 import metadata_pb2
-from tests.integration.client.scripted import ScriptedBroker
-from tests.integration.peers.nameserver import NameServer
 from tests.support.awake import awake
+from tests.support.nameserver import NameServer
+from tests.support.scripted_broker import ScriptedBroker
 
 FOUND_SECONDS_MAX = 8.0
 """A second between two questions to the name server, one attempt to connect, and a busy machine."""

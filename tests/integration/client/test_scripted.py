@@ -27,8 +27,8 @@ from millpond.errors import (
     UnknownPartition,
     UnknownTopic,
 )
-from tests.integration.client.scripted import ScriptedBroker
 from tests.support.awake import awake
+from tests.support.scripted_broker import ScriptedBroker
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.interpreter

@@ -18,8 +18,8 @@ from millpond._transport.admin import status as survey
 from millpond._transport.connection import Connection
 from millpond.errors import BrokerNotReady, ClientClosed, ClusterUnavailable, InternalError, MillpondError
 from millpond.v1 import metadata_pb2
-from tests.integration.client.scripted import ScriptedBroker
 from tests.support.awake import awake
+from tests.support.scripted_broker import ScriptedBroker
 from tests.support.waiting import until
 
 Pair = tuple[ScriptedBroker, ScriptedBroker]

@@ -13,8 +13,8 @@ import millpond
 from millpond._transport import connection as connection_module
 from millpond.errors import ClusterUnavailable, InvalidRequest
 from millpond.v1 import metadata_pb2
-from tests.integration.client.scripted import ScriptedBroker
 from tests.support.awake import awake
+from tests.support.scripted_broker import ScriptedBroker
 from tests.support.waiting import until
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import uuid
 from collections.abc import AsyncIterator, Iterator
 
@@ -12,12 +11,9 @@ import pytest_asyncio
 from millpond.client import Client
 from millpond.errors import InvalidRequest
 from millpond.testing import LocalCluster
+from tests.support.cluster import healed
 
 pytestmark = pytest.mark.real
-
-
-HEALED_SECONDS = 40.0
-"""From whatever was done to the cluster until every replica is in sync again, on a busy machine."""
 
 
 @pytest.fixture(scope="module")
@@ -64,48 +60,3 @@ async def topic(client: Client) -> AsyncIterator[str]:
     assert sorted(partition.replicas[0] for partition in made.partitions) == [1, 2, 3]
     yield name
     await client.admin.delete_topic(name)
-
-
-async def healed(client: Client, *, elect: bool = True) -> None:
-    """Every broker runs and every replica is in sync; with `elect`, preferred leaders lead."""
-    async with asyncio.timeout(HEALED_SECONDS):
-        while True:
-            brokers = await client.admin.brokers()
-            topics = await client.admin.list_topics()
-            partitions = [partition for topic in topics for partition in topic.partitions]
-            if all(broker.state == "running" for broker in brokers) and all(
-                sorted(partition.isr) == sorted(partition.replicas) for partition in partitions
-            ):
-                break
-            await asyncio.sleep(0.1)
-    if elect:
-        await client.admin.elect_leaders()
-
-
-async def controller_of(client: Client) -> int:
-    """Its broker id."""
-    async with asyncio.timeout(HEALED_SECONDS):
-        while True:
-            for broker in await client.admin.brokers():
-                if broker.controller and broker.state == "running":
-                    return broker.id
-            await asyncio.sleep(0.1)
-
-
-async def led_by(client: Client, topic: str, broker: int) -> int:
-    """A partition that the broker leads. If it has just been taken for lost, it gets its own back first."""
-    async with asyncio.timeout(HEALED_SECONDS):
-        while True:
-            for partition in (await client.admin.describe_topic(topic)).partitions:
-                if partition.leader == broker:
-                    return partition.partition
-            await healed(client)
-            await asyncio.sleep(0.1)
-
-
-async def leaderships(client: Client, topic: str) -> dict[int, tuple[int | None, int]]:
-    """(leader, leader epoch) of each partition."""
-    described = await client.admin.describe_topic(topic)
-    return {
-        partition.partition: (partition.leader, partition.leader_epoch) for partition in described.partitions
-    }

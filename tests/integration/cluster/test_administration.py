@@ -3,11 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
-import os
-import subprocess
-import sys
-from typing import Any
 
 import pytest
 
@@ -21,19 +16,9 @@ from millpond.errors import (
     UnknownTopic,
 )
 from millpond.testing import LocalCluster
-from tests.integration.cluster.conftest import controller_of, healed, led_by
-from tests.integration.cluster.load import Load
 from tests.support.awake import awake
-
-
-async def millpond_command(cluster: LocalCluster, *arguments: str, status: int = 0) -> list[dict[str, Any]]:
-    """What the command prints in JSON."""
-    command = [sys.executable, "-m", "millpond", *arguments, "-b", cluster.bootstrap, "-o", "json"]
-    done = await asyncio.to_thread(
-        subprocess.run, command, capture_output=True, text=True, check=False, timeout=60, env=dict(os.environ)
-    )
-    assert done.returncode == status, done.stderr
-    return [json.loads(line) for line in done.stdout.splitlines()]
+from tests.support.cluster import controller_of, healed, led_by, millpond_command
+from tests.support.load import Load
 
 
 async def test_a_broker_is_drained_and_gets_its_leaderships_back(

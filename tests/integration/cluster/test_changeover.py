@@ -9,8 +9,8 @@ import pytest
 import millpond
 from millpond._local.encryption import encrypt
 from millpond.errors import ClusterUnavailable
-from tests.integration.cluster.conftest import healed
-from tests.integration.cluster.load import Load
+from tests.support.cluster import healed
+from tests.support.load import Load
 from tests.upgrade.cluster import FIRST, UpgradedCluster, unpack
 
 

@@ -12,9 +12,9 @@ import millpond
 from millpond._local.ports import free_ports
 from millpond.client import Client
 from millpond.testing import LocalCluster
-from tests.integration.cluster.conftest import healed, led_by
-from tests.integration.cluster.load import Load, Reading
 from tests.support.awake import awake
+from tests.support.cluster import healed, led_by
+from tests.support.load import Load, Reading
 
 DOWN_SECONDS = 12.0
 """The whole cluster: longer than any pause between a client's attempts, and than a call may take."""

@@ -12,7 +12,7 @@ import pytest_asyncio
 from millpond.client import Client
 from millpond.errors import InvalidConfig
 from millpond.testing import LocalCluster
-from tests.integration.cluster.conftest import healed
+from tests.support.cluster import healed
 from tests.support.waiting import until
 
 COMPACT = {"cleanup_policy": "compact"}

@@ -13,7 +13,7 @@ import pytest
 
 from millpond.errors import InternalError
 from millpond.testing import LocalCluster
-from tests.integration.cluster.conftest import HEALED_SECONDS, controller_of, healed
+from tests.support.cluster import HEALED_SECONDS, controller_of, healed
 from tests.support.waiting import until
 
 RUNBOOK = Path(__file__).parents[3] / "docs/operate/runbook.md"

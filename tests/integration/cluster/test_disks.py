@@ -15,10 +15,10 @@ import pytest_asyncio
 
 from millpond.client import Client
 from millpond.errors import InternalError, MillpondError, Outcome, StorageFull
-from tests.integration.cluster.conftest import controller_of, healed, led_by
-from tests.integration.cluster.disks import FaultyCluster, fill, flip_a_bit, is_flipped, small_disk
-from tests.integration.cluster.load import Load, Reading
 from tests.integration.cluster.raw import RawProducer
+from tests.support.cluster import controller_of, healed, led_by
+from tests.support.faulty_disks import FaultyCluster, fill, flip_a_bit, is_flipped, small_disk
+from tests.support.load import Load, Reading
 from tests.support.waiting import until
 
 DISK_BYTES = 64 << 20

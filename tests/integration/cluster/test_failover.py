@@ -9,10 +9,10 @@ import pytest
 from millpond.client import Client
 from millpond.errors import DeliveryTimeout, MillpondError, NotEnoughReplicas, NotLeader, Outcome
 from millpond.testing import LocalCluster
-from tests.integration.cluster.conftest import controller_of, healed, leaderships, led_by
-from tests.integration.cluster.load import IN_FLIGHT_MAX, Load, Reading
 from tests.integration.cluster.raw import RawProducer
 from tests.support.awake import Stalls
+from tests.support.cluster import controller_of, healed, leaderships, led_by
+from tests.support.load import IN_FLIGHT_MAX, Load, Reading
 from tests.support.waiting import until
 
 STALL_SECONDS = 0.5

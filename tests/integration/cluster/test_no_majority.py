@@ -18,7 +18,7 @@ from millpond.client import Client
 from millpond.errors import BrokerNotReady, MillpondError
 from millpond.testing import LocalCluster
 from millpond_broker.cluster.readiness import UNREADY_SECONDS
-from tests.integration.cluster.conftest import HEALED_SECONDS, controller_of, healed, led_by
+from tests.support.cluster import HEALED_SECONDS, controller_of, healed, led_by
 from tests.support.waiting import until
 
 SEEN_SECONDS = 15.0

@@ -14,7 +14,7 @@ from millpond.errors import InvalidRequest, TransactionAborted, UnsupportedForma
 from millpond.testing import LocalCluster
 from millpond.wire.schedules import partition_of
 from millpond_broker.rpc import server
-from tests.integration.broker.serving import serving
+from tests.support.served_broker import serving
 
 HOUR = 3600
 

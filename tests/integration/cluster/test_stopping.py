@@ -7,8 +7,8 @@ import asyncio
 from millpond.client import Client
 from millpond.errors import MillpondError
 from millpond.testing import LocalCluster
-from tests.integration.cluster.load import Load
 from tests.support.awake import awake
+from tests.support.load import Load
 
 PARTITIONS = 24
 """Enough that a broker which is back takes a while until it is in sync in all of them."""

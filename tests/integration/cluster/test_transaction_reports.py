@@ -18,8 +18,8 @@ import pytest
 from millpond.client import Client
 from millpond.errors import MillpondError, TransactionAborted
 from millpond.testing import LocalCluster
-from tests.integration.cluster.conftest import healed
 from tests.integration.cluster.test_transactions import name, read, write
+from tests.support.cluster import healed
 
 __all__ = ["name"]
 

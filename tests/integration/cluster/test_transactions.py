@@ -20,8 +20,8 @@ from millpond.producer import Producer
 from millpond.testing import LocalCluster
 from millpond.worker import Message
 from tests.integration.cluster import copier
-from tests.integration.cluster.conftest import controller_of, healed, led_by
 from tests.support.awake import awake
+from tests.support.cluster import controller_of, healed, led_by
 
 PARTITIONS = range(3)
 PORTION = 300

@@ -16,7 +16,7 @@ from millpond_broker.config import load
 from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.storage.files import OsFiles
 from millpond_broker.system import DiskThread, SystemClock
-from tests.integration.broker.serving import OPTIONS
+from tests.support.served_broker import OPTIONS
 
 SECONDS_MAX = 30.0
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.embedded import leaks
+from tests.support import leaks
 
 pytestmark = pytest.mark.interpreter
 

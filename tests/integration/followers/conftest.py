@@ -12,7 +12,7 @@ from millpond._local.process import BrokerProcess
 from millpond.client import Client
 from millpond.errors import InvalidRequest
 from millpond.testing import LocalCluster
-from tests.integration.cluster.conftest import healed
+from tests.support.cluster import healed
 
 pytestmark = pytest.mark.real
 

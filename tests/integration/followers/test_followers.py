@@ -14,11 +14,10 @@ import millpond
 from millpond.client import Client
 from millpond.errors import NotEnoughBrokers
 from millpond.testing import LocalCluster
-from tests.integration.cluster.conftest import HEALED_SECONDS, controller_of, healed, led_by
-from tests.integration.cluster.load import Load, Reading
-from tests.integration.cluster.test_administration import millpond_command
 from tests.integration.followers.conftest import BROKERS
 from tests.support.awake import Stalls
+from tests.support.cluster import HEALED_SECONDS, controller_of, healed, led_by, millpond_command
+from tests.support.load import Load, Reading
 from tests.support.waiting import until
 
 FAIL_OVER_SECONDS = 20.0

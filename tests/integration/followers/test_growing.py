@@ -14,10 +14,9 @@ from millpond.client import Client
 from millpond.errors import InvalidRequest
 from millpond.testing import LocalCluster
 from tests.integration.cluster import test_disasters as disasters
-from tests.integration.cluster.conftest import controller_of, healed
-from tests.integration.cluster.load import Load
-from tests.integration.cluster.test_administration import millpond_command
 from tests.integration.followers.test_followers import becomes
+from tests.support.cluster import controller_of, healed, millpond_command
+from tests.support.load import Load
 
 PARTITIONS = 3
 

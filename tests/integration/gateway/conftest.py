@@ -1,93 +1,13 @@
-"""A broker and a gateway for the session, and a caller that speaks HTTP as other languages do."""
+"""A broker and a gateway for the session."""
 
 from __future__ import annotations
 
-import http.client
-import json
-import subprocess
-import sys
-import uuid
 from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Any, NamedTuple
 
 import pytest
 
 from millpond.testing import LocalCluster
-
-END_SECONDS = 30
-
-
-class Answer(NamedTuple):
-    status: int
-    headers: http.client.HTTPMessage
-    body: bytes
-
-    @property
-    def json(self) -> Any:
-        return json.loads(self.body)
-
-    @property
-    def error(self) -> dict[str, Any]:
-        """Why it was refused."""
-        assert self.status >= 400, self.body
-        return self.json["error"]
-
-
-class Gateway:
-    """A running `millpond gateway`."""
-
-    def __init__(self, process: subprocess.Popen[str]) -> None:
-        self.process = process
-        assert process.stdout is not None
-        self.ready: dict[str, str] = json.loads(process.stdout.readline())
-        """The address of each protocol."""
-        self.address: str = self.ready["http"]
-
-    def connect(self) -> http.client.HTTPConnection:
-        return http.client.HTTPConnection(self.address, timeout=END_SECONDS)
-
-    def call(self, method: str, path: str, body: object = None, **headers: str) -> Answer:
-        """Send a request: bytes as they are, anything else as JSON."""
-        headers = {name.replace("_", "-"): value for name, value in headers.items()}
-        if body is not None and not isinstance(body, bytes):
-            body = json.dumps(body).encode()
-            headers.setdefault("Content-Type", "application/json")
-        connection = self.connect()
-        try:
-            connection.request(method, path, body, headers)
-            answer = connection.getresponse()
-            return Answer(answer.status, answer.headers, answer.read())
-        finally:
-            connection.close()
-
-    def ok(self, method: str, path: str, body: object = None, **headers: str) -> Any:
-        """What a call answers that succeeds."""
-        answer = self.call(method, path, body, **headers)
-        assert answer.status in (200, 201, 204), (answer.status, answer.body)
-        return answer.json if answer.body else None
-
-    def topic(self, partitions: int = 1) -> str:
-        """A new topic."""
-        name = f"t-{uuid.uuid4().hex[:12]}"
-        self.ok("POST", "/v1/topics", {"name": name, "partitions": partitions})
-        return name
-
-
-@contextmanager
-def running(bootstrap: str, *options: str) -> Iterator[Gateway]:
-    """One more gateway. It has to end cleanly, unless it was ended before."""
-    command = (sys.executable, "-m", "millpond", "gateway", "--http", "127.0.0.1:0", "-o", "json")
-    with subprocess.Popen(
-        [*command, "-b", bootstrap, *options], stdout=subprocess.PIPE, text=True
-    ) as process:
-        try:
-            yield Gateway(process)
-            if process.poll() is None:
-                process.terminate()
-                assert process.wait(END_SECONDS) == 0
-        finally:
-            process.kill()
+from tests.support.gateway import Gateway, running
 
 
 @pytest.fixture(scope="session")

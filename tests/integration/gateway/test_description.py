@@ -17,7 +17,7 @@ from schemathesis.specs.openapi.checks import (
 from millpond_gateway.http.app import OPERATIONS
 from millpond_gateway.http.errors import encode
 from millpond_gateway.http.openapi import describe
-from tests.integration.gateway.conftest import Gateway
+from tests.support.gateway import Gateway
 
 EXAMPLES = 15
 """For each route: most take a few milliseconds."""

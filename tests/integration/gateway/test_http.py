@@ -14,7 +14,7 @@ import pytest
 
 from millpond._local.ports import free_ports
 from millpond.testing import LocalCluster
-from tests.integration.gateway.conftest import Gateway, running
+from tests.support.gateway import Gateway, running
 
 IDLE_CONNECTIONS = 10_000
 

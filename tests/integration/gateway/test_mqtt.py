@@ -30,8 +30,8 @@ from millpond_gateway.mqtt.packets import (
     Will,
 )
 from millpond_gateway.mqtt.packets.codec import encode
-from tests.integration.gateway.conftest import running
-from tests.integration.gateway.mqtt_client import MqttClient
+from tests.support.gateway import running
+from tests.support.mqtt_client import MqttClient
 
 WAIT_SECONDS = 30.0
 

@@ -25,8 +25,8 @@ from millpond_gateway.mqtt.packets import (
     Version,
 )
 from millpond_gateway.mqtt.packets.codec import encode
-from tests.integration.gateway.conftest import running
-from tests.integration.gateway.mqtt_client import MqttClient
+from tests.support.gateway import running
+from tests.support.mqtt_client import MqttClient
 
 KEPT = {"clean": False, "session_expiry_s": 60}
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from millpond.testing import LocalCluster
-from tests.integration.gateway.conftest import Gateway, running
+from tests.support.gateway import Gateway, running
 
 
 def count(gateway: Gateway, topic: str) -> int:

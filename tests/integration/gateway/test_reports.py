@@ -7,7 +7,7 @@ import socket
 import threading
 import time
 
-from tests.integration.gateway.conftest import Gateway
+from tests.support.gateway import Gateway
 
 
 def test_one_value_that_is_no_json_hides_no_others(gateway: Gateway):

@@ -23,7 +23,7 @@ from google.protobuf import descriptor_pb2
 import millpond
 from millpond.serde import Avro
 from millpond.v1 import errors_pb2
-from tests.integration.gateway.conftest import running
+from tests.support.gateway import running
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ import millpond
 from millpond.errors import InvalidRecord
 from millpond.serde import Avro, JsonSchema, Protobuf
 from millpond.v1 import errors_pb2, schemas_pb2
-from tests.integration.gateway.conftest import running
+from tests.support.gateway import running
 
 ORDER = {"type": "record", "name": "Order", "fields": [{"name": "id", "type": "long"}]}
 NOTE = {"name": "note", "type": "string"}

@@ -14,8 +14,8 @@ import pytest
 import millpond.sync
 from millpond.testing import LocalCluster
 from millpond_gateway.mqtt.packets import ReasonCode
-from tests.integration.gateway.conftest import Gateway, running
-from tests.integration.gateway.mqtt_client import MqttClient
+from tests.support.gateway import Gateway, running
+from tests.support.mqtt_client import MqttClient
 
 
 @pytest.fixture(scope="module")

@@ -13,7 +13,7 @@ from millpond_broker.broker import Broker
 from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.storage.files import OsFiles
 from millpond_broker.system import SystemClock
-from tests.integration.broker.serving import OPTIONS, Disk
+from tests.support.served_broker import OPTIONS, Disk
 from tests.support.waiting import until
 
 

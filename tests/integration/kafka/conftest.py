@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from millpond.testing import LocalCluster
-from tests.integration.gateway.conftest import running
 from tests.integration.kafka.raw import RawClient
+from tests.support.gateway import running
 
 WAIT_SECONDS = 30.0
 

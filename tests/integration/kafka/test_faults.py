@@ -11,10 +11,10 @@ from kio.schema.errors import ErrorCode
 
 import millpond.sync
 from millpond.testing import LocalCluster
-from tests.integration.gateway.conftest import running
 from tests.integration.kafka.conftest import WAIT_SECONDS
 from tests.integration.kafka.raw import RawClient, part
 from tests.integration.kafka.test_requests import batch, begin_to_read, write
+from tests.support.gateway import running
 
 pytestmark = pytest.mark.real
 

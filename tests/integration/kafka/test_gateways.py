@@ -7,8 +7,8 @@ from confluent_kafka.admin import AdminClient
 
 import millpond.sync
 from millpond.testing import LocalCluster
-from tests.integration.gateway.conftest import running
 from tests.integration.kafka.conftest import wait_for_gateways
+from tests.support.gateway import running
 
 
 def test_gateways_share_the_partitions_until_one_goes(

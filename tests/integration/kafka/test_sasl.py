@@ -12,8 +12,8 @@ from confluent_kafka import KafkaException
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from millpond.testing import LocalCluster
-from tests.integration.gateway.conftest import running
 from tests.integration.kafka.raw import RawClient
+from tests.support.gateway import running
 
 PASSWORD = "a long, long password"
 

@@ -11,8 +11,8 @@ from confluent_kafka import KafkaException, Producer
 import millpond
 import millpond.sync
 from millpond.testing import LocalCluster
-from tests.integration.gateway.conftest import running
 from tests.integration.kafka.processes import Client
+from tests.support.gateway import running
 from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.real

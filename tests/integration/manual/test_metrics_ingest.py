@@ -20,7 +20,7 @@ import pytest
 import millpond.sync
 from millpond._local.ports import free_ports
 from millpond.testing import LocalCluster
-from tests.integration.cluster.disks import fill, small_disk
+from tests.support.faulty_disks import fill, small_disk
 
 EXAMPLE = Path(__file__).parents[3] / "docs" / "examples" / "metrics-ingest"
 DISK_BYTES = 32 << 20

@@ -8,9 +8,9 @@ import pytest
 
 from millpond_broker.rpc.peers.voter_connection import ATTEMPT_SECONDS_MAX, HURRIED_SECONDS
 from tests.integration.peers.conftest import MakeVoter
-from tests.integration.peers.nameserver import NameServer
 from tests.integration.peers.processes import VoterProcess
 from tests.support.awake import awake
+from tests.support.nameserver import NameServer
 from tests.support.waiting import block_until
 
 

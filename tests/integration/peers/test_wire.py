@@ -8,8 +8,8 @@ import threading
 import pytest
 
 from tests.integration.peers.conftest import MakeVoter
-from tests.integration.peers.proxy import Wire
 from tests.integration.peers.voters import Voter
+from tests.support.proxy import Wire
 from tests.support.waiting import block_until
 
 

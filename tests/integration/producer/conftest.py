@@ -8,7 +8,7 @@ import pytest
 import pytest_asyncio
 
 import millpond
-from tests.integration.broker.serving import Served, serving
+from tests.support.served_broker import Served, serving
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")

@@ -12,8 +12,8 @@ import pytest
 import millpond
 from millpond.errors import DeliveryFailed, DeliveryTimeout, UnknownTopic
 from millpond.testing import LocalCluster
-from tests.integration.broker.serving import OPTIONS, Served, serving
 from tests.support.awake import awake
+from tests.support.served_broker import OPTIONS, Served, serving
 
 pytestmark = pytest.mark.interpreter
 

@@ -25,7 +25,7 @@ from millpond.errors import (
     UnknownPartition,
     UnknownTopic,
 )
-from tests.integration.broker.serving import Served
+from tests.support.served_broker import Served
 
 NOW_MS = time.time_ns() // 1_000_000
 """Retention leaves nothing of 1970."""

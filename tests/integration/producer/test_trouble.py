@@ -22,8 +22,8 @@ from millpond.errors import (
     UnknownTopic,
 )
 from millpond.testing import LocalCluster
-from tests.integration.broker.serving import Served, serving
 from tests.integration.producer.test_sending import records_of
+from tests.support.served_broker import Served, serving
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.real

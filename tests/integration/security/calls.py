@@ -35,8 +35,8 @@ from millpond.v1 import (
     transactions_pb2,
 )
 from millpond_broker.rpc.rights import ROWS, Row
-from tests.integration.broker.raw import batch, code_of, detail_of
 from tests.integration.security.secured import ADMINISTRATOR, Secured, secured
+from tests.support.raw_client import batch, code_of, detail_of
 
 PAGE: Final = Path(__file__).parents[3] / "docs/operate/rights.md"
 BEGIN, END = "<!-- made by tests/integration/security/calls.py -->\n", "<!-- end -->"

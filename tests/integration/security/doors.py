@@ -20,8 +20,8 @@ import millpond.sync
 from millpond.errors import Forbidden, Unauthenticated
 from millpond.testing import LocalCluster
 from millpond_gateway.mqtt.packets import ReasonCode
-from tests.integration.gateway.conftest import Gateway, running
-from tests.integration.gateway.mqtt_client import MqttClient
+from tests.support.gateway import Gateway, running
+from tests.support.mqtt_client import MqttClient
 
 RULES = {
     "no rule": (),

@@ -12,8 +12,8 @@ import grpc
 import millpond
 from millpond.errors import UnknownGroup
 from millpond_broker.core.metadata.commands import ChangeRules, RuleTexts
-from tests.integration.broker.raw import OPTIONS as CHANNEL
-from tests.integration.broker.serving import OPTIONS, Served, serving
+from tests.support.raw_client import OPTIONS as CHANNEL
+from tests.support.served_broker import OPTIONS, Served, serving
 from tests.support.waiting import until
 
 ADMINISTRATOR = "admin"

@@ -7,8 +7,8 @@ import json
 import os
 from pathlib import Path
 
-from tests.integration.cli import quick
 from tests.integration.security.secured import ADMINISTRATOR, Secured, secured
+from tests.support import quick
 
 
 async def run(cluster: Secured, *words: str, status: int = 0) -> str:

@@ -11,9 +11,9 @@ import pytest
 import millpond
 from millpond.errors import Forbidden, UnknownTopic
 from millpond.v1 import metadata_pb2
-from tests.integration.broker.serving import serving
 from tests.integration.security.calls import answer
 from tests.integration.security.secured import Secured, secured
+from tests.support.served_broker import serving
 
 
 @pytest.fixture

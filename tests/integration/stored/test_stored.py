@@ -13,8 +13,8 @@ import pytest
 import millpond
 from millpond import embedded
 from millpond.client import Client
-from tests.integration.broker.serving import serving
 from tests.integration.stored.make import EXPECTED, VERSIONS, archive
+from tests.support.served_broker import serving
 
 
 def extracted(kind: str, level: int, to: Path) -> dict[str, Any]:

@@ -30,8 +30,8 @@ from millpond.errors import (
     UnknownTopic,
 )
 from millpond.testing import LocalCluster
+from tests.support.leaks import nothing_left_behind
 from tests.support.waiting import block_until
-from tests.unit.embedded.leaks import nothing_left_behind
 
 
 @pytest.fixture(autouse=True)

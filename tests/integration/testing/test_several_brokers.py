@@ -16,8 +16,8 @@ from millpond._local import broker_config
 from millpond._local.ports import free_ports
 from millpond.errors import BrokerNotReady, InvalidConfig, OperationTimeout
 from millpond.testing import LocalCluster
+from tests.support.leaks import nothing_left_behind
 from tests.support.waiting import block_until
-from tests.unit.embedded.leaks import nothing_left_behind
 
 pytestmark = pytest.mark.real
 

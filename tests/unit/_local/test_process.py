@@ -20,8 +20,8 @@ from millpond._local import process
 from millpond._local.process import LOG_ENDS, BrokerProcess, still_runs, without_log
 from millpond._local.wait import run_async, run_blocking
 from millpond.wire.errors import InternalError, InvalidRequest, OperationTimeout
+from tests.support.leaks import nothing_left_behind
 from tests.support.waiting import block_until, until
-from tests.unit.embedded.leaks import nothing_left_behind
 
 STANDIN = Path(__file__).with_name("standin.py")
 ROOT = Path(__file__).parents[3]

@@ -18,8 +18,8 @@ from millpond_broker.core.cluster.internal_topics import SCHEDULED
 from millpond_broker.core.metadata.access import AccessImage
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage, frozen
 from millpond_broker.core.metadata.topic_config import TopicConfig
-from tests.unit.core.metadata.clusters import id_of
-from tests.unit.serving.clock import StoppedClock
+from tests.support.builders.metadata import id_of
+from tests.support.clock import StoppedClock
 
 READ = Rule("alice", Operation.READ, Kind.TOPIC, "orders")
 ALICE = Principal("alice", "token")

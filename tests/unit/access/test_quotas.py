@@ -16,8 +16,8 @@ from millpond_broker.core.access.rules import NO_RIGHTS, Rights
 from millpond_broker.core.metadata.access import AccessImage
 from millpond_broker.core.metadata.image import MetadataImage, PartitionImage, TopicImage, frozen
 from millpond_broker.core.metadata.topic_config import TopicConfig
-from tests.unit.core.metadata.clusters import id_of
-from tests.unit.serving.clock import StoppedClock
+from tests.support.builders.metadata import id_of
+from tests.support.clock import StoppedClock
 
 GROUPS = ["acme.a", "acme.b", "others"]
 

@@ -12,7 +12,7 @@ import pytest
 
 from millpond.cli import screen
 from millpond.cli.screen import Screen, shows_colours
-from tests.unit.embedded.leaks import nothing_left_behind
+from tests.support.leaks import nothing_left_behind
 
 
 @contextmanager

@@ -20,9 +20,9 @@ from millpond_broker.peers.control_messages import Asked, BootstrapQuery, Bootst
 from millpond_broker.peers.port import Peer, PeerStream, Purpose, StreamClosed
 from millpond_broker.storage.directory import DataDirectory
 from tests.sim.disk import SimFiles, SimulatedCrash
+from tests.support.fakes.brokers import Inline
+from tests.support.fakes.streams import MemoryStreams, Network
 from tests.support.waiting import until
-from tests.unit.peers.streams import MemoryStreams, Network
-from tests.unit.replication.brokers import Inline
 
 DATA = Path("/data")
 VOTERS = ((1, "a:1"), (2, "b:1"), (3, "c:1"))

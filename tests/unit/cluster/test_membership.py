@@ -20,9 +20,8 @@ from millpond_broker.core.metadata.outcomes import NotApplied
 from millpond_broker.metadata.log import MetadataLogFailed
 from millpond_broker.peers.control_messages import HeartbeatReply, HeartbeatRequest
 from millpond_broker.peers.port import Peer
-from tests.support.waiting import until
-from tests.unit.cluster.members import Cluster, Node, play
-from tests.unit.cluster.voters import (
+from tests.support.fakes.members import Cluster, Node, play
+from tests.support.fakes.voters import (
     CLUSTER_ID,
     MemoryLog,
     address_of,
@@ -30,6 +29,7 @@ from tests.unit.cluster.voters import (
     incarnation_of,
     registration,
 )
+from tests.support.waiting import until
 
 TOPIC = CreateTopic(b"t" * 16, "t", 3, 2, (), ((2, 1, 3), (1, 2, 3)))
 

@@ -11,8 +11,8 @@ from millpond_broker.cluster.heartbeats import SESSION_SECONDS, UNHEARD_SECONDS_
 from millpond_broker.cluster.readiness import CURRENT_SECONDS_MAX, UNREADY_SECONDS, Readiness
 from millpond_broker.core.cluster.sessions import SessionOptions
 from millpond_broker.core.metadata.apply import BrokerState
+from tests.support.fakes.members import Cluster, play
 from tests.support.waiting import until
-from tests.unit.cluster.members import Cluster, play
 from tests.unit.cluster.test_lease import Time
 
 A_BEAT = 0.75

@@ -25,9 +25,9 @@ from millpond_broker.core.cluster.internal_topics import GROUPS, InternalTopic
 from millpond_broker.core.metadata.commands import CreateTopic, FenceBroker
 from millpond_broker.serving.admin_topics import _accept_losses
 from millpond_broker.system import SystemClock
+from tests.support.fakes.brokers import TOPIC, brokers, recovering
 from tests.support.waiting import until
 from tests.unit.coordinators.counter import Add, CounterMachine, Forget, NewerCounter, Read
-from tests.unit.replication.brokers import TOPIC, brokers, recovering
 
 COUNTERS = InternalTopic(TOPIC, "t", "t", 1)
 

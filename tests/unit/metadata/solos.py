@@ -13,7 +13,7 @@ from millpond_broker.core.metadata.commands import AllocateProducerIds, ClaimCon
 from millpond_broker.core.metadata.outcomes import Ok, ProposeOutcome
 from millpond_broker.metadata.single_voter import SoloMetadataLog, SoloOptions
 from millpond_broker.storage.files import Files
-from tests.unit.core.metadata.clusters import alive, disk_of, registration
+from tests.support.builders.metadata import alive, disk_of, registration
 from tests.unit.metadata.builders import DIRECTORY
 
 T = TypeVar("T")

@@ -69,7 +69,7 @@ from millpond_broker.metadata.command_codec import (
     encode_snapshot,
 )
 from millpond_broker.v1 import commands_pb2 as pb
-from tests.unit.core.metadata.clusters import PROPOSER, cluster, id_of
+from tests.support.builders.metadata import PROPOSER, cluster, id_of
 from tests.unit.core.metadata.test_snapshot import lived
 
 EXAMPLES: list[Command] = [

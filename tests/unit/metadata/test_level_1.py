@@ -31,7 +31,7 @@ from millpond_broker.core.metadata.commands import (
     UnfenceBroker,
 )
 from millpond_broker.metadata.command_codec import decode, decode_snapshot, encode_snapshot
-from tests.unit.core.metadata.clusters import Cluster, cluster, id_of, topic
+from tests.support.builders.metadata import Cluster, cluster, id_of, topic
 from tests.unit.metadata.builders import HOME, disk
 from tests.unit.metadata.solos import join, opened
 

@@ -11,8 +11,8 @@ import pytest
 from millpond_broker.peers.replication_messages import Acknowledged, CreditReturned, Pushed
 from millpond_broker.replication import follower_stream, leader_stream
 from millpond_broker.storage.log import Log
+from tests.support.fakes.brokers import Brokers, End, brokers
 from tests.support.waiting import until
-from tests.unit.replication.brokers import Brokers, End, brokers
 
 
 @pytest.fixture

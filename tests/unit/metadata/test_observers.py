@@ -34,10 +34,10 @@ from millpond_broker.storage.cluster_record import (
 )
 from millpond_broker.storage.directory import DataDirectory
 from tests.sim.disk import SimFiles
+from tests.support.fakes.followers import DATA, Following, play
+from tests.support.fakes.streams import MemoryStream
+from tests.support.fakes.voters import CLUSTER_ID, MemoryLog, address_of, directory_of, incarnation_of
 from tests.support.waiting import until
-from tests.unit.cluster.voters import CLUSTER_ID, MemoryLog, address_of, directory_of, incarnation_of
-from tests.unit.peers.streams import MemoryStream
-from tests.unit.replication.followers import DATA, Following, play
 
 
 def topic(number: int) -> CreateTopic:

@@ -23,9 +23,9 @@ from millpond_broker.core.metadata.commands import (
 from millpond_broker.metadata.proposer import Deposed, Metadata
 from millpond_broker.peers.port import Peer, Purpose
 from millpond_broker.rpc.peers import control_codec
+from tests.support.fakes.streams import MemoryStream, MemoryStreams, Network
+from tests.support.fakes.voters import Voters, address_of, directory_of, incarnation_of, registration
 from tests.support.waiting import until
-from tests.unit.cluster.voters import Voters, address_of, directory_of, incarnation_of, registration
-from tests.unit.peers.streams import MemoryStream, MemoryStreams, Network
 
 
 class NoController:

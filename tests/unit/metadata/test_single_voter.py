@@ -31,7 +31,7 @@ from millpond_broker.metadata.log import MetadataLogFailed
 from millpond_broker.metadata.single_voter import SoloMetadataLog, SoloOptions
 from millpond_broker.storage.files import OsFiles
 from tests.sim.disk import SimFiles, SimulatedCrash
-from tests.unit.core.metadata.clusters import disk_of, id_of, topic
+from tests.support.builders.metadata import disk_of, id_of, topic
 from tests.unit.metadata.builders import DIRECTORY, FILE, HOME, disk
 from tests.unit.metadata.solos import TIMEOUT, allocation, do, ids, inline, join, must, open_log, opened
 

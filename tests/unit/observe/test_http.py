@@ -16,7 +16,7 @@ import pytest
 from millpond.wire.errors import InvalidConfig
 from millpond_broker.observe.http import HttpLimits, HttpServer
 from millpond_broker.observe.metrics import BrokerMetrics, render
-from tests.unit.embedded.leaks import nothing_left_behind
+from tests.support.leaks import nothing_left_behind
 
 SECONDS_MAX = 10
 """For any one exchange here: a server that hangs fails the test instead."""

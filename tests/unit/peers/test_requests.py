@@ -23,7 +23,7 @@ from millpond_broker.peers.requests import (
     answers_nothing,
     ask_once,
 )
-from tests.unit.peers.streams import MemoryStream, MemoryStreams, Network
+from tests.support.fakes.streams import MemoryStream, MemoryStreams, Network
 
 PEERS = [Peer(key, f"disk-{key}", bytes([key] * 16), bytes(16)) for key in range(3)]
 

@@ -22,8 +22,8 @@ from millpond_broker.core.storage import compaction
 from millpond_broker.replication.cleaner import PassResult
 from millpond_broker.storage.cleaning import CleaningJob
 from millpond_broker.storage.segment import segment_path
+from tests.support.fakes.brokers import TOPIC, Brokers, Node, brokers
 from tests.support.waiting import until
-from tests.unit.replication.brokers import TOPIC, Brokers, Node, brokers
 
 CONFIG = (("cleanup_policy", "compact"), ("delete_retention_ms", "0"), ("segment_bytes", "4096"))
 

@@ -14,8 +14,8 @@ from millpond_broker.metadata.feed import Feed
 from millpond_broker.replication import disk_stalls
 from millpond_broker.serving import admin_topics
 from millpond_broker.serving.admin_topics import Topics
+from tests.support.fakes.brokers import TOPIC, Brokers, Node, brokers
 from tests.support.waiting import until
-from tests.unit.replication.brokers import TOPIC, Brokers, Node, brokers
 
 T = TypeVar("T")
 

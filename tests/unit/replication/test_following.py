@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from millpond_broker.core.replication.messages import Push
-from tests.unit.replication.brokers import brokers
+from tests.support.fakes.brokers import brokers
 
 
 @pytest.mark.parametrize("log_start", [0, 1])

@@ -10,8 +10,8 @@ import pytest
 from millpond.wire.errors import InvalidUpdateVersion, OperationTimeout
 from millpond_broker.core.metadata.commands import Command, GiveUpPartitions
 from millpond_broker.core.replication.follower import FollowerState
+from tests.support.fakes.brokers import Brokers, Node, brokers
 from tests.support.waiting import until
-from tests.unit.replication.brokers import Brokers, Node, brokers
 
 
 class Unheard:

@@ -9,8 +9,8 @@ from millpond_broker.core.metadata.apply import MetadataImage
 from millpond_broker.core.metadata.commands import Barrier, Command, ElectLeaders, ReassignPartitions
 from millpond_broker.core.metadata.results import Refused
 from millpond_broker.serving.admin_replicas import LedPartition, Replicas
-from tests.unit.core.metadata.clusters import topic
-from tests.unit.core.replication.replicas import Replicated, replicated
+from tests.support.builders.metadata import topic
+from tests.support.builders.replicas import Replicated, replicated
 
 
 class Local:

@@ -9,7 +9,7 @@ from millpond.wire.errors import NotLeader
 from millpond_broker.core.groups.lag import Lag, ReadPosition
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.replication.lag import LagReader, lag_at
-from tests.unit.replication.brokers import TOPIC, Brokers, brokers
+from tests.support.fakes.brokers import TOPIC, Brokers, brokers
 
 SENT_AT = [[1000, 1700, 1300], [5000, 5000], [9000]]
 """Timestamps of the records of each batch."""

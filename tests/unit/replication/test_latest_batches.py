@@ -6,7 +6,7 @@ import random
 
 from millpond_broker.replication.latest_batches import BYTES_MAX, LatestBatches
 from millpond_broker.storage.log import Log
-from tests.unit.storage.builders import DIRECTORY, EPOCH, EVERYTHING, PARTITION, batch, disk, tiny
+from tests.support.builders.storage import DIRECTORY, EPOCH, EVERYTHING, PARTITION, batch, disk, tiny
 
 
 def test_memory_and_disk_agree() -> None:

@@ -12,8 +12,8 @@ from millpond.wire.errors import CorruptBatch
 from millpond_broker.core.cluster.troubles import TroubleKind
 from millpond_broker.core.metadata.commands import LENDING_LEVEL
 from millpond_broker.replication import mender
+from tests.support.fakes.brokers import Brokers, Node, brokers
 from tests.support.waiting import until
-from tests.unit.replication.brokers import Brokers, Node, brokers
 
 VALUES = [b"%04d" % number * 250 for number in range(20)]
 """Three to a segment."""

@@ -12,8 +12,8 @@ from millpond_broker.replication.troubles import Troubles
 from millpond_broker.storage.inventory import Inventory, LostRange
 from millpond_broker.storage.missing import OFFSETS_UNSEEN
 from millpond_broker.storage.space import WatchedFiles
+from tests.support.fakes.brokers import TOPIC, brokers, recovering
 from tests.support.waiting import until
-from tests.unit.replication.brokers import TOPIC, brokers, recovering
 
 INVENTORY = Path("/data/inventory")
 

@@ -44,8 +44,8 @@ from millpond_broker.schedules import target_writer as lane
 from millpond_broker.schedules.coordinator import RefusedMessage, ScheduleCoordinator
 from millpond_broker.schedules.pace import Pace
 from millpond_broker.system import SystemClock
+from tests.support.fakes.brokers import TOPIC, brokers
 from tests.support.waiting import until
-from tests.unit.replication.brokers import TOPIC, brokers
 
 TARGET = b"u" * 16
 SOON_MS = 1_000_000
@@ -161,7 +161,7 @@ async def schedules():
 def own_clock(monkeypatch):
     """The coordinator's own log takes the timestamps of its clock, however far that jumps."""
     limits = AdmissionLimits(timestamp_ahead_ms_max=YEAR_MS)
-    monkeypatch.setattr("tests.unit.replication.brokers.AdmissionLimits", lambda: limits)
+    monkeypatch.setattr("tests.support.fakes.brokers.AdmissionLimits", lambda: limits)
 
 
 async def test_a_repeated_request_schedules_once_also_after_a_fail_over():

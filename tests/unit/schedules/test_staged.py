@@ -22,8 +22,8 @@ from millpond_broker.core.schedules.requests import NewMessage
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.schedules import coordinator as coordinators
 from millpond_broker.schedules import log as scheduled_log
+from tests.support.fakes.brokers import TOPIC
 from tests.support.waiting import until
-from tests.unit.replication.brokers import TOPIC
 from tests.unit.schedules.test_coordinator import TARGET, YEAR_MS, Schedules, schedules
 
 FIRST, NEXT, OTHER = Transaction(16, 0), Transaction(16, 1), Transaction(32, 0)

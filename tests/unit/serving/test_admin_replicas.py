@@ -17,8 +17,8 @@ from millpond_broker.core.metadata.commands import (
     UnfenceBroker,
 )
 from millpond_broker.core.replication.leader import Acks
+from tests.support.fakes.brokers import TOPIC, Brokers, Node, brokers
 from tests.support.waiting import until
-from tests.unit.replication.brokers import TOPIC, Brokers, Node, brokers
 
 
 def follower_of(cluster: Brokers) -> Node:

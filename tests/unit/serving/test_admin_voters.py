@@ -13,10 +13,10 @@ from millpond_broker.core.metadata.commands import RemoveVoter
 from millpond_broker.peers.control_messages import Failed, Ready, Reply
 from millpond_broker.peers.port import Peer, Purpose
 from millpond_broker.serving.admin_voters import Voters
+from tests.support.fakes.followers import Following, play
+from tests.support.fakes.voters import address_of, directory_of
 from tests.support.waiting import until
-from tests.unit.cluster.voters import address_of, directory_of
 from tests.unit.metadata.test_observers import as_voter, decide
-from tests.unit.replication.followers import Following, play
 
 
 @dataclass

@@ -17,7 +17,7 @@ from millpond_broker.storage.directory import LAYOUT, DataDirectory, partition_o
 from millpond_broker.storage.document import write_document
 from millpond_broker.storage.files import Files, OsFiles
 from tests.sim.disk import SimFiles, SimulatedCrash
-from tests.unit.storage.builders import disk
+from tests.support.builders.storage import disk
 from tests.unit.storage.tap import TapFiles, broken
 
 FILES = OsFiles()

@@ -12,7 +12,7 @@ import pytest
 
 from millpond_broker.storage.document import DocumentDamaged, read_document, write_document
 from tests.sim.disk import SimFiles, SimulatedCrash
-from tests.unit.storage.builders import disk, get, put
+from tests.support.builders.storage import disk, get, put
 from tests.unit.storage.tap import TapFiles
 
 HOME = Path("/home")

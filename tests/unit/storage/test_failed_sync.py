@@ -12,7 +12,7 @@ import pytest
 from millpond.wire.errors import Outcome, StorageFailed, StorageFull
 from millpond_broker.storage.log import Log
 from tests.sim.disk import SimFiles
-from tests.unit.storage.builders import (
+from tests.support.builders.storage import (
     DIRECTORY,
     VALUE_BYTES,
     begun,

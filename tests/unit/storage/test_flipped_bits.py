@@ -18,7 +18,7 @@ from millpond.wire.errors import CorruptBatch, NotADataDirectory
 from millpond_broker.storage.directory import DataDirectory
 from millpond_broker.storage.log import Log
 from tests.sim.disk import SimFiles
-from tests.unit.storage.builders import (
+from tests.support.builders.storage import (
     DIRECTORY,
     EPOCH,
     EVERYTHING,

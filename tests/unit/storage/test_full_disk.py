@@ -11,7 +11,7 @@ from millpond.wire.batch import Producer
 from millpond.wire.errors import Outcome, StorageFailed, StorageFull
 from millpond_broker.storage.log import Log, LogOptions
 from tests.sim.disk import SimFiles, SimulatedCrash
-from tests.unit.storage.builders import (
+from tests.support.builders.storage import (
     DIRECTORY,
     EPOCH,
     STORED_BYTES,

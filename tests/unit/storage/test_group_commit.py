@@ -15,7 +15,7 @@ from millpond_broker.storage.files import FileSystem, OsFiles
 from millpond_broker.storage.group_commit import FILES_SYNCED_ONE_BY_ONE_MAX, GroupCommit
 from millpond_broker.storage.log import Log
 from tests.sim.disk import SimFiles
-from tests.unit.storage.builders import begun, contents, expected, fill, tiny
+from tests.support.builders.storage import begun, contents, expected, fill, tiny
 from tests.unit.storage.tap import TapFiles
 
 ROOT = Path("/")

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from millpond_broker.storage.files import File
 from millpond_broker.storage.index import OFFSET_KEY, TIME_KEY, SparseIndex
 from tests.sim.disk import SimFiles
-from tests.unit.storage.builders import disk, get
+from tests.support.builders.storage import disk, get
 
 PATH = Path("/index")
 ENTRIES = [(0, 0), (3, 100), (9, 250), (10, 400), (40, 900)]

@@ -10,7 +10,7 @@ from millpond.wire.batch import decode_batch
 from millpond.wire.errors import OffsetOutOfRange
 from millpond_broker.storage.log import Log
 from tests.sim.disk import SimFiles
-from tests.unit.storage.builders import (
+from tests.support.builders.storage import (
     DIRECTORY,
     EPOCH,
     EVERYTHING,

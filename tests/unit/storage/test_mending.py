@@ -19,7 +19,7 @@ from millpond_broker.storage.mending import Mending, Unmendable
 from millpond_broker.storage.options import CompactionOptions, LogOptions
 from millpond_broker.storage.salvage import lend
 from tests.sim.disk import SimFiles, SimulatedCrash
-from tests.unit.storage.builders import (
+from tests.support.builders.storage import (
     DIRECTORY,
     EPOCH,
     EVERYTHING,

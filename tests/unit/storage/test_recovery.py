@@ -13,7 +13,7 @@ from millpond.wire.errors import CorruptBatch, StorageFailed, UnsupportedFormat
 from millpond.wire.header import HEADER_BYTES
 from millpond_broker.storage.log import Log
 from tests.sim.disk import SimFiles
-from tests.unit.storage.builders import (
+from tests.support.builders.storage import (
     DIRECTORY,
     EPOCH,
     STORED_BYTES,

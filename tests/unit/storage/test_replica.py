@@ -13,7 +13,7 @@ from millpond_broker.core.replication.messages import Batches, Position
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.replica import parse_push, parse_restored
 from tests.sim.disk import SimFiles
-from tests.unit.storage.builders import (
+from tests.support.builders.storage import (
     DIRECTORY,
     EPOCH,
     EVERYTHING,

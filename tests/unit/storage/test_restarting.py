@@ -12,7 +12,7 @@ from millpond_broker.core.replication.messages import Position
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.replica import parse_push
 from tests.sim.disk import SimFiles, SimulatedCrash
-from tests.unit.storage.builders import (
+from tests.support.builders.storage import (
     DIRECTORY,
     EVERYTHING,
     VALUE_BYTES,

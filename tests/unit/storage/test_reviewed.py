@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from millpond.wire.errors import CorruptBatch, StorageFailed
-from tests.unit.storage.builders import (
+from tests.support.builders.storage import (
     DIRECTORY,
     EPOCH,
     batch,

@@ -7,7 +7,7 @@ import pytest
 from millpond_broker.storage.scan import BadBatch
 from millpond_broker.storage.segment import Segment
 from tests.sim.disk import SimFiles
-from tests.unit.storage.builders import DIRECTORY, batch, disk, placed, segment_path
+from tests.support.builders.storage import DIRECTORY, batch, disk, placed, segment_path
 from tests.unit.storage.tap import TapFiles
 
 BASE = 100

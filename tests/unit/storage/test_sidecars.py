@@ -6,7 +6,7 @@ import pytest
 
 from millpond.wire.batch import Producer
 from tests.sim.disk import SimFiles
-from tests.unit.storage.builders import (
+from tests.support.builders.storage import (
     DIRECTORY,
     EPOCH,
     STORED_BYTES,

@@ -14,7 +14,7 @@ from millpond_broker.storage.document import read_document, write_document
 from millpond_broker.storage.log import Log
 from millpond_broker.storage.replica import parse_push
 from tests.sim.disk import SimFiles
-from tests.unit.storage.builders import (
+from tests.support.builders.storage import (
     DIRECTORY,
     EVERYTHING,
     VALUE_BYTES,

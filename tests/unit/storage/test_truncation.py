@@ -10,7 +10,7 @@ from millpond.wire.batch import Producer
 from millpond.wire.errors import CorruptBatch, StorageFailed, StorageFull
 from millpond_broker.storage.log import Log
 from tests.sim.disk import SimFiles, SimulatedCrash
-from tests.unit.storage.builders import (
+from tests.support.builders.storage import (
     DIRECTORY,
     EPOCH,
     VALUE_BYTES,

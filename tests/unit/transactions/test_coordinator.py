@@ -13,8 +13,8 @@ from millpond_broker.core.transactions.state import Part
 from millpond_broker.system import SystemClock
 from millpond_broker.transactions.coordinator import TransactionCoordinator
 from millpond_broker.transactions.markers import Marker, Markers
+from tests.support.fakes.brokers import brokers
 from tests.support.waiting import until
-from tests.unit.replication.brokers import brokers
 
 
 async def test_a_coordinator_that_begins_without_a_lease_serves_once_it_has_one() -> None:

@@ -15,8 +15,8 @@ from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.core.transactions.requests import Inquiry, Outcome
 from millpond_broker.system import SystemClock
 from millpond_broker.transactions.open_transactions import OpenTransactions
+from tests.support.fakes.brokers import Brokers, Node, brokers
 from tests.support.waiting import until
-from tests.unit.replication.brokers import Brokers, Node, brokers
 
 WRITTEN = Transaction(16, 0)
 

@@ -12,7 +12,7 @@ from millpond_broker.core.groups import requests as r
 from millpond_broker.core.groups.events import Assigned, Released, Revoked
 from millpond_broker.core.groups.sessions import Sessions
 from millpond_broker.core.groups.state import Position
-from tests.unit.core.groups.hosting import Host, topics
+from tests.support.fakes.group_host import Host, topics
 
 
 def _there(partitions):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from millpond._core.consumer.fetch_buffer import FetchedDivergence
 from millpond.wire.record import TopicPartition
+from tests.support.fakes.leader import Leader, Log, cluster
 from tests.unit._core.consumer.test_fetcher import exchange, fetcher, opened, values
-from tests.unit._core.producer.leader import Leader, Log, cluster
 
 
 def test_records_that_replaced_lost_ones_are_read_from_where_the_log_diverged() -> None:

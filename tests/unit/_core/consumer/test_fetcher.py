@@ -23,7 +23,7 @@ from millpond.wire.errors import (
 )
 from millpond.wire.header import HEADER_BYTES
 from millpond.wire.record import TopicPartition
-from tests.unit._core.producer.leader import TOPIC_ID, Leader, Log, cluster, placed
+from tests.support.fakes.leader import TOPIC_ID, Leader, Log, cluster, placed
 
 KEY = TopicPartition("t", 0)
 

@@ -8,7 +8,7 @@ from millpond._core.consumer.fetcher import Fetcher
 from millpond._core.consumer.nearest import AGAIN_SECONDS
 from millpond.wire.errors import NotLeader
 from millpond.wire.record import TopicPartition
-from tests.unit._core.producer.leader import TOPIC_ID, placed
+from tests.support.fakes.leader import TOPIC_ID, placed
 
 KEY = TopicPartition("t", 0)
 

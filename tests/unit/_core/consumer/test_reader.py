@@ -14,7 +14,7 @@ from millpond._core.consumer.record_batch import Reading
 from millpond._core.serdes import decode_with
 from millpond.wire.errors import ClientClosed, CorruptBatch, DeserializationError
 from millpond.wire.record import TopicPartition
-from tests.unit._core.producer.leader import TOPIC_ID, cluster, placed
+from tests.support.fakes.leader import TOPIC_ID, cluster, placed
 
 
 class Table:

@@ -12,7 +12,7 @@ from millpond.wire.batch import Batch, encode_batch, seal
 from millpond.wire.errors import CorruptBatch, DeserializationError, UnsupportedFormat
 from millpond.wire.header import HEADER_BYTES, Attributes
 from millpond.wire.record import BadRecord, Headers, Record, TopicPartition
-from tests.unit._core.producer.leader import TOPIC_ID, placed
+from tests.support.fakes.leader import TOPIC_ID, placed
 
 KEY = TopicPartition("t", 3)
 NUMBERS = Reading(decode_value=decode_with(int, "value_deserializer"))

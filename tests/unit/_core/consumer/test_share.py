@@ -6,8 +6,8 @@ from millpond._core.consumer.record_batch import Reading
 from millpond._core.consumer.share import InHand, Share
 from millpond._core.serdes import decode_with
 from millpond.wire.errors import DeserializationError
+from tests.support.fakes.leader import TOPIC_ID
 from tests.unit._core.consumer.test_reader import Table
-from tests.unit._core.producer.leader import TOPIC_ID
 
 
 class Consumer:

@@ -16,7 +16,7 @@ from millpond_broker.core.metadata.commands import (
     ChangeRules,
     RaiseFeatureLevel,
 )
-from tests.unit.core.metadata.clusters import Cluster, cluster
+from tests.support.builders.metadata import Cluster, cluster
 
 READ = ("alice", "read", "topic", "orders*")
 WRITE = ("role:billing", "write", "topic", "invoices")

@@ -25,8 +25,8 @@ from millpond_broker.core.metadata.commands import (
     PartitionSeen,
     RaiseFeatureLevel,
 )
-from tests.unit.core.metadata.clusters import registration, topic
-from tests.unit.core.replication.replicas import replicated
+from tests.support.builders.metadata import registration, topic
+from tests.support.builders.replicas import replicated
 
 
 def test_the_metadata_have_it_under_a_free_name_and_clients_under_its_own():

@@ -22,8 +22,8 @@ from millpond_broker.core.cluster.placement import assign
 from millpond_broker.core.cluster.planner import elect, plan
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage, PartitionImage
 from millpond_broker.core.metadata.commands import ChangePartitions, CreateTopic, SetTopicConfig
-from tests.unit.core.metadata.clusters import alive, change, cluster, id_of, registration, topic
-from tests.unit.core.replication.replicas import replicated
+from tests.support.builders.metadata import alive, change, cluster, id_of, registration, topic
+from tests.support.builders.replicas import replicated
 
 NOW_MS = 1_700_000_000_000
 

@@ -8,8 +8,8 @@ import pytest
 
 from millpond_broker.core.cluster.planner import plan
 from millpond_broker.core.cluster.sessions import Heartbeat, HeartbeatResult, Probe, SessionOptions, Sessions
-from tests.unit.core.metadata.clusters import id_of, topic
-from tests.unit.core.replication.replicas import Replicated, replicated
+from tests.support.builders.metadata import id_of, topic
+from tests.support.builders.replicas import Replicated, replicated
 
 OPTIONS = SessionOptions()
 START_MS = 1_000_000

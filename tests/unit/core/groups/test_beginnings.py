@@ -3,7 +3,7 @@
 from millpond_broker.core.groups.events import Counted
 from millpond_broker.core.groups.requests import Commit, FetchPositions, Leave, Rebalance
 from millpond_broker.core.groups.state import DELETED_NAMES_MAX, Position
-from tests.unit.core.groups.hosting import Host, remade, topics
+from tests.support.fakes.group_host import Host, remade, topics
 
 ALL = [("t-id", number) for number in range(4)]
 

@@ -33,7 +33,7 @@ from millpond_broker.core.groups.requests import (
     ResetPositions,
 )
 from millpond_broker.core.groups.state import Position
-from tests.unit.core.groups.hosting import Host, remade, topics
+from tests.support.fakes.group_host import Host, remade, topics
 
 DAY_MS = 24 * 3600 * 1000
 

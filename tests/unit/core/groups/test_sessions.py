@@ -7,7 +7,7 @@ import pytest
 from millpond.wire.errors import UnknownMember
 from millpond_broker.core.groups.requests import Confirm, Leave
 from millpond_broker.core.groups.sessions import Sessions
-from tests.unit.core.groups.hosting import Host, topics
+from tests.support.fakes.group_host import Host, topics
 
 SESSION_MS = 10_000
 

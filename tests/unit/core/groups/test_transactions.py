@@ -15,7 +15,7 @@ from millpond_broker.core.groups.requests import (
 )
 from millpond_broker.core.groups.state import Position
 from millpond_broker.core.transactions.log import Transaction
-from tests.unit.core.groups.hosting import Host, topics
+from tests.support.fakes.group_host import Host, topics
 
 FIRST = Transaction(16, 3)
 PARTITION = ("t-id", 1)

@@ -20,7 +20,7 @@ from millpond_broker.core.metadata.commands import (
     SetTopicConfig,
 )
 from millpond_broker.storage.options import log_options_of
-from tests.unit.core.metadata.clusters import Cluster, id_of, topic
+from tests.support.builders.metadata import Cluster, id_of, topic
 from tests.unit.core.metadata.test_queues import at_level
 
 EMAILS = id_of("emails")

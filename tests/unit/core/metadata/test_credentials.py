@@ -20,7 +20,7 @@ from millpond_broker.core.metadata.commands import (
     SetUser,
 )
 from millpond_broker.core.metadata.credentials import FORGOTTEN_MS
-from tests.unit.core.metadata.clusters import Cluster
+from tests.support.builders.metadata import Cluster
 from tests.unit.core.metadata.test_queues import at_level
 
 HASH = b"#" * 32

@@ -12,8 +12,8 @@ from millpond_broker.core.cluster.planner import CHANGES_MAX, PlanOptions, plan
 from millpond_broker.core.metadata.apply import Refused
 from millpond_broker.core.metadata.commands import ElectionKind
 from millpond_broker.core.metadata.image import frozen
-from tests.unit.core.metadata.clusters import topic
-from tests.unit.core.replication.replicas import ORDERS, Replicated, raised, replicated
+from tests.support.builders.metadata import topic
+from tests.support.builders.replicas import ORDERS, Replicated, raised, replicated
 
 
 def three(min_insync: int = 2, flush: str = "commit") -> Replicated:

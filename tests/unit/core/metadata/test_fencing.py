@@ -16,8 +16,8 @@ from millpond_broker.core.metadata.commands import (
     StopBroker,
     UnfenceBroker,
 )
-from tests.unit.core.metadata.clusters import change, cluster, id_of, topic
-from tests.unit.core.replication.replicas import ORDERS, Replicated, raised, replicated
+from tests.support.builders.metadata import change, cluster, id_of, topic
+from tests.support.builders.replicas import ORDERS, Replicated, raised, replicated
 
 
 def three(min_insync: int = 2) -> Replicated:

@@ -40,7 +40,7 @@ from millpond_broker.core.metadata.commands import (
     Undecodable,
     Voter,
 )
-from tests.unit.core.metadata.clusters import (
+from tests.support.builders.metadata import (
     CLUSTER,
     PROPOSER,
     Cluster,

@@ -15,8 +15,8 @@ from millpond_broker.core.metadata.commands import (
     InSyncChange,
     InSyncMember,
 )
-from tests.unit.core.metadata.clusters import id_of, topic
-from tests.unit.core.replication.replicas import ORDERS, Replicated, replicated
+from tests.support.builders.metadata import id_of, topic
+from tests.support.builders.replicas import ORDERS, Replicated, replicated
 
 
 def without_three() -> Replicated:

@@ -14,8 +14,8 @@ from millpond_broker.core.metadata.commands import (
     SetLeaving,
 )
 from millpond_broker.serving.admin_replicas import Replicas
-from tests.unit.core.metadata.clusters import disk_of, registration, topic
-from tests.unit.core.replication.replicas import replicated
+from tests.support.builders.metadata import disk_of, registration, topic
+from tests.support.builders.replicas import replicated
 
 
 def raise_level(c, *supporters):

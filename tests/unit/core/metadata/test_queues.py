@@ -27,7 +27,7 @@ from millpond_broker.core.queues.settings import (
     settings_of,
     to_pairs,
 )
-from tests.unit.core.metadata.clusters import Cluster, cluster, id_of, topic
+from tests.support.builders.metadata import Cluster, cluster, id_of, topic
 
 ALL = (
     ("retries", "5000,60000"),

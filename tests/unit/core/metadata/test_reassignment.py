@@ -13,8 +13,8 @@ from millpond.wire.errors import (
     UnknownTopic,
 )
 from millpond_broker.core.cluster.admin_requests import new_reassignment
-from tests.unit.core.metadata.clusters import id_of, topic
-from tests.unit.core.replication.replicas import ORDERS, Replicated, replicated
+from tests.support.builders.metadata import id_of, topic
+from tests.support.builders.replicas import ORDERS, Replicated, replicated
 
 
 def five(*replicas: int, min_insync: int = 2) -> Replicated:

@@ -30,7 +30,7 @@ from millpond_broker.core.metadata.commands import (
     Voter,
 )
 from millpond_broker.metadata.command_codec import decode_snapshot
-from tests.unit.core.metadata.clusters import (
+from tests.support.builders.metadata import (
     CLUSTER,
     PROPOSER,
     Cluster,

@@ -9,7 +9,7 @@ import pytest
 from millpond_broker.core.metadata.commands import DeleteTopic
 from millpond_broker.core.metadata.image import Tally, frozen
 from millpond_broker.core.metadata.topic_changes import STEPS_MAX, changed_topics, tally, with_topics
-from tests.unit.core.metadata.clusters import cluster, id_of, topic
+from tests.support.builders.metadata import cluster, id_of, topic
 
 
 @pytest.mark.parametrize("added", [0, 1, STEPS_MAX - 3, STEPS_MAX - 2, 2 * STEPS_MAX])

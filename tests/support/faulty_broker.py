@@ -1,6 +1,6 @@
 """A broker process, real but for its file layer, which fails where a test says so.
 
-`python -m tests.integration.cluster.faulty_broker --config FILE …`: as the broker's own command. What is to
+`python -m tests.support.faulty_broker --config FILE …`: as the broker's own command. What is to
 fail stands in the file `faults` beside the configuration, a JSON list of [operation, part of a path, errno];
 it may change while the broker runs. With the operation `slow`, syncs take so many milliseconds longer.
 """

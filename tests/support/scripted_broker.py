@@ -16,7 +16,7 @@ from millpond._core.consumer.cursor import FetchAsk, FetchFrom
 from millpond._local.ports import free_ports
 from millpond.v1 import admin_pb2, errors_pb2, fetch_pb2, metadata_pb2, offsets_pb2
 from millpond.wire.errors import MillpondError, TopicExists
-from tests.unit._core.producer.leader import TOPIC_ID, Leader, Log
+from tests.support.fakes.leader import TOPIC_ID, Leader, Log
 
 
 def detail_of(error: MillpondError) -> errors_pb2.ErrorDetail:

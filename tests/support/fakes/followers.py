@@ -15,10 +15,10 @@ from millpond_broker.peers.port import Peer, Purpose
 from millpond_broker.storage.directory import DataDirectory
 from tests.sim.disk import SimFiles
 from tests.sim.loop import SimLoop, simulated
-from tests.unit.cluster.members import Cluster, Node
-from tests.unit.cluster.voters import address_of, directory_of, incarnation_of
-from tests.unit.peers.streams import MemoryStreams
-from tests.unit.replication.brokers import Inline
+from tests.support.fakes.brokers import Inline
+from tests.support.fakes.members import Cluster, Node
+from tests.support.fakes.streams import MemoryStreams
+from tests.support.fakes.voters import address_of, directory_of, incarnation_of
 
 DATA = Path("/data")
 

@@ -20,9 +20,9 @@ from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import ClusterClock
 from tests.sim.cluster.ports import SimClock
 from tests.sim.loop import SimLoop, simulated
+from tests.support.fakes.streams import MemoryStreams, Network
+from tests.support.fakes.voters import Voters, address_of, directory_of, incarnation_of, registration
 from tests.support.waiting import until
-from tests.unit.cluster.voters import Voters, address_of, directory_of, incarnation_of, registration
-from tests.unit.peers.streams import MemoryStreams, Network
 
 
 class NoPartitions:

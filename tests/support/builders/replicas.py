@@ -31,7 +31,7 @@ from millpond_broker.core.metadata.commands import (
     UnfenceBroker,
     Voter,
 )
-from tests.unit.core.metadata.clusters import CLUSTER, Cluster, disk_of, id_of, registration
+from tests.support.builders.metadata import CLUSTER, Cluster, disk_of, id_of, registration
 
 ORDERS = id_of("orders")
 

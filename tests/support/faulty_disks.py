@@ -16,7 +16,7 @@ from typing import Any
 from millpond._local.process import BrokerProcess
 from millpond.testing import LocalCluster
 
-COMMAND = (sys.executable, "-m", "tests.integration.cluster.faulty_broker")
+COMMAND = (sys.executable, "-m", "tests.support.faulty_broker")
 
 Fault = tuple[str, str, int]
 """Operation, part of the path, errno."""

@@ -41,8 +41,8 @@ from millpond_broker.storage.directory import DataDirectory, remove_log
 from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.log import Log
 from millpond_broker.system import ClusterClock, SystemClock
-from tests.integration.broker.raw import batch
 from tests.sim.disk import SimFiles
+from tests.support.raw_client import batch
 from tests.support.waiting import until
 
 T = TypeVar("T")
