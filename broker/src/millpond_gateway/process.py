@@ -24,8 +24,8 @@ from millpond_gateway.http.routes.schemas import make_schema_app
 from millpond_gateway.http.server import Server
 from millpond_gateway.mqtt.hubs import Options
 from millpond_gateway.shared.cluster import Cluster
+from millpond_gateway.shared.listener import BACKLOG
 
-BACKLOG: Final = 2048
 CREDENTIALS: Final = ("MILLPOND_TOKEN", "MILLPOND_TOKEN_FILE", "MILLPOND_CERTIFICATE")
 """The environment variables from which the gateway has rights of its own, also if options have set them."""
 _log: Final = logging.getLogger("millpond")

@@ -15,8 +15,8 @@ from millpond_gateway.kafka.server import (
     ARRIVE_SECONDS,
     CROWDED_SECONDS,
     REQUEST_BYTES_MAX,
-    STRANGER_BYTES_MAX,
-    Link,
+    UNAUTHENTICATED_BYTES_MAX,
+    KafkaLink,
 )
 from millpond_gateway.shared.tasks import Background
 
@@ -31,7 +31,8 @@ class Client:
     def __init__(self, server: SimpleNamespace) -> None:
         self.is_read, self.is_closed = True, False
         self.answered = asyncio.Event()
-        self.link = Link(server)
+        self.link = KafkaLink(server.gateway)
+        self.link.open_links = server.links
         self.link.connection_made(self)
 
     def sends(self, data: bytes) -> None:
@@ -150,8 +151,8 @@ async def test_who_waits_for_an_answer_has_time_for_the_next_request(server):
 async def test_who_has_to_sign_in_first_sends_only_small_requests(server, is_refused: bool):
     server.gateway.clusters.refuses_anonymous = is_refused
     for size, is_too_large in (
-        (STRANGER_BYTES_MAX, False),
-        (STRANGER_BYTES_MAX + 1, is_refused),
+        (UNAUTHENTICATED_BYTES_MAX, False),
+        (UNAUTHENTICATED_BYTES_MAX + 1, is_refused),
         (REQUEST_BYTES_MAX, is_refused),
         (REQUEST_BYTES_MAX + 1, True),
     ):

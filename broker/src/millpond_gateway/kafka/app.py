@@ -1,4 +1,4 @@
-"""The Kafka gateway as one thing that is started and stopped."""
+"""Builds, starts and stops the Kafka gateway."""
 
 from __future__ import annotations
 
@@ -10,16 +10,17 @@ from typing import Final, Self
 from millpond_gateway.kafka.gateway import Gateway, Options
 from millpond_gateway.kafka.meeting import Meeting
 from millpond_gateway.kafka.peers import Peers, peer_at
-from millpond_gateway.kafka.server import Server
+from millpond_gateway.kafka.server import KafkaLink, check_links
 from millpond_gateway.shared.cluster import Cluster
+from millpond_gateway.shared.listener import Listener
 from millpond_gateway.shared.pool import Pool
 
 LEAVE_SECONDS: Final = 3.0
-"""How long telling the other gateways may take at the end."""
+"""How long a stopping gateway may take to tell the others that it leaves."""
 
 
 class KafkaGateway:
-    """Enter it with `async with`, and let it serve with `run_on`.
+    """The Kafka gateway. Enter it with `async with`, then call `run_on`.
 
     Raises InvalidConfig for a certificate that cannot be used.
     """
@@ -34,12 +35,14 @@ class KafkaGateway:
         certificate: str | None = None,
         key: str | None = None,
     ) -> None:
-        """`address`: where clients reach it. See `Peers` for `is_advertised`."""
+        """`address`: where clients reach this gateway. See `Peers` for `is_advertised`."""
         self._options = options
         self._clusters: Final = Pool(partial(Cluster, bootstrap, options.delivery_s))
         self._peers: Final = Peers(peer_at(*address, options.rack), is_advertised=is_advertised)
         self.gateway: Final = Gateway(options, self._clusters, self._peers, self._clusters.background)
-        self._server: Final = Server(self.gateway, certificate, key)
+        self._listener: Final = Listener(
+            partial(KafkaLink, self.gateway), certificate, key, "--kafka-certificate"
+        )
         self._stopping = asyncio.Event()
 
     async def __aenter__(self) -> Self:
@@ -50,19 +53,25 @@ class KafkaGateway:
         self.stop()
         await self._clusters.__aexit__(None, None, None)
 
-    async def run_on(self, listener: socket.socket) -> None:
+    async def run_on(self, port: socket.socket) -> None:
         """Serve until `stop`."""
         meeting = Meeting(self._clusters, self._peers)
         if not self._options.is_on_demand:
             self.gateway.visited.set()
         async with asyncio.TaskGroup() as tasks:
             following = tasks.create_task(meeting.run(self.gateway.visited), name="kafka-gateways")
-            await self._server.run_on(listener, self._stopping)
+            checking = tasks.create_task(check_links(self.gateway, self._listener.links), name="kafka-links")
+            try:
+                async with self._listener.accepting(port):
+                    await self._stopping.wait()
+            finally:
+                checking.cancel()
+                self._listener.abort_all()
             meeting.stop()
             self.gateway.visited.set()
             await asyncio.wait((following,), timeout=LEAVE_SECONDS)
             following.cancel()  # the cluster is away, and nobody can be told
 
     def stop(self) -> None:
-        """Take no more clients, and end the connections of the others."""
+        """Stop accepting clients, and disconnect those that are connected."""
         self._stopping.set()

@@ -45,8 +45,8 @@ class Caller:
         self.become(self.credential)
 
     @property
-    def is_stranger(self) -> bool:
-        """Whether it has to sign in before anything else is served."""
+    def must_authenticate(self) -> bool:
+        """Whether the client has to sign in before anything else is served."""
         is_refused = self.credential == ANONYMOUS and self.gateway.clusters.refuses_anonymous
         return self.sign_in is not None or is_refused
 

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Mapping
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from kio.schema.errors import ErrorCode
 
@@ -16,9 +16,7 @@ from millpond_gateway.kafka.handlers import versions
 from millpond_gateway.kafka.handlers.sasl import advance
 from millpond_gateway.kafka.protocol.errors import code_of
 from millpond_gateway.kafka.protocol.messages import Header, Malformed, Types, header_of, types_of
-
-if TYPE_CHECKING:
-    from millpond_gateway.kafka.server import Link
+from millpond_gateway.shared.listener import Link
 
 UNANSWERED_MAX: Final = 64
 """With this many requests under way, no more are begun."""
@@ -42,7 +40,7 @@ class _Slot:
 
 
 class Connection:
-    """The server calls `received` with each request, and `lost` at the end."""
+    """The link calls `received` with each request, and `lost` at the end."""
 
     def __init__(self, link: Link, caller: Caller, apis: Mapping[int, Api]) -> None:
         self._link = link
@@ -70,7 +68,7 @@ class Connection:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    # --- what the server tells ----------------------------------------------------------------------------
+    # --- calls from the link ------------------------------------------------------------------------------
 
     def received(self, frame: bytes) -> None:
         """The client has sent a request."""
@@ -119,9 +117,9 @@ class Connection:
         return not (self._frames or self._slots)
 
     @property
-    def is_stranger(self) -> bool:
+    def must_authenticate(self) -> bool:
         """Whether the client has to sign in before anything else is served."""
-        return self._caller.is_stranger
+        return self._caller.must_authenticate
 
     def _count(self, size: int) -> None:
         self._bytes += size

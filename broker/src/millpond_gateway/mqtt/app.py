@@ -1,4 +1,4 @@
-"""The MQTT gateway as one thing that is started and stopped."""
+"""Builds, starts and stops the MQTT gateway."""
 
 from __future__ import annotations
 
@@ -10,12 +10,13 @@ from typing import Final, Self
 
 from millpond_gateway.mqtt.hubs import Hubs, Options
 from millpond_gateway.mqtt.queues import WorkQueues
-from millpond_gateway.mqtt.server import Server
+from millpond_gateway.mqtt.server import MqttLink
 from millpond_gateway.shared.cluster import Cluster
+from millpond_gateway.shared.listener import Listener
 
 
 class MqttGateway:
-    """Enter it with `async with`, and let it serve with `run_on`.
+    """The MQTT gateway. Enter it with `async with`, then call `run_on`.
 
     Raises InvalidConfig for a certificate that cannot be used.
     """
@@ -35,7 +36,9 @@ class MqttGateway:
             partial(WorkQueues, creates=options.creates_queues),
             options,
         )
-        self._server: Final = Server(self._hubs, certificate, key, origins)
+        self._listener: Final = Listener(
+            partial(MqttLink, self._hubs, origins), certificate, key, "--mqtt-certificate"
+        )
         self._stopping = asyncio.Event()
 
     async def __aenter__(self) -> Self:
@@ -47,13 +50,14 @@ class MqttGateway:
     async def __aexit__(self, *_: object) -> None:
         self.stop()
         await self._hubs.__aexit__(None, None, None)
-        self._server.end()
+        self._listener.abort_all()  # clients that have sent no CONNECT, or have not closed their side
 
-    async def run_on(self, listener: socket.socket) -> None:
+    async def run_on(self, port: socket.socket) -> None:
         """Serve until `stop`."""
-        await self._server.run_on(listener, self._stopping)
+        async with self._listener.accepting(port):
+            await self._stopping.wait()
 
     def stop(self) -> None:
-        """Take no more clients, and hand the others over to other gateways."""
+        """Stop accepting clients, and leave the sessions of connected ones to other gateways."""
         self._stopping.set()
         self._hubs.close()

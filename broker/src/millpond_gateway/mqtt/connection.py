@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from millpond.errors import MillpondError, Unauthenticated
 from millpond_gateway.mqtt.errors import is_refusal, refused_by_cluster
-from millpond_gateway.mqtt.link import Link
 from millpond_gateway.mqtt.messages import Message
 from millpond_gateway.mqtt.packets import (
     NO_PROPERTIES,
@@ -49,6 +48,7 @@ from millpond_gateway.mqtt.sessions.session import Session
 from millpond_gateway.mqtt.sessions.table import now_ms
 from millpond_gateway.mqtt.sessions.writer import Writer
 from millpond_gateway.shared.cluster import Cluster
+from millpond_gateway.shared.listener import Link
 
 if TYPE_CHECKING:
     from millpond_gateway.mqtt.hub import Hub
@@ -76,7 +76,7 @@ _log: Final = logging.getLogger("millpond")
 
 
 class Connection:
-    """It becomes a client with its CONNECT. The server calls `received` and `lost`."""
+    """It becomes a client with its CONNECT. Its link calls `received` and `lost`."""
 
     session: Session
     """Set with the CONNACK."""

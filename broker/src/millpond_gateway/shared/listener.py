@@ -1,0 +1,145 @@
+"""A TCP or TLS port, and the sockets of its clients. Each protocol adds a `Link` that cuts frames."""
+
+from __future__ import annotations
+
+import asyncio
+import resource
+import socket
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from typing import Final, Generic, TypeVar, cast
+
+from millpond_gateway.shared.certificate import context_of, renewing
+
+BACKLOG: Final = 2048
+"""How many connections may wait to be accepted."""
+HANDSHAKE_SECONDS: Final = 10.0
+LINGER_SECONDS: Final = 2.0
+"""How long a client may take to read the last frame after `close`."""
+QUICK_ACK_BYTES: Final = 1024
+"""TCP acknowledges less than this at once. Many clients send a frame only when the previous one is
+acknowledged, and Linux would delay that by 40 ms."""
+
+
+class Link(asyncio.Protocol):
+    """The socket of one client, with flow control and a lingering close. Subclasses implement `received`."""
+
+    def __init__(self, unsent_bytes_max: int) -> None:
+        """With more than `unsent_bytes_max` in the write buffer, asyncio calls `pause_writing`."""
+        self._unsent_bytes_max = unsent_bytes_max
+        self._transport: asyncio.Transport | None = None
+        self._socket: socket.socket | None = None
+        self._is_reading = True
+        self._is_closing = False
+        self.open_links: set[Link] = set()
+        """The listener's set of links, which has this one for as long as it is connected."""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        self._transport.set_write_buffer_limits(high=self._unsent_bytes_max)
+        if hasattr(socket, "TCP_QUICKACK"):
+            self._socket = transport.get_extra_info("socket")
+        self.open_links.add(self)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.open_links.discard(self)
+        self._transport = None
+
+    def data_received(self, data: bytes) -> None:
+        if self._transport is None or self._is_closing:
+            return
+        if self._socket is not None and len(data) < QUICK_ACK_BYTES:
+            self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
+        self.received(data)
+
+    def received(self, data: bytes) -> None:
+        """Handle bytes from the client. It is not called after `close`."""
+        raise NotImplementedError
+
+    def write(self, data: bytes) -> None:
+        """Send bytes, unless the link is closing."""
+        if self._transport is not None and not self._is_closing:
+            self._transport.write(data)
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the link is connected, and neither side has begun to close it."""
+        return self._transport is not None and not (self._is_closing or self._transport.is_closing())
+
+    def close(self) -> None:
+        """Stop sending, and discard input until the client closes its side or LINGER_SECONDS have passed.
+        Closing a socket with unread input resets the connection, and the client would lose the last frame.
+        """
+        if self._transport is None or not self.is_open:
+            return
+        self.read(is_wanted=True)
+        self._is_closing = True
+        if self._transport.can_write_eof():
+            with suppress(OSError):  # the client has gone, which the transport has not noticed yet
+                self._transport.write_eof()
+        asyncio.get_running_loop().call_later(LINGER_SECONDS, self._transport.abort)
+
+    def abort(self) -> None:
+        """Close the socket at once."""
+        if self._transport is not None:
+            self._transport.abort()
+
+    def read(self, *, is_wanted: bool) -> None:
+        """Pause or resume reading. A link that is closing always reads."""
+        if is_wanted is self._is_reading or self._transport is None or not self.is_open:
+            return
+        self._is_reading = is_wanted
+        if is_wanted:
+            self._transport.resume_reading()
+        else:
+            self._transport.pause_reading()
+
+    @property
+    def unsent(self) -> int:
+        """The number of bytes in the write buffer."""
+        return 0 if self._transport is None else self._transport.get_write_buffer_size()
+
+
+L = TypeVar("L", bound=Link)
+
+
+class Listener(Generic[L]):
+    """Accepts clients on one port, and knows their links."""
+
+    def __init__(self, link: Callable[[], L], certificate: str | None, key: str | None, option: str) -> None:
+        """`link` creates the link for a new client. With a certificate, the port speaks TLS.
+
+        Raises InvalidConfig, which names the command's `option`, for files that cannot be used.
+        """
+        self._link = link
+        self.links: Final[set[L]] = set()
+        self._files = [file for file in (certificate, key) if file is not None]
+        self._tls = context_of(self._files, option)
+        _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))  # each client takes a file descriptor
+
+    @asynccontextmanager
+    async def accepting(self, port: socket.socket) -> AsyncIterator[None]:
+        """Accept clients until the block ends. Their links stay open after that."""
+        server = await asyncio.get_running_loop().create_server(
+            self._accept,
+            sock=port,
+            ssl=self._tls,
+            ssl_handshake_timeout=None if self._tls is None else HANDSHAKE_SECONDS,
+            backlog=BACKLOG,
+        )
+        try:
+            async with renewing(self._tls, self._files):
+                yield
+        finally:
+            server.close()
+
+    def _accept(self) -> L:
+        link = self._link()
+        link.open_links = cast("set[Link]", self.links)
+        return link
+
+    def abort_all(self) -> None:
+        """Close the sockets of all clients at once."""
+        for link in list(self.links):
+            link.abort()
