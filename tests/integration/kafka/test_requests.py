@@ -15,7 +15,7 @@ from kio.schema.errors import ErrorCode
 import millpond.sync
 from millpond.testing import LocalCluster
 from millpond_gateway.kafka.connection import UNANSWERED_MAX
-from millpond_gateway.kafka.server import REQUEST_BYTES_MAX
+from millpond_gateway.kafka.framing import REQUEST_BYTES_MAX
 from tests.integration.kafka.raw import RawClient, part
 from tests.support.waiting import block_until
 

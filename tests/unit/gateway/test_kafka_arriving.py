@@ -10,14 +10,14 @@ from types import SimpleNamespace
 import pytest
 
 from millpond_gateway.kafka import gateway as module
-from millpond_gateway.kafka.gateway import Gateway, Options
-from millpond_gateway.kafka.server import (
+from millpond_gateway.kafka.framing import (
     ARRIVE_SECONDS,
     CROWDED_SECONDS,
     REQUEST_BYTES_MAX,
     UNAUTHENTICATED_BYTES_MAX,
     KafkaLink,
 )
+from millpond_gateway.kafka.gateway import Gateway, Options
 from millpond_gateway.shared.tasks import Background
 
 NAME = b"x" * 586

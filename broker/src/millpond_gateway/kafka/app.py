@@ -7,10 +7,10 @@ import socket
 from functools import partial
 from typing import Final, Self
 
+from millpond_gateway.kafka.framing import KafkaLink, check_links
 from millpond_gateway.kafka.gateway import Gateway, Options
-from millpond_gateway.kafka.meeting import Meeting
+from millpond_gateway.kafka.heartbeats import Meeting
 from millpond_gateway.kafka.peers import Peers, peer_at
-from millpond_gateway.kafka.server import KafkaLink, check_links
 from millpond_gateway.shared.cluster import Cluster
 from millpond_gateway.shared.listener import Listener
 from millpond_gateway.shared.pool import Pool

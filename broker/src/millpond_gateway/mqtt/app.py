@@ -8,9 +8,9 @@ from collections.abc import Collection
 from functools import partial
 from typing import Final, Self
 
+from millpond_gateway.mqtt.framing import MqttLink
 from millpond_gateway.mqtt.hubs import Hubs, Options
 from millpond_gateway.mqtt.queues import WorkQueues
-from millpond_gateway.mqtt.server import MqttLink
 from millpond_gateway.shared.cluster import Cluster
 from millpond_gateway.shared.listener import Listener
 
