@@ -5,12 +5,12 @@ from __future__ import annotations
 from millpond_gateway.kafka.peers import (
     BEAT_SECONDS,
     FORGOTTEN_SECONDS,
-    GONE_SECONDS,
     Peer,
     Peers,
     peer_at,
     peer_of,
 )
+from millpond_gateway.shared.membership import DEAD_SECONDS
 
 ONE, TWO, THREE = (peer_at("10.0.0.1", port) for port in (9092, 9093, 9094))
 PARTITIONS = range(300)
@@ -59,7 +59,7 @@ def test_a_silent_gateway_is_gone_unless_this_one_was_cut_off_itself():
     peers = meet(ONE, TWO, THREE)
     peers.changed(key(ONE), ONE.value(), 1000.0)  # nothing was read for a long time
     assert len(peers.all) == 3
-    beat(peers, GONE_SECONDS + BEAT_SECONDS, TWO, start=1000.0)
+    beat(peers, DEAD_SECONDS + BEAT_SECONDS, TWO, start=1000.0)
     assert peers.all == tuple(sorted((ONE, TWO)))
 
 
@@ -86,7 +86,7 @@ def test_values_of_gateways_that_never_come_back_are_deleted_once():
     peers = Peers(ONE)
     peers.read(key(TWO))
     peers.read(key(THREE))
-    now = beat(peers, GONE_SECONDS, THREE)
+    now = beat(peers, DEAD_SECONDS, THREE)
     assert TWO not in peers.all
     assert peers.forgotten() == []
     beat(peers, FORGOTTEN_SECONDS, THREE, start=now)
@@ -100,6 +100,19 @@ def test_a_guessed_address_is_used_only_among_several_gateways():
     peers.changed(key(TWO), TWO.value(), 0.0)
     assert peers.address_of(ONE, ("localhost", 1)) == (ONE.host, ONE.port)
     assert peers.address_of(TWO, ("localhost", 1)) == (TWO.host, TWO.port)
+
+
+def test_a_heartbeat_is_stored_as_older_gateways_read_it():
+    assert ONE.value() == b'{"id":816666990,"host":"10.0.0.1","port":9092,"rack":""}'
+
+
+def test_a_restarted_gateway_does_not_wait_for_its_earlier_run():
+    peers = Peers(ONE)
+    peers.read(key(ONE))
+    peers.changed(key(ONE), ONE.value(), 0.0)
+    assert peers.has_met
+    beat(peers, FORGOTTEN_SECONDS)
+    assert (peers.all, peers.forgotten()) == ((ONE,), [])
 
 
 def test_values_in_other_words_are_no_gateway():

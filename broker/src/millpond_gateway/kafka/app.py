@@ -9,7 +9,7 @@ from typing import Final, Self
 
 from millpond_gateway.kafka.framing import KafkaLink, check_links
 from millpond_gateway.kafka.gateway import Gateway, Options
-from millpond_gateway.kafka.heartbeats import Meeting
+from millpond_gateway.kafka.heartbeats import Heartbeats
 from millpond_gateway.kafka.peers import Peers, peer_at
 from millpond_gateway.shared.cluster import Cluster
 from millpond_gateway.shared.listener import Listener
@@ -55,11 +55,11 @@ class KafkaGateway:
 
     async def run_on(self, port: socket.socket) -> None:
         """Serve until `stop`."""
-        meeting = Meeting(self._clusters, self._peers)
+        heartbeats = Heartbeats(self._clusters, self._peers)
         if not self._options.is_on_demand:
             self.gateway.visited.set()
         async with asyncio.TaskGroup() as tasks:
-            following = tasks.create_task(meeting.run(self.gateway.visited), name="kafka-gateways")
+            following = tasks.create_task(heartbeats.run(self.gateway.visited), name="kafka-gateways")
             checking = tasks.create_task(check_links(self.gateway, self._listener.links), name="kafka-links")
             try:
                 async with self._listener.accepting(port):
@@ -67,10 +67,10 @@ class KafkaGateway:
             finally:
                 checking.cancel()
                 self._listener.abort_all()
-            meeting.stop()
+            heartbeats.stop()
             self.gateway.visited.set()
             await asyncio.wait((following,), timeout=LEAVE_SECONDS)
-            following.cancel()  # the cluster is away, and nobody can be told
+            following.cancel()  # the cluster is unreachable, so the others cannot be told
 
     def stop(self) -> None:
         """Stop accepting clients, and disconnect those that are connected."""

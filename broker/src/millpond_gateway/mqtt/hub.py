@@ -214,7 +214,7 @@ class Hub:
             self._has_others = any(self._peers.alive())
             try:
                 await self._beat()
-                if self._peers.turn(self._loop.time()) == 0:
+                if self._peers.rank(self._loop.time()) == 0:
                     await self._retained.remove_expired(now_ms())
             except* MillpondError as errors:
                 _log.warning("MQTT sessions cannot be stored for now: %s", errors.exceptions[0])

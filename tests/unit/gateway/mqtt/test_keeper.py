@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 
 from millpond.errors import BrokerNotReady
-from millpond_gateway.mqtt.peers import DEAD_SECONDS, HELLO_SECONDS, Peers, value_of
+from millpond_gateway.mqtt.peers import HELLO_SECONDS, Peers, value_of
 from millpond_gateway.mqtt.sessions import keeper
+from millpond_gateway.shared.membership import DEAD_SECONDS
 
 
 class Sessions:
@@ -33,4 +34,4 @@ async def test_sessions_that_could_not_be_taken_from_a_dead_hub_are_tried_again(
     async with asyncio.timeout(60):
         await sessions.are_stored.wait()
     running.cancel()
-    assert not peers.has_to_look()
+    assert not peers.should_adopt()

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from millpond_gateway.mqtt.peers import DEAD_SECONDS, HELLO_SECONDS, Peers, value_of
+from millpond_gateway.mqtt.peers import HELLO_SECONDS, Peers, value_of
+from millpond_gateway.shared.membership import DEAD_SECONDS
 
 VALUE = value_of((5, 7), ["$share/a/b"])
 
@@ -33,7 +34,11 @@ def test_a_hub_is_alive_as_long_as_it_says_so():
     hub.live(1)
     assert not hub.is_alive("a")
     assert hub.is_alive("b")
-    assert hub.lost() == ["a"]
+    assert hub.dead() == ["a"]
+
+
+def test_a_heartbeat_is_stored_as_older_gateways_read_it():
+    assert VALUE == b'{"settled":[5,7],"shares":["$share/a/b"]}'
 
 
 def test_nobody_has_died_while_the_cluster_was_away():
@@ -42,7 +47,7 @@ def test_nobody_has_died_while_the_cluster_was_away():
     hub.now += 60.0
     hub.live(1)
     assert hub.is_alive("a")
-    assert hub.lost() == []
+    assert hub.dead() == []
 
 
 def test_values_of_hubs_that_died_earlier_do_not_count_for_long():
@@ -50,11 +55,11 @@ def test_values_of_hubs_that_died_earlier_do_not_count_for_long():
     hub.read("a", VALUE)
     assert hub.is_undecided(HELLO_SECONDS / 2)
     assert not hub.is_alive("a")
-    assert hub.turn(HELLO_SECONDS / 2) is None
-    assert hub.turn(HELLO_SECONDS) == 0
-    assert hub.lost() == []
+    assert hub.rank(HELLO_SECONDS / 2) is None
+    assert hub.rank(HELLO_SECONDS) == 0
+    assert hub.dead() == []
     hub.live(DEAD_SECONDS)
-    assert hub.lost() == ["a"]
+    assert hub.dead() == ["a"]
     assert hub.settled("a") == (5, 7)
 
 
@@ -63,22 +68,22 @@ def test_the_first_hub_that_is_alive_looks_after_the_others():
     hub.hear("a")
     hub.live(DEAD_SECONDS - 1)
     hub.hear("c")
-    assert hub.turn(hub.now) == 1
+    assert hub.rank(hub.now) == 1
     hub.live(1)
-    assert hub.turn(hub.now) == 0
+    assert hub.rank(hub.now) == 0
 
 
 def test_sessions_are_looked_for_once_after_a_hub_has_gone():
     hub = Hub()
     hub.live(DEAD_SECONDS)
-    assert hub.has_to_look()
-    assert not hub.has_to_look()
+    assert hub.should_adopt()
+    assert not hub.should_adopt()
     hub.hear("a")
     hub.hear("a", None)
     hub.live(DEAD_SECONDS - 1)
-    assert not hub.has_to_look()  # its clients may come back
+    assert not hub.should_adopt()  # its clients may come back
     hub.live(1)
-    assert hub.has_to_look()
+    assert hub.should_adopt()
 
 
 def test_a_shared_subscription_is_known_while_its_hub_is_alive():

@@ -1,6 +1,6 @@
-"""Looks after the sessions of clients that are away: their wills, their ends, and those of dead hubs.
+"""Maintains offline sessions: publishes their wills, expires them, and adopts those of dead hubs.
 
-Every hub knows what is due when. The first one does it, and if it does not, the next.
+Every hub knows what is due when. The hub with the lowest rank acts first, and the others follow if it fails.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from millpond_gateway.mqtt.sessions.table import CLIENT, HUB, TOGETHER, WITH_HUB
 
 POLL_SECONDS: Final = 0.25
 """How late a will may be."""
-TURN_MS: Final = 2000
+RANK_DELAY_MS: Final = 2000
 """How long each hub waits for the one before it, which may have died a moment ago."""
-AGAIN_MS: Final = 5000
+RETRY_MS: Final = 5000
 SLICE: Final = 1000
 
 _log: Final = logging.getLogger("millpond")
 
 
 class Keeper:
-    """Run it as a task."""
+    """Maintains the offline sessions for one hub."""
 
     def __init__(self, sessions: Sessions, peers: Peers) -> None:
         self._sessions = sessions
@@ -35,7 +35,7 @@ class Keeper:
         self._agenda = Agenda()
 
     async def read(self) -> None:
-        """Learn what is due of sessions that were there before."""
+        """Schedule the wills and expiries of the sessions that are already in the table."""
         for index, (key, value) in enumerate(self._sessions.table.copy().items()):
             if key.startswith(CLIENT):
                 self.changed(key.removeprefix(CLIENT).decode(), value)
@@ -43,51 +43,51 @@ class Keeper:
                 await asyncio.sleep(0)
 
     def changed(self, client_id: str, value: bytes | None) -> None:
-        """A session was stored."""
+        """Reschedule a session that was stored or deleted."""
         self._agenda.set(client_id, self._due_of(value))
 
     def _due_of(self, value: bytes | None) -> int | None:
         times = list[int]()
-        if value is not None and not value.startswith(WITH_HUB):  # no connection has it
-            with suppress(ValueError, KeyError, TypeError, AttributeError):  # `stored` says so
+        if value is not None and not value.startswith(WITH_HUB):  # the session is offline
+            with suppress(ValueError, KeyError, TypeError, AttributeError):  # `Sessions.stored` logs it
                 left = StoredSession.of(value)
                 times = [at_ms for at_ms in (left.will_due_ms, left.ends_ms) if at_ms is not None]
         return min(times, default=None)
 
     async def run(self) -> None:
-        """Until it is cancelled."""
+        """Do what is due, until cancelled."""
         loop = asyncio.get_running_loop()
         while True:
             try:
-                await self._look(loop.time())
+                await self._maintain(loop.time())
             except* MillpondError as errors:
                 what = "the upkeep of MQTT sessions failed, and will be retried: %s"
                 _log.warning(what, errors.exceptions[0])
             await asyncio.sleep(POLL_SECONDS)
 
-    async def _look(self, now: float) -> None:
-        turn = self._peers.turn(now)
-        if turn is None:
+    async def _maintain(self, now: float) -> None:
+        rank = self._peers.rank(now)
+        if rank is None:
             return
-        if turn == 0:
-            dead = self._peers.lost()
-            if self._peers.has_to_look():
-                await self._adopt()  # for which the values of the dead are needed
+        if rank == 0:
+            dead = self._peers.dead()
+            if self._peers.should_adopt():
+                await self._adopt()  # needs the values of the dead hubs, so they are deleted afterwards
             for hub in dead:
                 await self._sessions.table.delete(HUB + hub.encode())
                 self._peers.forget(hub)
-        while names := self._agenda.take(now_ms() - turn * TURN_MS, TOGETHER):
+        while names := self._agenda.take(now_ms() - rank * RANK_DELAY_MS, TOGETHER):
             await self._expire(names)
 
     async def _adopt(self) -> None:
-        """Once for each reason, however often that fails."""
+        """Adopt the sessions of hubs that are gone, and schedule another attempt if that fails."""
         is_done = False
         try:
             await self._sessions.adopt()
             is_done = True
         finally:
             if not is_done:
-                self._peers.look_again()
+                self._peers.schedule_adoption()
 
     async def _expire(self, names: list[str]) -> None:
         is_done = False
@@ -100,4 +100,4 @@ class Keeper:
             if not is_done:
                 for client_id in names:
                     due_ms = self._due_of(self._sessions.table.get(CLIENT + client_id.encode()))
-                    self._agenda.set(client_id, due_ms and max(due_ms, now_ms() + AGAIN_MS))
+                    self._agenda.set(client_id, due_ms and max(due_ms, now_ms() + RETRY_MS))
