@@ -1,9 +1,9 @@
 """Calls and streams to brokers: the only part of the client that uses grpc and protobuf.
 
-`connection` has the state of one client, `channel` calls and streams to one broker, and `retry` repeats calls
-to leaders and coordinators. `convert` turns messages into the types of `_core` and back. `tasks` owns
-background tasks, `opening` and `leaving` implement `async with`. `process` checks for forks and patched
-modules, and `at_exit` delivers records when the program ends.
+`connection` has the state of one client, and `channel` calls and streams to one broker. `retry` repeats calls
+to leaders and coordinators, and `stream_pump` runs a stream. `convert` turns messages into the types of
+`_core` and back. `tasks` owns background tasks, `opening` and `leaving` implement `async with`. `process`
+checks for forks and patched modules, and `at_exit` delivers records when the program ends.
 """
 
 import os

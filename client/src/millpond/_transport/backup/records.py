@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import suppress
 from types import TracebackType
 from typing import Any, Final, NamedTuple, Self
 
-import grpc.aio
-
 from millpond._core.backup.batches import rest_of
 from millpond._core.cluster_view import TopicView
-from millpond._transport.channel import WRITE_ERRORS, Link, read_within
+from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond._transport.connection import Connection
-from millpond._transport.consumer.stream import FETCH, HALF_CLOSE_SECONDS, status_of
+from millpond._transport.consumer.stream import FETCH
 from millpond._transport.convert import error_of
 from millpond._transport.retry import Retry
+from millpond._transport.stream_pump import half_close, read_response
 from millpond.v1 import fetch_pb2 as pb
 from millpond.wire.batch import parse_batch
 from millpond.wire.errors import MillpondError, NotLeader, OffsetOutOfRange, OperationTimeout
@@ -99,12 +97,7 @@ class RecordReader:
 
     async def _take(self) -> Taken | None:
         call, link = self._call or await self._open()
-        try:
-            response = await read_within(call, SILENT_SECONDS)
-        except grpc.aio.AioRpcError as error:
-            raise link.error_of(error, "Fetch") from None
-        if response is grpc.aio.EOF:
-            raise await status_of(call, link, await call.code())
+        response = await read_response(call, link, "Fetch", SILENT_SECONDS)
         for part in response.fetched:  # there is one subscription
             if part.HasField("diverged_at"):
                 raise Diverged(part.diverged_at)
@@ -153,16 +146,6 @@ class RecordReader:
         return self._call
 
     async def _close(self) -> None:
-        """End the stream by half-close: a cancelled read leaks memory in grpc.aio."""
-        if self._call is None:
-            return
-        (call, _), self._call = self._call, None
-        try:
-            with suppress(*WRITE_ERRORS, TimeoutError):
-                await call.done_writing()
-                async with asyncio.timeout(HALF_CLOSE_SECONDS):
-                    while await call.read() is not grpc.aio.EOF:
-                        pass
-        finally:
-            if not call.done():
-                call.cancel()
+        if self._call is not None:
+            (call, _), self._call = self._call, None
+            await half_close(call)

@@ -11,9 +11,7 @@ import logging
 import random
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from typing import Any, Final
-
-import grpc.aio
+from typing import Final
 
 from millpond._core.cluster_view import ClusterView, Unreached
 from millpond._core.consumer import member as core
@@ -23,7 +21,8 @@ from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
 from millpond._transport.retry import find_coordinator
-from millpond._transport.tasks import Tasks, end
+from millpond._transport.stream_pump import StreamPump
+from millpond._transport.tasks import Tasks
 from millpond.v1 import groups_pb2
 from millpond.wire.errors import (
     BrokerNotReady,
@@ -45,8 +44,6 @@ GROUPS: Final = groups_pb2.DESCRIPTOR.services_by_name["GroupService"]
 GROUPS_TOPIC: Final = "__groups"
 
 RETRY: Final = Backoff(first_s=0.05, factor=2.0, max_s=1.0)
-HALF_CLOSE_SECONDS: Final = 1.0
-"""How long a coordinator may take to end a half-closed stream before it is cancelled."""
 REFUSALS_PER_BROKER: Final = 2
 """The number of consecutive refusals per broker beyond which the cluster counts as one without groups."""
 BLOCKED_SECONDS: Final = 2.0
@@ -199,11 +196,10 @@ class Membership:
         """Run one stream. Returns whether the member was in contact with the coordinator, and why the stream
         ended.
         """
-        call = link.stream(GROUPS, "Join")
-        self._member.connected()
-        reading = self._tasks.start(self._read(call, link), "group-read")
-        reading.add_done_callback(lambda _: self._wake.set())
-        try:
+        async with StreamPump(self._tasks, link, GROUPS, "Join", self._receive) as pump:
+            call, reading = pump.call, pump.reading
+            self._member.connected()
+            reading.add_done_callback(lambda _: self._wake.set())
             with suppress(*WRITE_ERRORS, TimeoutError):  # the reader says why
                 while not reading.done() and not self._is_over(broker, self._loop.time()):
                     self._wake.clear()
@@ -212,13 +208,8 @@ class Membership:
                             await call.write(self._message(request_id, request))
                     await self._until_due()
                 await call.done_writing()
-            await asyncio.wait((reading,), timeout=HALF_CLOSE_SECONDS)
-            ended = reading.done() and not reading.cancelled() and reading.exception() is None
-            return self._member.is_joined, reading.result() if ended else None
-        finally:
-            if not call.done():
-                call.cancel()
-            await end(reading)
+            error = await pump.result()
+            return self._member.is_joined, error
 
     async def _until_due(self) -> None:
         now = self._loop.time()
@@ -237,21 +228,7 @@ class Membership:
                 self._member.group,
             )
 
-    async def _read(self, call: Any, link: Link) -> MillpondError | None:
-        """Read messages until the stream ends. Returns the reason if it failed."""
-        try:
-            while (response := await call.read()) is not grpc.aio.EOF:
-                self._take(response)
-            if (code := await call.code()) is not grpc.StatusCode.OK:
-                error = grpc.aio.AioRpcError(
-                    code, await call.initial_metadata(), await call.trailing_metadata(), await call.details()
-                )
-                return link.error_of(error, "Join")
-        except grpc.aio.AioRpcError as error:
-            return link.error_of(error, "Join")
-        return None
-
-    def _take(self, response: groups_pb2.MemberResponse) -> None:
+    def _receive(self, response: groups_pb2.MemberResponse) -> None:
         if response.request_id:
             self._member.answered(response.request_id, _answer(response), self._loop.time())
         elif response.HasField("change"):

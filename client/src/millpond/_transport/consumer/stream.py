@@ -1,8 +1,7 @@
 """Runs a fetcher: opens a stream to each leader that it needs, writes its requests and reads the answers.
 
 The fetcher makes all decisions. One supervisor task follows the cluster's metadata; each stream has a task of
-its own. Streams end by half-close. They are only cancelled if the broker does not end them in time, because a
-cancelled read leaks memory in grpc.aio.
+its own.
 """
 
 from __future__ import annotations
@@ -13,23 +12,19 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-import grpc.aio
-
 from millpond._core.cluster_view import ClusterView
 from millpond._core.consumer.cursor import FetchAsk, FetchedPart, Session
 from millpond._core.consumer.fetcher import Fetcher
 from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
-from millpond._transport.tasks import Tasks, end
+from millpond._transport.stream_pump import HALF_CLOSE_SECONDS, StreamPump, until_ended
+from millpond._transport.tasks import Tasks
 from millpond.v1 import fetch_pb2
 from millpond.wire.allocator import keep_freed_memory
 from millpond.wire.errors import ClusterUnavailable, InternalError, MillpondError
 
 FETCH: Final = fetch_pb2.DESCRIPTOR.services_by_name["FetchService"]
-
-HALF_CLOSE_SECONDS: Final = 1.0
-"""How long a broker may take to end a half-closed stream before it is cancelled."""
 
 
 class Fetching:
@@ -81,11 +76,9 @@ class Fetching:
         self._closing = True
         self.handed_out()
         try:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(2 * HALF_CLOSE_SECONDS if timeout is None else timeout):
-                    while self._streams:
-                        self._wake.clear()
-                        await self._wake.wait()
+            await until_ended(
+                self._streams, self._wake, 2 * HALF_CLOSE_SECONDS if timeout is None else timeout
+            )
         finally:
             await self._tasks.stop()
 
@@ -145,57 +138,36 @@ class Fetching:
         self._wake.set()
 
     async def _stream(self, link: Link, session: Session) -> MillpondError | None:
-        call = link.stream(FETCH, "Fetch")
-        reading = self._tasks.start(self._read(call, link, session), "fetch-read")
-        writing = self._tasks.start(self._write(call, session), "fetch-write")
-        error: MillpondError | None = None
-        try:
-            while not (reading.done() or writing.done()):
+        async with StreamPump(self._tasks, link, FETCH, "Fetch", partial(self._receive, session)) as pump:
+            pump.start_writer(self._write(pump.call, session))
+            while pump.is_running:
                 now = self._loop.time()
                 if session.stalled(now):
-                    tried = {link.address: "the stream stalled: no answer to a ping"}
-                    return ClusterUnavailable(tried=tried)
+                    return ClusterUnavailable(tried={link.address: "the stream stalled: no answer to a ping"})
                 self._streams[session.id].set()  # a ping may be due
-                timeout = max(0.01, session.wake_at - now)
-                await asyncio.wait((reading, writing), timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
-            # After the writer has half-closed the stream, the broker ends it, and so does the reader.
-            await asyncio.wait((reading,), timeout=HALF_CLOSE_SECONDS)
-            if reading.done() and not reading.cancelled() and reading.exception() is None:
-                error = reading.result()
-        finally:
-            if not call.done():
-                call.cancel()
-            await end(reading, writing)
-        return error
+                await pump.wait(timeout=max(0.01, session.wake_at - now))
+            return await pump.result()
 
-    async def _read(self, call: Any, link: Link, session: Session) -> MillpondError | None:
-        """Handle messages until the stream ends. Returns the error if it failed."""
-        try:
-            while (response := await call.read()) is not grpc.aio.EOF:
-                parts = [
-                    FetchedPart(
-                        part.handle,
-                        part.batches,
-                        part.high_watermark,
-                        part.log_start,
-                        error_of(part.error) if part.HasField("error") else None,
-                        part.diverged_at if part.HasField("diverged_at") else None,
-                        part.compacted_to,
-                        part.hidden_offsets,
-                    )
-                    for part in response.fetched
-                ]
-                self._fetcher.received(session, parts, self._loop.time())
-                if self._fetcher.replan or any(part.error is not None for part in parts):
-                    self._fetcher.replan = False
-                    self._wake.set()
-                if parts:
-                    self._progress()
-            if (code := await call.code()) is not grpc.StatusCode.OK:
-                return await status_of(call, link, code)
-        except grpc.aio.AioRpcError as error:
-            return link.error_of(error, "Fetch")
-        return None
+    def _receive(self, session: Session, response: fetch_pb2.FetchResponse) -> None:
+        parts = [
+            FetchedPart(
+                part.handle,
+                part.batches,
+                part.high_watermark,
+                part.log_start,
+                error_of(part.error) if part.HasField("error") else None,
+                part.diverged_at if part.HasField("diverged_at") else None,
+                part.compacted_to,
+                part.hidden_offsets,
+            )
+            for part in response.fetched
+        ]
+        self._fetcher.received(session, parts, self._loop.time())
+        if self._fetcher.replan or any(part.error is not None for part in parts):
+            self._fetcher.replan = False
+            self._wake.set()
+        if parts:
+            self._progress()
 
     async def _write(self, call: Any, session: Session) -> None:
         """Write the fetcher's requests until the session is closing, then half-close the stream."""
@@ -209,14 +181,6 @@ class Fetching:
                 else:
                     await wake.wait()
             await call.done_writing()
-
-
-async def status_of(call: Any, link: Link, code: grpc.StatusCode) -> MillpondError:
-    """Convert the status of a stream that ended without raising an error."""
-    error = grpc.aio.AioRpcError(
-        code, await call.initial_metadata(), await call.trailing_metadata(), await call.details()
-    )
-    return link.error_of(error, "Fetch")
 
 
 def _request(ask: FetchAsk, *, is_uncommitted: bool) -> fetch_pb2.FetchRequest:

@@ -11,13 +11,12 @@ import contextlib
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-import grpc.aio
-
 from millpond._core.cluster_view import TopicView
 from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond._transport.connection import Connection
-from millpond._transport.consumer.stream import FETCH, HALF_CLOSE_SECONDS, status_of
+from millpond._transport.consumer.stream import FETCH
 from millpond._transport.convert import error_of
+from millpond._transport.stream_pump import half_close, read_response
 from millpond.v1 import fetch_pb2 as pb
 from millpond.wire.errors import MillpondError, NotLeader, OffsetOutOfRange, OperationTimeout
 from millpond.wire.record import TopicPartition
@@ -71,7 +70,7 @@ async def _ask(
                     await call.write(_request(questions))
                 await _read(call, link, waiting, answers)
         finally:
-            await _close(call)
+            await half_close(call)
     except MillpondError as error:
         reason = error
     except TimeoutError:
@@ -102,12 +101,7 @@ async def _read(
     answers: dict[TopicPartition, int | MillpondError],
 ) -> None:
     while waiting:
-        try:
-            response = await call.read()
-        except grpc.aio.AioRpcError as error:
-            raise link.error_of(error, "Fetch") from None
-        if response is grpc.aio.EOF:
-            raise await status_of(call, link, await call.code())
+        response = await read_response(call, link, "Fetch")
         for part in response.fetched:
             key = waiting.pop(part.handle, None)
             if key is None:
@@ -117,16 +111,3 @@ async def _read(
             else:
                 refusal = error_of(part.error)
                 answers[key] = refusal.log_end if isinstance(refusal, OffsetOutOfRange) else refusal
-
-
-async def _close(call: Any) -> None:
-    """End the stream by half-close: a cancelled read leaks memory in grpc.aio."""
-    try:
-        with contextlib.suppress(*WRITE_ERRORS, TimeoutError):
-            async with asyncio.timeout(HALF_CLOSE_SECONDS):
-                await call.done_writing()
-                while await call.read() is not grpc.aio.EOF:
-                    pass
-    finally:
-        if not call.done():
-            call.cancel()

@@ -9,16 +9,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import deque
+from functools import partial
 from typing import Any, Final, Literal, NamedTuple
-
-import grpc.aio
 
 from millpond._core.cluster_view import TopicView
 from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
 from millpond._transport.producer.stream import ACKS, HALF_CLOSE_SECONDS, PRODUCE
-from millpond._transport.tasks import Tasks, end
+from millpond._transport.stream_pump import StreamPump, until_ended
+from millpond._transport.tasks import Tasks
 from millpond.v1 import produce_pb2 as pb
 from millpond.wire.batch import MESSAGE_BATCHES_MAX
 from millpond.wire.errors import (
@@ -118,11 +118,7 @@ class BatchWriter:
         self._is_closing = True
         for stream in self._streams.values():
             stream.wake.set()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(HALF_CLOSE_SECONDS if timeout is None else timeout):
-                while self._streams:
-                    self._ended.clear()
-                    await self._ended.wait()
+        await until_ended(self._streams, self._ended, HALF_CLOSE_SECONDS if timeout is None else timeout)
         self._connection.release(self)
         await self._tasks.stop()
 
@@ -138,20 +134,10 @@ class BatchWriter:
             self._ended.set()
 
     async def _stream(self, link: Link, stream: _Stream) -> MillpondError | None:
-        call = link.stream(PRODUCE, "Produce")
-        reading = self._tasks.start(_read(call, link, stream), "write-read")
-        writing = self._tasks.start(self._write(call, stream), "write-write")
-        try:
-            await asyncio.wait((reading, writing), return_when=asyncio.FIRST_COMPLETED)
-            # The writer has half-closed the stream or found it broken. The reader gets the reason.
-            await asyncio.wait((reading,), timeout=HALF_CLOSE_SECONDS)
-            if reading.done() and not reading.cancelled() and reading.exception() is None:
-                return reading.result()
-        finally:
-            if not call.done():
-                call.cancel()
-            await end(reading, writing)
-        return None
+        async with StreamPump(self._tasks, link, PRODUCE, "Produce", partial(_receive, stream)) as pump:
+            pump.start_writer(self._write(pump.call, stream))
+            await pump.wait()
+            return await pump.result(timeout=HALF_CLOSE_SECONDS)
 
     async def _write(self, call: Any, stream: _Stream) -> None:
         # The reader reports the error of a failed stream, so the writer just ends.
@@ -189,24 +175,13 @@ def _message(waiting: deque[_Sent]) -> list[_Sent]:
     return sent
 
 
-async def _read(call: Any, link: Link, stream: _Stream) -> MillpondError | None:
-    """Handle answers until the stream ends. Returns the error if it failed."""
-    try:
-        while (response := await call.read()) is not grpc.aio.EOF:
-            for result in response.results:
-                sent = stream.unanswered.pop(result.id, None)
-                if sent is None or sent.answer.done():
-                    continue
-                if result.HasField("error"):
-                    sent.answer.set_exception(error_of(result.error))
-                else:
-                    time = result.append_time if result.HasField("append_time") else None
-                    sent.answer.set_result(Written(result.base_offset, time))
-        if (code := await call.code()) is not grpc.StatusCode.OK:
-            failed = grpc.aio.AioRpcError(
-                code, await call.initial_metadata(), await call.trailing_metadata(), await call.details()
-            )
-            return link.error_of(failed, "Produce")
-    except grpc.aio.AioRpcError as error:
-        return link.error_of(error, "Produce")
-    return None
+def _receive(stream: _Stream, response: pb.ProduceResponse) -> None:
+    for result in response.results:
+        sent = stream.unanswered.pop(result.id, None)
+        if sent is None or sent.answer.done():
+            continue
+        if result.HasField("error"):
+            sent.answer.set_exception(error_of(result.error))
+        else:
+            time = result.append_time if result.HasField("append_time") else None
+            sent.answer.set_result(Written(result.base_offset, time))

@@ -16,14 +16,13 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, Final
 
-import grpc.aio
-
 from millpond._core.cluster_view import ClusterView
 from millpond._core.producer.sender import Answer, Attempt, Sender, Session
 from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
-from millpond._transport.tasks import Tasks, end
+from millpond._transport.stream_pump import StreamPump, until_ended
+from millpond._transport.tasks import Tasks
 from millpond.v1 import produce_pb2
 from millpond.wire.allocator import keep_freed_memory
 from millpond.wire.errors import ClusterUnavailable, InternalError, MillpondError, Unauthenticated
@@ -114,11 +113,9 @@ class ProduceStreams:
         for stream in self._streams.values():
             stream.wake.set()
         try:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(patience if seconds is None else min(patience, max(0.0, seconds))):
-                    while self._streams:
-                        self._ended.clear()
-                        await self._ended.wait()
+            await until_ended(
+                self._streams, self._ended, patience if seconds is None else min(patience, seconds)
+            )
         finally:
             await self._tasks.stop()
 
@@ -193,50 +190,25 @@ class ProduceStreams:
         self._wake.set()
 
     async def _stream(self, link: Link, stream: _Stream) -> MillpondError | None:
-        call = link.stream(PRODUCE, "Produce")
-        reading = self._tasks.start(self._read(call, link, stream), "produce-read")
-        writing = self._tasks.start(self._write(call, stream), "produce-write")
-        error: MillpondError | None = None
-        try:
-            await asyncio.wait((reading, writing, stream.stalled), return_when=asyncio.FIRST_COMPLETED)
-            if not stream.stalled.done():
-                # The writer has half-closed the stream or found it broken. The reader gets the reason.
-                await asyncio.wait(
-                    (reading, stream.stalled), timeout=HALF_CLOSE_SECONDS, return_when=asyncio.FIRST_COMPLETED
-                )
-            if reading.done() and not reading.cancelled() and reading.exception() is None:
-                error = reading.result()
-        finally:
-            if not call.done():
-                call.cancel()
-            await end(reading, writing)
-        return error
+        async with StreamPump(self._tasks, link, PRODUCE, "Produce", partial(self._receive, stream)) as pump:
+            pump.start_writer(self._write(pump.call, stream))
+            await pump.wait(stream.stalled)
+            return await pump.result(stream.stalled, timeout=HALF_CLOSE_SECONDS)
 
-    async def _read(self, call: Any, link: Link, stream: _Stream) -> MillpondError | None:
-        """Handle answers until the stream ends. Returns the error if it failed."""
-        try:
-            while (response := await call.read()) is not grpc.aio.EOF:
-                answers = [
-                    Answer(
-                        result.id,
-                        result.base_offset,
-                        error_of(result.error) if result.HasField("error") else None,
-                    )
-                    for result in response.results
-                ]
-                # First, so that the broker gets its next batches before tasks that waited for room go on.
-                stream.wake.set()
-                with self._lock:
-                    self._sender.throttled_ms += response.throttled_ms
-                    self._sender.answered(stream.session, answers, self._loop.time())
-            if (code := await call.code()) is not grpc.StatusCode.OK:
-                failed = grpc.aio.AioRpcError(
-                    code, await call.initial_metadata(), await call.trailing_metadata(), await call.details()
-                )
-                return link.error_of(failed, "Produce")
-        except grpc.aio.AioRpcError as error:
-            return link.error_of(error, "Produce")
-        return None
+    def _receive(self, stream: _Stream, response: produce_pb2.ProduceResponse) -> None:
+        answers = [
+            Answer(
+                result.id,
+                result.base_offset,
+                error_of(result.error) if result.HasField("error") else None,
+            )
+            for result in response.results
+        ]
+        # First, so that the broker gets its next batches before tasks that waited for room go on.
+        stream.wake.set()
+        with self._lock:
+            self._sender.throttled_ms += response.throttled_ms
+            self._sender.answered(stream.session, answers, self._loop.time())
 
     async def _write(self, call: Any, stream: _Stream) -> None:
         """Write the sender's messages until the producer closes, then half-close the stream."""

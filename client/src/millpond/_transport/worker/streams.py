@@ -12,8 +12,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-import grpc.aio
-
 from millpond._core.queue_lanes import dead_letters_of, topics_of
 from millpond._core.worker.lane import HUNGRY_SECONDS, Lane, Leased, Partition, Request, Settled, Stream
 from millpond._core.worker.messages import Verdict
@@ -22,15 +20,14 @@ from millpond._core.worker.ready import Now
 from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
-from millpond._transport.tasks import Tasks, end
+from millpond._transport.stream_pump import HALF_CLOSE_SECONDS, StreamPump, until_ended
+from millpond._transport.tasks import Tasks
 from millpond._transport.worker.watchdog import Pulse
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.errors import Forbidden, InternalError, InvalidRequest, MillpondError, Unauthenticated
 
 QUEUES: Final = pb.DESCRIPTOR.services_by_name["QueueService"]
 
-HALF_CLOSE_SECONDS: Final = 1.0
-"""For a broker to end a stream that was half-closed, before it is cancelled."""
 POLL_SECONDS: Final = 0.1
 """Between two looks for messages that wait for too long, while there are some."""
 LATE_SECONDS: Final = 0.05
@@ -145,11 +142,7 @@ class WorkerStreams:
         self.wake()
         if self._looking is not None:
             self._looking.cancel()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(2 * HALF_CLOSE_SECONDS):
-                while self._wakes:
-                    self._wake.clear()
-                    await self._wake.wait()
+        await until_ended(self._wakes, self._wake, 2 * HALF_CLOSE_SECONDS)
         await self._tasks.stop()
 
     async def _follow(self) -> None:
@@ -238,25 +231,17 @@ class WorkerStreams:
         self._progress()
 
     async def _stream(self, link: Link, stream: Stream) -> MillpondError | None:
-        call = link.stream(QUEUES, "Work")
-        reading = self._tasks.start(self._read(call, link, stream), "work-read")
-        writing = self._tasks.start(self._write(call, stream), "work-write")
-        try:
-            while not (reading.done() or writing.done()):
+        async with StreamPump(self._tasks, link, QUEUES, "Work", partial(self._receive, stream)) as pump:
+            pump.start_writer(self._write(pump.call, stream))
+            while pump.is_running:
                 if stream.is_silent(self._loop.time()):
                     return InternalError(reason=f"broker {stream.broker} does not answer pings")
                 due = self._loop.time() + 1.0
-                await asyncio.wait((reading, writing), timeout=1.0, return_when=asyncio.FIRST_COMPLETED)
+                await pump.wait(timeout=1.0)
                 # Nothing could be heard while the program blocked the event loop.
                 stream.heard_at += max(0.0, self._loop.time() - due)
                 self._wakes[stream].set()  # a ping may be due
-            await asyncio.wait((reading,), timeout=HALF_CLOSE_SECONDS)
-            ended = reading.done() and not reading.cancelled() and reading.exception() is None
-            return reading.result() if ended else None
-        finally:
-            if not call.done():
-                call.cancel()
-            await end(reading, writing)
+            return await pump.result()
 
     async def _write(self, call: Any, stream: Stream) -> None:
         wake, desk = self._wakes[stream], self._desk
@@ -282,20 +267,7 @@ class WorkerStreams:
             await call.write(pb.WorkRequest(done=True))
             await call.done_writing()
 
-    async def _read(self, call: Any, link: Link, stream: Stream) -> MillpondError | None:
-        try:
-            while (response := await call.read()) is not grpc.aio.EOF:
-                self._take(stream, response)
-            if (code := await call.code()) is not grpc.StatusCode.OK:
-                error = grpc.aio.AioRpcError(
-                    code, await call.initial_metadata(), await call.trailing_metadata(), await call.details()
-                )
-                return link.error_of(error, "Work")
-        except grpc.aio.AioRpcError as error:
-            return link.error_of(error, "Work")
-        return None
-
-    def _take(self, stream: Stream, response: pb.WorkResponse) -> None:
+    def _receive(self, stream: Stream, response: pb.WorkResponse) -> None:
         desk, lane, now = self._desk, stream.lane, Now(self._loop.time(), time.time() * 1000)
         stream.heard_at = now.s
         if response.settled:
