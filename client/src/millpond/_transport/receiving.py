@@ -26,7 +26,7 @@ from millpond.wire.record import NO_HEADERS, Record, TopicPartition
 QUEUES: Final = pb.DESCRIPTOR.services_by_name["QueueService"]
 
 ATTEMPT_SECONDS: Final = 5.0
-"""For a leader to store something and to answer. By then the view has the new one if it hangs."""
+"""How long a leader may take to store a change and answer. By then the view has replaced a hung one."""
 POLL_SECONDS: Final = 20.0
 """The time for which a leader is asked to wait for messages, at most."""
 
@@ -40,7 +40,7 @@ VERDICTS: Final = {
 
 
 class Place(NamedTuple):
-    """A group in one partition. `redriven_only`: of dead letters those that were opened again."""
+    """One partition of a queue. `redriven_only`: take only the dead letters that were redriven."""
 
     group: str
     topic_id: bytes
@@ -48,7 +48,7 @@ class Place(NamedTuple):
     redriven_only: bool = False
 
     def fields(self) -> dict[str, Any]:
-        """As every request has them."""
+        """Return the fields that identify the partition in every request."""
         return {"group": self.group, "topic_id": self.topic_id, "partition": self.partition.partition}
 
 
@@ -62,7 +62,7 @@ class Taken(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """What became of a message."""
+    """The outcome to report for a message."""
 
     receipt: Receipt
     verdict: int
@@ -185,7 +185,7 @@ async def extend(
     lease: float,
     deadline: Deadline,
 ) -> list[bool]:
-    """Put off deadlines in one partition, of one group. For each message, whether it was the caller's."""
+    """Extend leases of one group in one partition. Return for each message whether the caller held it."""
     first = receipts[0]
     request = pb.ExtendRequest(
         group=first.group,

@@ -22,7 +22,7 @@ OPEN_SECONDS: Final = 5.0
 that is committed has its markers by then.
 """
 POLL_SECONDS: Final = 0.01
-"""Between two questions to the leaders, at first."""
+"""The first interval between two requests to the leaders."""
 POLL_SECONDS_MAX: Final = 0.25
 
 Logs = dict[TopicPartition, OffsetAnswer]
@@ -80,12 +80,12 @@ async def _wait(
 
 
 def _for_a_look(connection: Connection, deadline: Deadline) -> Deadline:
-    """The last look has time for an answer, too."""
+    """Extend a deadline so that the last request also has time for an answer."""
     return deadline._replace(at=max(deadline.at, connection.loop.time() + ATTEMPT_SECONDS))
 
 
 def _short_of(written: Mapping[TopicPartition, OffsetAnswer], logs: Logs) -> list[TopicPartition]:
-    """Where readers do not get all that was written. A log may have lost some of it since."""
+    """Return the partitions whose readers cannot yet get all that was written and is still in the log."""
     return sorted(
         key for key, log in logs.items() if log.stable_end < min(written[key].high_watermark, log.log_end)
     )

@@ -82,7 +82,7 @@ async def list_groups(
 
 
 class Leadership(NamedTuple):
-    """Of a partition of the internal topic that the groups are in."""
+    """Who leads a partition of `__groups`, and in which epoch."""
 
     partition: int
     epoch: int
@@ -105,7 +105,7 @@ def _leaderships(view: ClusterView) -> set[Leadership]:
 
 
 def partitions_of(topics: Any) -> list[Partition]:
-    """A list of TopicPartitions."""
+    """Flatten TopicPartitions messages into pairs of topic id and partition."""
     return [(topic.topic_id, number) for topic in topics for number in topic.partitions]
 
 

@@ -32,9 +32,9 @@ async def ask(connection: Connection, method: str, fields: dict[str, Any], deadl
 
 
 def ask_now(connection: Connection, method: str, fields: dict[str, Any], timeout: float) -> Any:
-    """The same for callers that cannot await, and hold up the connection's event loop meanwhile: it learns of
-    no new leader. So all brokers are asked until one answers. Raises OperationTimeout, which says why
-    none did.
+    """Like `ask`, for callers that cannot await. They block the event loop, so the view learns of no new
+    leader, and all brokers are asked until one answers. Raises OperationTimeout, with the last error as its
+    cause.
     """
     request = GetMessageClass(SCHEMAS.methods_by_name[method].input_type)(**fields)
     until = time.monotonic() + timeout

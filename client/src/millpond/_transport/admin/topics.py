@@ -28,7 +28,7 @@ class CompactedPartition(NamedTuple):
     """What compaction has removed from one partition, or would remove."""
 
     size_bytes: int
-    """The size of the partition on its leader before."""
+    """The size of the partition on its leader before compaction."""
     removed_bytes: int
     removed_records: int
 
@@ -264,7 +264,7 @@ async def compact_topic(
 ) -> dict[int, CompactedPartition]:
     """Compact partitions now, or with `dry_run` only find out what that would remove.
 
-    Leaders work side by side. One that changes meanwhile is asked again. Then the other replicas follow.
+    Leaders work concurrently, and a new leader is asked again. Then the other replicas are compacted.
     """
     retry = Retry(connection, deadline, attempt_s=math.inf, topics=[topic])
     leaders: dict[int, int] = {}
@@ -297,7 +297,7 @@ async def _compact_followers(
     leaders: Mapping[int, int],
     deadline: Deadline,
 ) -> None:
-    """Have the replicas compacted that did not lead. Brokers work side by side."""
+    """Compact the replicas that did not lead. Brokers work concurrently."""
 
     async def on(broker: int) -> None:
         for number, stable_end in stable_ends.items():
@@ -312,7 +312,7 @@ async def _compact_followers(
 async def _compact_follower(
     connection: Connection, broker: int, topic: TopicView, number: int, deadline: Deadline, *, end: int
 ) -> None:
-    """One that is in sync is waited for. One that is away, behind or of an older version is reported."""
+    """Compact one follower. Wait for it if it is in sync; log a warning if it is down, behind or too old."""
     request = admin_pb2.CompactTopicRequest(
         topic_id=topic.topic_id, partitions=[number], stable_ends={number: end}
     )
@@ -331,7 +331,7 @@ async def _compact_follower(
 
 
 def _partition(connection: Connection, topic: TopicView, number: int) -> PartitionView:
-    """The latest that is known of it. Raises UnknownTopic."""
+    """Return the current view of a partition. Raises UnknownTopic."""
     found = connection.view.topics.get(topic.name)
     if found is None or found.topic_id != topic.topic_id:
         raise UnknownTopic(topic=topic.name)

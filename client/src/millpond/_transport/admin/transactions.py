@@ -14,7 +14,7 @@ from millpond.wire.errors import MillpondError
 
 
 async def list_transactions(connection: Connection, deadline: Deadline) -> list[pb.ListTransactionsResponse]:
-    """What each broker knows. Fail-overs are waited for; raises the error of one that does not answer."""
+    """List the transactions of each broker, waiting for failovers. Raises the error of a silent one."""
     retry = Retry(connection, deadline)
     while True:
         answers, errors = await list_once(connection, retry)
@@ -50,7 +50,7 @@ async def abort_transaction(
     transaction: pb.TransactionName | None,
     deadline: Deadline,
 ) -> None:
-    """Ask the coordinator. Its fail-over is waited for."""
+    """Ask the coordinator to abort a transaction, waiting for its failover until the deadline."""
     request = pb.AbortTransactionRequest(transactional_id=transactional_id, transaction=transaction)
     await Retry(connection, deadline).call_routed(
         lambda view: coordinator_of(view, transactional_id), TRANSACTIONS, "Abort", request

@@ -16,9 +16,9 @@ from millpond.wire.record import TopicPartition
 
 QUEUES: Final = pb.DESCRIPTOR.services_by_name["QueueService"]
 AT_ONCE: Final = 16
-"""Calls to one broker."""
+"""The limit on concurrent calls to one broker."""
 RANGES_MAX: Final = 5_000
-"""In one change. Brokers take twice as many."""
+"""The limit on ranges in one request. Brokers accept twice as many."""
 
 State = Literal["ready", "leased", "waiting", "dead"]
 _STATES: Final = {
@@ -45,7 +45,7 @@ async def describe(
     ends: Mapping[TopicPartition, int | None],
     deadline: Deadline,
 ) -> dict[TopicPartition, pb.DescribeWorkResponse]:
-    """How far a group is in these partitions, with the messages before an offset, or with all."""
+    """Return a group's progress in these partitions, counting the messages before an offset, or all."""
     requests = {
         key: pb.DescribeWorkRequest(**_queue(connection, group, key), end=end) for key, end in ends.items()
     }

@@ -1,4 +1,4 @@
-"""Reads what a backup has beside records."""
+"""Reads what a backup has besides records: metadata, offsets, queue progress and scheduled messages."""
 
 from __future__ import annotations
 
@@ -43,8 +43,8 @@ async def ask_leader(
     seconds: float | None = None,
     deadline: Deadline | None = None,
 ) -> Any:
-    """The answer of a partition's leader, which has `seconds` for it, or by default more after each time-out.
-    Fail-overs are waited for until the deadline, by default the client's time-out. Raises UnknownTopic.
+    """Return the answer of a partition's leader, waiting for failovers until the deadline, which defaults to
+    the client's timeout. `seconds` is a fixed time limit for each attempt. Raises UnknownTopic.
     """
     deadline, topics = deadline or connection.deadline(None), [topic_of(connection, key.topic)]
     if seconds is None:

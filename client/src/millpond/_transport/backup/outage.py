@@ -13,7 +13,7 @@ from millpond.wire.errors import MillpondError
 from millpond.wire.record import TopicPartition
 
 SHORT_SECONDS: Final = 3.0
-"""For a call that may need a partition which is down. The backup has waited its whole time-out before."""
+"""The timeout of a call that may need a partition which is down. The backup has already waited once."""
 
 
 class Outage:
@@ -41,7 +41,7 @@ class Outage:
         return any(key.topic == topic for key in self.down)
 
     def deadline(self, topic: str) -> Deadline:
-        """For a call that needs some partition of this topic."""
+        """Return the deadline for a call that needs some partition of this topic."""
         short = min(SHORT_SECONDS, self._connection.timeout)
         return self._connection.deadline(short if self.affects(topic) else None)
 

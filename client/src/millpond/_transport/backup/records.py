@@ -20,9 +20,9 @@ from millpond.wire.errors import MillpondError, NotLeader, OffsetOutOfRange, Ope
 from millpond.wire.header import parse_header
 
 CREDIT_BYTES: Final = 8 << 20
-"""What the leader may send ahead."""
+"""How many bytes the leader may send ahead."""
 SILENT_SECONDS: Final = 10.0
-"""How long it may take to send something that is there."""
+"""How long the leader may take to send records that exist."""
 
 
 class Taken(NamedTuple):
@@ -77,10 +77,10 @@ class RecordReader:
         await self._close()
 
     async def next(self) -> Taken | None:
-        """Return what comes next; None: that was all. Fail-overs are waited for.
+        """Return the next batches, or None at the end. Failovers are waited for.
 
-        Raises Diverged; OffsetOutOfRange if retention has removed what is next; and what goes on for longer
-        than the client's time-out.
+        Raises Diverged; OffsetOutOfRange if retention has removed the next records; and any error that lasts
+        longer than the client's timeout.
         """
         retry = Retry(self._connection, self._connection.deadline(None), topics=[self._topic])
         while self.offset < self._end or not self._has_begun:

@@ -28,7 +28,7 @@ from millpond.wire.record import TopicPartition
 from millpond.wire.schedules import partition_of
 
 APPEND_SECONDS: Final = 30.0
-"""For some megabytes on all replicas."""
+"""How long all replicas may take to store some megabytes."""
 
 
 class Bounds(NamedTuple):

@@ -43,13 +43,16 @@ def check_not_stranded(producer: Transactional, writes: TransactionWrites) -> No
 
 
 def forget_stranded(producer: Transactional) -> None:
-    """The caller is done with such records: its transaction has ended, or it has another consumer."""
+    """Forget such records, because the caller's transaction has ended or it uses another consumer."""
     for hand, _ in stranded_hands(producer):
         hand.is_open = False
 
 
 class Binding:
-    """See the module. `changed` is called when partitions have moved, or can be given up."""
+    """Ties a group consumer's offsets to the transactions of a producer.
+
+    `changed` is called when partitions have moved, or can be given up.
+    """
 
     def __init__(
         self,
@@ -62,32 +65,32 @@ class Binding:
         changed: Callable[[], None],
     ) -> None:
         self.is_auto = is_auto
-        """The consumer commits by itself."""
+        """Whether the consumer commits automatically."""
         self.producer: Transactional | None = None
         self.is_declared = False
-        """Transactions commit its offsets without being asked to."""
+        """Whether transactions commit the consumer's offsets without a call of `commit_offsets`."""
         self._member = member
         self._membership = membership
         self._share = share
         self._reader = reader
         self._changed = changed
         self._is_overtaken = False
-        """Automatic commits may have passed pending records."""
+        """Whether automatic commits may have passed pending records."""
         self._staged: dict[Partition, Position] = {}
         self._staged_in: TransactionWrites | None = None
         self._must_poll = False
-        """It has gone back, and the program still has the records of before."""
+        """Whether the consumer has rewound while the program still holds the earlier records."""
         self._aborted: dict[str, bool] = {}
-        """Transactional ids with an abort since the program last asked for records, and whether to go back
-        then. Until it asks, it may redo its records in another transaction.
+        """Transactional ids with an abort since the program last asked for records, and whether to rewind
+        then. Until it asks, the program may redo its records in another transaction.
         """
         self._passed_over: set[str] = set()
-        """Those with an abort after which it has read on."""
+        """Transactional ids with an abort after which the program has read on."""
         self._is_closed = False
         self._revoking: Hand | None = None
 
     def bind(self, producer: Transactional, *, is_declared: bool = False) -> None:
-        """From now on, transactions alone commit the offsets."""
+        """Let only transactions commit the offsets from now on."""
         self.unbind()
         self._is_overtaken |= self.is_auto
         self.producer, self.is_auto = producer, False
@@ -98,7 +101,7 @@ class Binding:
             producer.consumers[self] = None
 
     def unbind(self) -> None:
-        """The producer forgets the consumer."""
+        """Remove the consumer from its producer."""
         if self.producer is not None:
             self.producer.consumers.pop(self, None)
 
@@ -109,7 +112,7 @@ class Binding:
     # --- the program ------------------------------------------------------------------------------------
 
     def asked(self) -> None:
-        """The program asks for more records."""
+        """Note that the program asks for more records."""
         self._must_poll = False
         if self._aborted:
             aborted, self._aborted = self._aborted, {}
@@ -118,7 +121,7 @@ class Binding:
                 self._go_back()
 
     def committed_by_program(self, offsets: dict[Partition, Position]) -> None:
-        """The program has committed these itself, and so has said what is done."""
+        """Note that the program has committed these offsets itself, which defines what is done."""
         self._share.keep(offsets)
         self._share.has_forfeited = False
         self._aborted.clear()
@@ -157,14 +160,14 @@ class Binding:
         self._is_overtaken = False
 
     def has_committed(self, writes: TransactionWrites) -> None:
-        """A transaction was committed."""
+        """Note that a transaction was committed."""
         if self._staged_in is writes:
             self._share.keep(self._staged)
             self._staged_in, self._staged = None, {}
             self._changed()
 
     def has_aborted(self, producer: Transactional, writes: TransactionWrites | None) -> None:
-        """A transaction of any producer was aborted, or could not begin."""
+        """Note that a transaction of any producer was aborted, or could not begin."""
         is_staged = writes is not None and self._staged_in is writes
         if is_staged or (self.is_declared and self.belongs_to(producer)):
             self._staged_in, self._staged = None, {}
@@ -175,7 +178,7 @@ class Binding:
             self._share.interrupt()
 
     def is_in_doubt(self, writes: TransactionWrites, error: MillpondError) -> None:
-        """Nobody knows whether a transaction was committed, and so where to go on. A new consumer asks."""
+        """Note that a commit's outcome is unknown. Only a new consumer can find out where to continue."""
         if self._staged_in is writes:
             self._member.failure, self._member.alive_until = error, 0.0
             self._share.interrupt()
@@ -189,7 +192,7 @@ class Binding:
     # --- rebalances -------------------------------------------------------------------------------------
 
     def holds(self, partitions: Sequence[Partition]) -> bool:
-        """Whether a transaction has to end before these are given up."""
+        """Whether a transaction has to end before these partitions are given up."""
         return self.producer is not None and any(
             self._share.is_pending(each) or (each in self._staged and each in self._share.reading)
             for each in partitions
@@ -215,7 +218,7 @@ class Binding:
             self._revoking.enter()
 
     async def closing(self, timeout: float | None) -> None:
-        """The consumer is about to leave its group. Inside a transaction, that gets the offsets now."""
+        """Prepare to leave the group. If the caller is inside a transaction, add the offsets to it now."""
         producer = self.producer
         if producer is None or not self.is_declared or not self.belongs_to(producer):
             return
@@ -226,7 +229,7 @@ class Binding:
                 self._share.keep(self._staged)
 
     def closed(self) -> None:
-        """The consumer hands out nothing more. A transaction over its pending records is refused."""
+        """Note that the consumer is closed. A transaction over its pending records is refused."""
         if self._is_closed:
             return
         self._is_closed = True

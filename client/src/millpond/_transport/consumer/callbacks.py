@@ -19,13 +19,13 @@ from millpond.wire.record import TopicPartition
 OnPartitions = Callable[[list[TopicPartition]], Awaitable[None] | None]
 
 REVOKE_SECONDS: Final = 50.0
-"""What `on_revoke` may take. After a minute the group gives all partitions of this consumer to others."""
+"""How long `on_revoke` may take. After a minute the group reassigns all partitions of this consumer."""
 
 _log: Final = logging.getLogger("millpond")
 
 
 class CallbacksDue(Exception):
-    """The thread of a synchronous consumer has to call back, and then to ask again."""
+    """Tells the thread of a synchronous consumer to run a callback, and then to ask for records again."""
 
     def __init__(self, function: OnPartitions, keys: list[TopicPartition], undo: Callable[[], None]) -> None:
         super().__init__()
@@ -36,7 +36,7 @@ class CallbacksDue(Exception):
 
 
 class Callbacks:
-    """See the module."""
+    """Collects partition changes, and calls `on_assign`, `on_revoke` and `on_lost` for them."""
 
     def __init__(
         self, on_assign: OnPartitions | None, on_revoke: OnPartitions | None, on_lost: OnPartitions | None
@@ -49,13 +49,13 @@ class Callbacks:
         self.on_lost: Final = on_lost
         self._are_for_thread = False
         self.assignments = 0
-        """How often partitions have come."""
+        """The number of assignments so far."""
         self._assigned: set[TopicPartition] = set()
         self._lost: set[TopicPartition] = set()
         self._scope = Scope()
 
     def stay_with_thread(self) -> None:
-        """The reader is the thread of a synchronous consumer."""
+        """Leave callbacks to the reader's thread, because the consumer is synchronous."""
         if any(map(inspect.iscoroutinefunction, (self.on_assign, self.on_lost))):
             raise TypeError("on_assign and on_lost of a synchronous consumer must be plain functions")
         self._are_for_thread = True
@@ -71,19 +71,19 @@ class Callbacks:
         return self._scope.has_caller
 
     def assigned(self, key: TopicPartition) -> None:
-        """A partition has come."""
+        """Note that a partition was assigned."""
         self.assignments += 1
         if self.on_assign is not None:
             self._assigned.add(key)
 
     def lost(self, keys: Iterable[TopicPartition]) -> None:
-        """Partitions have gone without a last commit."""
+        """Note that partitions were lost without a final commit."""
         known = self.forget(keys)
         if self.on_lost is not None:
             self._lost.update(known)
 
     def forget(self, keys: Iterable[TopicPartition]) -> list[TopicPartition]:
-        """These partitions go. Return those that do not wait for `on_assign`."""
+        """Drop these partitions. Return those that were not still waiting for `on_assign`."""
         going = set(keys)
         known = sorted(going - self._assigned)
         self._assigned -= going
@@ -106,13 +106,13 @@ class Callbacks:
             raise
 
     async def revoke(self, keys: Iterable[TopicPartition], timeout: float | None = None) -> None:
-        """Partitions are about to be given up. Raises nothing: the group must not wait for the program."""
+        """Call `on_revoke` for these partitions. Raises nothing: the group must not wait for the program."""
         known = self.forget(keys)
         if self.on_revoke is not None and known:
             await self._call_safely("on_revoke", self.on_revoke, known, timeout)
 
     async def close(self, keys: Iterable[TopicPartition], timeout: float | None) -> None:
-        """The consumer is being closed, and still has these."""
+        """Make the last callbacks for the partitions that a closing consumer still has."""
         lost, self._lost = sorted(self._lost), set()
         if self.on_lost is not None and lost:
             await self._call_safely("on_lost", self.on_lost, lost, timeout)

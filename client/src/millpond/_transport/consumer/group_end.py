@@ -18,9 +18,9 @@ from millpond._transport.retry import ATTEMPT_SECONDS
 from millpond.wire.record import TopicPartition
 
 POLL_SECONDS: Final = 0.1
-"""How often it asks whether the other members have reached the end, too."""
+"""The interval of checks whether the other members have also reached the end."""
 ANSWER_SECONDS: Final = 1.0
-"""How long it waits for the coordinator, which does not answer if the stream breaks."""
+"""How long to wait for the coordinator, which does not answer if the stream breaks."""
 
 
 class GroupEnd:
@@ -49,7 +49,7 @@ class GroupEnd:
         """A committed offset, and up to where no record follows it."""
 
     async def find(self, keys: Iterable[TopicPartition], deadline: Deadline, *, is_uncommitted: bool) -> None:
-        """Raises as `find_ends`."""
+        """Find the end of each partition. Raises as `find_ends`."""
         topics = self._connection.view.topics
         questions = {
             key: OffsetQuestion(topics[key.topic], key.partition, uncommitted=is_uncommitted) for key in keys
@@ -85,7 +85,7 @@ class GroupEnd:
             await asyncio.sleep(POLL_SECONDS)
 
     async def _done(self, partitions: list[Partition]) -> set[Partition]:
-        """Those in which the group has no record left. Its offset may lie before markers."""
+        """Return the partitions in which the group has no record left. Its offset may lie before markers."""
         committed = await self._ask_group(partitions)
         if committed is None:
             return set()

@@ -49,18 +49,18 @@ LEAVE_SECONDS: Final = 2.0
 
 
 class GroupOffset(NamedTuple):
-    """Where a group goes on in a partition."""
+    """The committed position of a group in a partition."""
 
     offset: int
-    """Of the next record to read."""
+    """The offset of the next record to read."""
     leader_epoch: int | None = None
-    """Of the latest record that was read before it, if that is known."""
+    """The leader epoch of the last record that was read, if known."""
     note: str = ""
-    """Up to 256 characters, which are kept beside it."""
+    """Up to 256 characters that are stored with the offset."""
 
 
 class GroupDelegate(Openable):
-    """See the module. Await it or enter it with `async with` to join the group.
+    """A group member that holds partitions for a gateway's clients. Await it or use `async with` to join.
 
     on_change: called whenever `held`, `revoked`, `is_fenced` or `failure` may have changed.
     """

@@ -27,7 +27,7 @@ from millpond.wire.record import TopicPartition
 
 
 class TransactionName(NamedTuple):
-    """What the batches of one transaction have in their headers."""
+    """The producer id and epoch in the batch headers of one transaction."""
 
     producer_id: int
     epoch: int
@@ -41,13 +41,13 @@ class TransactionDelegate:
     ) -> None:
         self.id: Final = transactional_id
         self.name: TransactionName | None = None
-        """None: it has to be taken, maybe again."""
+        """The name of the open or next transaction. None if the id has to be taken, maybe again."""
         self._connection: Final = connection
         self._timeout_ms = timeout_ms
         self._instance = uuid.uuid4().hex if before is None else _instance_of(before)
         self._has_taken = before is not None
         self._topic_ids: dict[str, bytes] = {}
-        """Of the open transaction's topics, as they were when they were added."""
+        """The ids of the open transaction's topics, as they were when the topics were added."""
 
     def add_topics(self, topics: Iterable[str]) -> None:
         """The transaction is going to write to these. It is aborted if one is deleted before it ends."""

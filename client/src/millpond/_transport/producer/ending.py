@@ -1,7 +1,7 @@
-"""One stream to the coordinator of a transactional id, on which it hears how each transaction ends.
+"""A stream to the coordinator of a transactional id, which carries the commit or abort of each transaction.
 
-A call of its own for each would cost twice as much. Whatever goes wrong here, `End` can be asked afterwards,
-which says what has become of the transaction.
+A unary call for each would cost twice as much. After any failure here the caller falls back to the unary
+`End`, which reports what has become of the transaction.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ the method.
 
 
 class EndStream:
-    """See the module. It has no task: each method is called by the one that ends the transaction."""
+    """The `EndEach` stream. It has no task of its own: the task that ends a transaction writes and reads."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
@@ -60,7 +60,7 @@ class EndStream:
         return True
 
     async def answer(self, seconds: float) -> Any:
-        """The answer to the last request. None: there is none, and `End` has to be asked."""
+        """Return the answer to the last request, or None if there is none and `End` has to be called."""
         if self._call is None:
             return None
         answer: Any = None

@@ -37,9 +37,9 @@ from millpond.wire.schedules import PARTITIONS, SCHEDULED_TOPIC, partition_of
 SCHEDULES: Final = pb.DESCRIPTOR.services_by_name["ScheduleService"]
 
 MESSAGES_MAX: Final = 200
-"""In one request."""
+"""The limit on messages in one request."""
 BYTES_MAX: Final = 1 << 20
-"""In one request, unless a single message has more."""
+"""The limit on bytes in one request, unless a single message has more."""
 
 
 def coordinator_of(connection: Connection, partition: int) -> int:
@@ -78,7 +78,7 @@ def message_of(
 
 
 def cancellation_of(topic_id: bytes, message_id: str) -> pb.MessageToSchedule:
-    """How a transaction cancels a message."""
+    """Return the message with which a transaction cancels a scheduled one."""
     return pb.MessageToSchedule(topic_id=topic_id, id=message_id, cancel=True)
 
 
@@ -150,7 +150,7 @@ class Scheduler:
 
 
 class _Lane:
-    """One partition. Its task runs while there are calls."""
+    """Sends the requests for one partition of `__scheduled`. Its task runs while there are calls."""
 
     def __init__(self, connection: Connection, partition: int, transaction: Identity | None) -> None:
         self._connection = connection
@@ -253,7 +253,7 @@ class _Lane:
 async def cancel(
     connection: Connection, topic: str, topic_id: bytes, message_id: str, deadline: Deadline
 ) -> bool:
-    """Whether the message was there, and is not any more. Raises OperationTimeout."""
+    """Cancel a scheduled message, and return whether it existed. Raises the last error at the deadline."""
     partition = partition_of(connection.view.full_name(topic), message_id)
     request = pb.CancelScheduledRequest(partition=partition, topic_id=topic_id, id=message_id)
     retry = Retry(connection, deadline)

@@ -17,7 +17,7 @@ from millpond.wire.schedules import SCHEDULED_TOPIC
 
 
 class Staging:
-    """See the module."""
+    """Sends one transaction's scheduled messages and cancellations, and tracks the calls in flight."""
 
     def __init__(
         self, connection: Connection, writes: TransactionWrites, identity: Identity, transactional_id: str
@@ -33,7 +33,7 @@ class Staging:
 
     @contextmanager
     def call(self) -> Iterator[None]:
-        """Around a whole call of the program. A commit waits for it."""
+        """Enclose a whole call of the program, so that a commit waits for it."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._calls.add(done)
         try:
@@ -50,7 +50,7 @@ class Staging:
             raise OperationTimeout(what="scheduling in a transaction", timeout=deadline.timeout)
 
     def end(self) -> None:
-        """The transaction has ended. If calls are still under way, it was aborted, and they fail."""
+        """Note that the transaction has ended. Calls still in flight fail, since it was aborted."""
         self._has_ended = True
 
     async def schedule(self, topic: str, message: pb.MessageToSchedule, deadline: Deadline) -> pb.ScheduledId:

@@ -24,7 +24,7 @@ V = TypeVar("V")
 
 
 class TracedTopic(BoundTopic[K, V]):
-    """See the module. A span lasts from the call that sends a record until its acknowledgement or failure."""
+    """Records a span for each record, from the call that sends it until its acknowledgement or failure."""
 
     def __init__(
         self,

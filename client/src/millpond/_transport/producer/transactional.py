@@ -1,4 +1,4 @@
-"""The transactional id of one producer: it asks the coordinator under which name to write, and to commit."""
+"""The transactions of one producer. The coordinator gives each an identity, and commits or aborts it."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ TRANSACTIONS_TOPIC: Final = "__transactions"
 ATTEMPT_SECONDS: Final = 6.0
 """How long a coordinator may take to answer. It waits for up to three seconds until all partitions know."""
 ABORT_SECONDS: Final = 5.0
-"""For telling that a transaction is aborted. If nobody hears it, it is aborted after its time-out."""
+"""The time limit for reporting an abort. An unreported transaction is aborted after its timeout."""
 IDLE_SECONDS: Final = 3600.0
 """A producer without a transaction for this long takes its id again, which the cluster may have forgotten."""
 
@@ -66,7 +66,7 @@ def coordinator_of(view: ClusterView, transactional_id: str) -> int:
 
 
 class Transactional:
-    """See the module. A producer has one transaction at a time."""
+    """Holds a transactional id, and begins, commits and aborts its transactions, one at a time."""
 
     def __init__(
         self, connection: Connection, pipeline: Pipeline, transactional_id: str, timeout_ms: int
@@ -78,7 +78,7 @@ class Transactional:
         self._timeout_ms = timeout_ms
         self._instance = uuid.uuid4().hex
         self._next: Identity | None = None
-        """The name of the next transaction. None: the id has to be taken, maybe again."""
+        """The identity of the next transaction. None if the id has to be taken, maybe again."""
         self._has_taken = False
         self._named_at = 0.0
         self._turns = Turns()
@@ -87,7 +87,7 @@ class Transactional:
         self._ends = EndStream(connection)
         self._staging: Staging | None = None
         self.consumers: dict[Binding, None] = {}
-        """Those that are bound to this producer."""
+        """The consumers that are bound to this producer."""
 
     @property
     def is_open(self) -> bool:
@@ -99,7 +99,7 @@ class Transactional:
         return self._pipeline.sender.transaction is writes
 
     def staging(self) -> Staging | None:
-        """What the transaction schedules that the caller is inside, if any. Raises as `current`."""
+        """Return the scheduled messages of the caller's transaction, if it is in one. Raises as `current`."""
         if (writes := self.current()) is None:
             return None
         if self._staging is None:
@@ -114,7 +114,7 @@ class Transactional:
         return None if current_draft(self) is None else self._pipeline.check_writable()
 
     def deadline(self, timeout: float | None) -> Deadline:
-        """That of a call which begins now, by default after the client's own timeout."""
+        """Return the deadline of a call that begins now. `timeout` defaults to the client's own."""
         return self._connection.deadline(timeout)
 
     async def take(self, deadline: Deadline) -> None:
@@ -281,7 +281,7 @@ class Transactional:
         return await self._ends.tell(broker, request, self._attempt_s(deadline))
 
     async def _join(self, writes: TransactionWrites, deadline: Deadline) -> None:
-        """Take the messages from their workers: from now on they are out until the transaction has ended."""
+        """Move the leases of acknowledged messages from their workers to the transaction, until it ends."""
         queues = writes.queues()
         if not queues:
             return
@@ -305,7 +305,7 @@ class Transactional:
             raise TransactionAborted(transactional_id=self.id, reason=reason)
 
     async def abort(self, writes: TransactionWrites) -> None:
-        """Drop everything. This raises nothing: what is not committed is aborted sooner or later."""
+        """Discard the transaction. Raises nothing, since an uncommitted transaction is aborted eventually."""
         if self._pipeline.sender.transaction is not writes:
             return
         error = TransactionAborted(transactional_id=self.id, reason="the program has aborted it")
@@ -351,7 +351,7 @@ class Transactional:
             raise TransactionAborted(transactional_id=self.id, reason=reason)
 
     def _close(self, writes: TransactionWrites) -> Identity:
-        """The transaction takes no more records. Return its name. There is no other until it has ended."""
+        """Close the transaction to new records and return its identity. The next waits for its end."""
         sender = self._pipeline.sender
         assert sender.transaction is writes, "it was open"
         identity = self._next

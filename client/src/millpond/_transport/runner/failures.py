@@ -1,4 +1,4 @@
-"""Logs why handlers fail: the first failure at each place with its traceback, and how often it came again."""
+"""Logs handler failures: the first at each source location with its traceback, and later ones as a count."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ PLACES_MAX: Final = 100
 _log: Final = logging.getLogger("millpond")
 
 Place = tuple[str, str, int]
-"""What was raised, in which file and line."""
+"""The type of an exception, and the file and line that raised it."""
 
 
 class Described(NamedTuple):
-    """An exception of another process."""
+    """An exception from another process, as text."""
 
     place: Place
     traceback: str
 
 
 def described(error: BaseException) -> Described:
-    """What another process needs to log an exception."""
+    """Return what another process needs to log an exception."""
     text = type(error).__name__
     with suppress(BaseException):  # the program's own
         text = safe_text("".join(traceback.format_exception(error))).rstrip()
@@ -36,18 +36,18 @@ def described(error: BaseException) -> Described:
 
 
 class Failures:
-    """See the module. Threads may share it: at worst a line is logged twice."""
+    """A rate-limited log of handler failures. Threads may share it: at worst a line is logged twice."""
 
     def __init__(self) -> None:
         self._told: dict[Place, tuple[float, int]] = {}
-        """By place: when it was logged, and how often it has come since."""
+        """By location: when the failure was last logged, and how often it has occurred since."""
 
     def tell(self, message: Message[Any, Any], error: BaseException) -> None:
-        """A handler has failed with a message."""
+        """Log that a handler has failed on a message."""
         self._tell(message.id, message.attempt, _place(error), error, "")
 
     def tell_described(self, message_id: str, attempt: int, failure: Described) -> None:
-        """A handler in another process has."""
+        """Log that a handler in another process has failed on a message."""
         self._tell(message_id, attempt, failure.place, None, f"\n{failure.traceback}")
 
     def _tell(

@@ -1,7 +1,7 @@
-"""What all ways to run handlers share: slots, time limits, and what becomes of a message.
+"""The base of task, thread and process handlers: slots, time limits, and the outcomes of messages.
 
-A message is acknowledged when its handler has run to its end, and has failed whatever the handler raises,
-unless the handler has settled it. The result of handling a request is sent to the requester.
+A message is acknowledged when its handler returns, and fails when the handler raises, unless the handler has
+settled it. The result of handling a request is sent to the requester.
 """
 
 from __future__ import annotations
@@ -24,63 +24,63 @@ from millpond.wire.errors import DeserializationError, OperationTimeout
 from millpond.wire.record import NO_HEADERS
 
 ABANDONED_MAX: Final = 100
-"""Handlers that may go on after their time limit, beyond `concurrency`. With more, the worker ends."""
+"""How many handlers may keep running past their time limit, beyond `concurrency`. More end the worker."""
 
 _log: Final = logging.getLogger("millpond")
 
 Reply = Callable[[Message[Any, Any], object, BaseException | None], Coroutine[Any, Any, None]]
-"""Tells what a handler has returned, or raised."""
+"""Sends the requester what a handler has returned or raised."""
 
 
 class Source(Protocol):
-    """Where messages come from."""
+    """Supplies handlers with messages."""
 
     @property
     def is_over(self) -> bool:
-        """There will be no more messages."""
+        """Whether there will be no more messages."""
 
     @property
     def is_shared(self) -> bool:
-        """Whether another worker can begin a message that is given back."""
+        """Whether another worker can start a message that is released."""
 
     def take(self) -> Message[Any, Any] | None:
-        """A message, if there is one."""
+        """Return a message if one is ready."""
 
     async def wait(self) -> None:
-        """Until there may be a message, or `wake_all` is called."""
+        """Wait until there may be a message, or `wake_all` is called."""
 
     def wake_all(self) -> None:
-        """End the wait of all tasks."""
+        """Wake all tasks that are in `wait`."""
 
     def failed(self) -> None:
-        """The worker cannot go on: `Handlers.failure` is set."""
+        """Report that the worker cannot continue. `Handlers.failure` has the reason."""
 
 
 @dataclass(frozen=True, slots=True)
 class Pool:
-    """Processes that run the handlers."""
+    """The options of the processes that run handlers."""
 
     processes: int
     jobs_max: int | None = None
     """A process is replaced after this many messages."""
     memory_bytes_max: int | None = None
-    """And after one with which it has grown beyond this."""
+    """A process is also replaced after a message that leaves it larger than this."""
     logs_jobs: bool = False
-    """The worker writes these lines: it has the program's logging, and outlives a crash."""
+    """Whether the worker logs each job. It has the program's logging setup, and outlives a child's crash."""
 
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """What there is to do."""
+    """The handler, and the options for running it."""
 
     handler: Handler
     concurrency: int
     limit_s: float | None
-    """For one message."""
+    """The time limit for one message."""
     reply: Reply | None
-    """None: no message is a request."""
+    """Sends replies. None if no message is a request."""
     arounds: tuple[Around, ...] = ()
-    """The outermost first."""
+    """The hooks around the handler, the outermost first."""
     on_start: Callable[[], object] | None = None
     pool: Pool | None = None
     tell: Callable[[Message[Any, Any], BaseException], None] = field(default_factory=lambda: Failures().tell)
@@ -89,30 +89,32 @@ class Work:
 
 @dataclass(slots=True, eq=False)
 class Slot:
-    """A task, thread or place in a process, and what it is at."""
+    """A task, thread or place in a process that handles one message at a time."""
 
     name: str
     message: Message[Any, Any] | None = None
     began: float = 0.0
     overdue: Message[Any, Any] | None = None
-    """The message whose time was over. The handler may still be at it."""
+    """The message that exceeded the time limit. Its handler may still be running."""
     task: asyncio.Task[None] | None = None
     thread: int | None = None
     done: int = 0
-    """Messages."""
+    """The number of messages handled."""
     claims: dict[int, bool] = field(default_factory=dict)
-    """Has the `id` of a thread's message. Whoever takes that out, the thread or its time limit, decides."""
+    """Holds the `id` of a thread's message. Whoever removes it first, the thread or the timer, sets the
+    outcome.
+    """
 
 
 class Handlers:
-    """See the module. `finish` has to be called at the end."""
+    """Runs a handler in up to `concurrency` slots, and enforces its time limit. Call `finish` at the end."""
 
     def __init__(self, source: Source, work: Work) -> None:
         self._source = source
         self._work = work
         self._loop = asyncio.get_running_loop()
         self._context = contextvars.copy_context()
-        """Each job begins with a copy of it."""
+        """The context that each job starts with a copy of."""
         self._tasks = Tasks("worker")
         self._left = asyncio.Event()
         """Set when a slot has ended."""
@@ -120,9 +122,9 @@ class Handlers:
         self._deadline = math.inf
         self.slots: dict[Slot, None] = {}
         self._abandoned: dict[Slot, None] = {}
-        """Those that cannot be stopped. Others have taken their place."""
+        """The slots whose handlers cannot be stopped, and which were replaced."""
         self.failure: BaseException | None = None
-        """Why the worker cannot go on."""
+        """Why the worker cannot continue."""
 
     def start(self) -> None:
         """Begin to handle messages."""
@@ -130,10 +132,10 @@ class Handlers:
             self._tasks.keep(lambda: self._watch(limit_s), "time-limit")
 
     def progress(self) -> None:
-        """There may be messages, or room for them."""
+        """Continue, because there may be new messages or free slots."""
 
     async def finish(self, grace: float) -> None:
-        """Begin nothing more, wait for handlers for this many seconds, and then give their messages back."""
+        """Start no more messages, wait this many seconds for handlers, then release their messages."""
         raise NotImplementedError
 
     def is_from_here(self, task: object, thread: int | None) -> bool:
@@ -146,14 +148,14 @@ class Handlers:
 
     @property
     def troubles(self) -> list[str]:
-        """What goes on although its time is over. May be called in any thread."""
+        """Describe the handlers that are running past their time limit. May be called in any thread."""
         overdue = [(slot.name, slot.message, slot.overdue) for slot in (*self.slots, *self._abandoned)]
         return [f"{name} is still at message {now.id}" for name, now, late in overdue if now and now is late]
 
     # --- time limits ------------------------------------------------------------------------------------
 
     async def _watch(self, limit_s: float) -> None:
-        """End handlers whose time is over."""
+        """Stop handlers that exceed their time limit."""
         while True:
             now = self._loop.time()
             due = now + limit_s
@@ -175,7 +177,7 @@ class Handlers:
         return TimeoutError(f"the handler took longer than its time limit of {self._work.limit_s:g} s")
 
     def _abandon(self, slot: Slot, message: Message[Any, Any]) -> None:
-        """A handler cannot be stopped. Its message has failed, and its place is free."""
+        """Give up on a handler that cannot be stopped: fail its message and free its slot."""
         self._fail_soon(message, self._overtime())
         _log.warning(
             "%s has been at message %s for more than %g s; another takes its place",
@@ -194,7 +196,7 @@ class Handlers:
     # --- outcomes ---------------------------------------------------------------------------------------
 
     def _asks(self, message: Message[Any, Any]) -> bool:
-        """Whether a requester waits for the outcome of the message, which is done once the reply is sent."""
+        """Whether a requester waits for a reply to this message, which is settled once the reply is sent."""
         if message[6] is NO_HEADERS or REPLY_TO not in message[6] or self._work.reply is None:
             return False
         return message.outcome not in (Verdict.NACK, Verdict.RELEASE)
@@ -211,7 +213,9 @@ class Handlers:
         message.ack()
 
     def _fail(self, message: Message[Any, Any], error: BaseException) -> None:
-        """A handler has failed. What cannot be deserialized is not tried again."""
+        """Fail the message of a handler that has raised. A message that cannot be deserialized is not
+        retried.
+        """
         if error is message.bad and isinstance(error, DeserializationError):
             message.reject(reason_of(error))
         else:
@@ -228,7 +232,7 @@ class Handlers:
     # --- the end ----------------------------------------------------------------------------------------
 
     def _leave(self, slot: Slot, failure: BaseException | None = None) -> None:
-        """A slot has ended."""
+        """Remove a slot that has ended."""
         self.slots.pop(slot, None)
         self._abandoned.pop(slot, None)
         self._has_left(failure)
@@ -240,12 +244,12 @@ class Handlers:
             self._source.failed()
 
     def hurry(self, seconds: float) -> None:
-        """`finish` waits no longer than that."""
+        """Shorten the time that `finish` waits for handlers."""
         self._deadline = min(self._deadline, self._loop.time() + seconds)
         self._left.set()
 
     async def _until_left(self, seconds: float) -> None:
-        """Until all slots have ended."""
+        """Wait until all slots have ended."""
         self._deadline = min(self._deadline, self._loop.time() + seconds)
         with suppress(TimeoutError):
             while self.slots:
@@ -254,7 +258,7 @@ class Handlers:
                     await self._left.wait()
 
     def _give_up(self) -> None:
-        """The time of grace is over."""
+        """Give up on the handlers that are still running when the grace period ends."""
         for slot in self.slots:
             if (message := slot.message) is not None:
                 message.release()

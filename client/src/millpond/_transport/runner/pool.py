@@ -1,7 +1,7 @@
-"""Runs handlers in processes of their own, while this one holds the leases.
+"""Runs handlers in child processes, while the worker's process holds the leases.
 
-A process that dies, or is killed at a time limit, costs its job an attempt. If it had several jobs, nobody
-knows which is to blame: each is then run again alone, and that counts as the same attempt.
+A process that dies, or is killed at a time limit, costs its job an attempt. If it had several jobs, the
+culprit is unknown: each job is then run again alone, which counts as the same attempt.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ from millpond._transport.runner.spawning import Process, setup_of
 from millpond.wire.errors import InvalidConfig, InvalidRequest, LeaseLost, MillpondError
 
 CANCEL_SECONDS: Final = 1.0
-"""For an asynchronous handler to end once it is cancelled at its time limit. Then its process is killed."""
+"""How long an async handler may take to end after it is cancelled. Then its process is killed."""
 PONG_SECONDS: Final = 2.0
-"""A process that does not answer for this long is held up as a whole, by any of its jobs."""
+"""A process that does not answer a ping for this long counts as blocked by one of its jobs."""
 START_SECONDS: Final = 300.0
-"""For a process to import the program, and for `on_start`."""
+"""How long a process may take to import the program and to run `on_start`."""
 RESTART_SECONDS: Final = (0.0, 1.0, 2.0, 5.0, 10.0, 30.0)
-"""Before a process is started, after so many in a row could not start."""
+"""The delay before a process is started, by the number of consecutive failed starts."""
 SETTLED_MAX: Final = 1000
-"""Messages of ended jobs that a process can still ask about."""
+"""How many messages of finished jobs a process can still ask about."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -42,9 +42,9 @@ class _Job(Slot):
     child: _Child | None = None
     number: int = 0
     has_ended: bool = False
-    """Its handler has returned. The outcome follows."""
+    """Whether the handler has returned. Its outcome arrives later."""
     has_failed: bool = False
-    """Whatever its outcome says: a request that has failed is acknowledged with its reply."""
+    """Whether the handler failed. The outcome may not show it: failed requests are acknowledged."""
 
 
 class _Child:
@@ -57,14 +57,14 @@ class _Child:
         self.begun = 0
         self.is_ready = False
         self.cancels = False
-        """Its handler is asynchronous, and it cancels that at the time limit."""
+        """Whether the handler is async, so that the process itself cancels it at the time limit."""
         self.is_alone = False
-        """Its job may have killed a process before, and gets no company."""
+        """Whether its job may have killed an earlier process, and therefore runs alone."""
         self.is_retired = False
-        """It gets no more jobs, and another has taken its place."""
+        """Whether the process was replaced, and gets no more jobs."""
         self.has_hung_jobs = False
         self.strays: set[int] = set()
-        """Jobs that have failed at their time limit, and still run while the others end."""
+        """Jobs that exceeded their time limit, and keep running until the other jobs have ended."""
         self.unable = ""
         self.pongs: dict[int, asyncio.Event] = {}
 
@@ -74,14 +74,14 @@ class _Child:
 
 
 class ProcessHandlers(Handlers):
-    """See the module."""
+    """Distributes messages over a pool of child processes, and replaces processes that end."""
 
     def __init__(self, source: Source, work: Work) -> None:
         super().__init__(source, work)
         assert work.pool is not None, "that is why"
         self._pool = work.pool
         self._each = math.ceil(work.concurrency / work.pool.processes)
-        """Jobs of one process at a time."""
+        """How many jobs one process runs at a time."""
         self._setup = setup_of(work, self._each)
         self._children: dict[_Child, asyncio.Task[None]] = {}
         self._suspects: deque[Message[Any, Any]] = deque()
@@ -171,7 +171,7 @@ class ProcessHandlers(Handlers):
     # --- jobs -------------------------------------------------------------------------------------------
 
     def progress(self) -> None:
-        """Give a message to each process that has room. Nothing waits there."""
+        """Give a message to each process that has a free slot. Processes do not prefetch."""
         while not self._is_finishing and len(self.slots) < self._work.concurrency:
             free = [
                 child
@@ -253,7 +253,7 @@ class ProcessHandlers(Handlers):
             log_job(message, self._loop.time() - job.began, has_failed=has_failed)
 
     async def _serve(self, child: _Child, question: int, number: int, reply: list[Any]) -> None:
-        """Send a reply for a process, or wait until an outcome is durable."""
+        """Send a reply on behalf of a process, or wait until an outcome is durable."""
         job, error = child.jobs.get(number), None
         message = child.earlier.get(number) if job is None else job.message
         try:
@@ -278,7 +278,7 @@ class ProcessHandlers(Handlers):
         self._tasks.start(self._stop_job(slot.child, slot, message), "time-limit")
 
     async def _stop_job(self, child: _Child, job: _Job, message: Message[Any, Any]) -> None:
-        """Other jobs of its process may end first, unless that is held up as a whole."""
+        """Stop a job. The other jobs of its process may finish first, unless the process is blocked."""
         await asyncio.sleep(CANCEL_SECONDS if child.cancels else 0.0)
         pong = asyncio.Event()
         if job in self.slots and len(child.jobs) > 1:
@@ -317,7 +317,7 @@ class ProcessHandlers(Handlers):
 
 
 def _pickled(message: Message[Any, Any]) -> bytes:
-    """What a process makes its copy of a message from."""
+    """Return the data from which a process builds its copy of a message."""
     try:
         receipt = message.lease.receipt(message)
     except InvalidRequest:

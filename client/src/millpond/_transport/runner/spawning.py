@@ -1,6 +1,6 @@
-"""Starts a process of a pool, talks to it, and ends it.
+"""Starts a process of a pool, exchanges messages with it, and ends it.
 
-It is a new interpreter, not a fork: gRPC's threads would be missing in one, and so would the program's.
+The process is a new interpreter. A fork would lack the threads of gRPC and of the program.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from millpond._transport.runner.frames import READ_BYTES, Frames, Setup, frame
 from millpond._transport.runner.handlers import Work
 
 END_SECONDS: Final = 5.0
-"""For a process without jobs to end by itself, with its exit handlers. Then it is killed."""
+"""How long a process without jobs may take to exit, including its exit handlers. Then it is killed."""
 POLL_SECONDS: Final = 0.5
-"""Between two looks whether a process lives. One that it has started may hold its socket open."""
+"""The interval of checks whether a process is alive. One of its children may keep its socket open."""
 REAP_SECONDS: Final = 0.005
 
 _PROGRAM: Final = (
@@ -38,7 +38,7 @@ _OF_MAIN: Final = ("sys_argv", "init_main_from_name", "init_main_from_path")
 
 
 def setup_of(work: Work, concurrency: int) -> Setup:
-    """What each process is told. Raises TypeError for functions that it could not import."""
+    """Return the setup that each process is sent. Raises TypeError for functions that it could not import."""
     assert work.pool is not None, "that is why"
     try:
         functions = pickle.dumps((work.handler, work.arounds, work.on_start))
@@ -56,7 +56,7 @@ def setup_of(work: Work, concurrency: int) -> Setup:
 
 
 class Process:
-    """See the module. Made by `started`."""
+    """One child process of a pool and the socket to it. Created by `started`."""
 
     def __init__(
         self, process: subprocess.Popen[bytes], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -71,7 +71,7 @@ class Process:
     @classmethod
     @asynccontextmanager
     async def started(cls, setup: Setup) -> AsyncIterator[Self]:
-        """A process, which is gone after the block. Raises OSError."""
+        """Start a process, which has ended when the block is left. Raises OSError."""
         ours, theirs = socket.socketpair()
         with ours, forks.private(ours), ExitStack() as stack:
             with theirs:
@@ -101,24 +101,24 @@ class Process:
                         process.wait(END_SECONDS)
 
     def send(self, *items: object) -> None:
-        """Tell it something, unless it is ending."""
+        """Send the process a message, unless it is ending."""
         if self._kill_at is None and not self._writer.is_closing():
             self._writer.write(frame(*items))
 
     def end(self) -> None:
-        """Let it end by itself."""
+        """Ask the process to exit."""
         if self._kill_at is None:
             self._kill_at = self._loop.time() + END_SECONDS
             with suppress(OSError):
                 self._writer.write_eof()
 
     def kill(self) -> None:
-        """End it at once, with the processes that its jobs have started."""
+        """Kill the process, and the processes that its jobs have started."""
         if self._process.returncode is None:
             _kill(self._process)
 
     async def listen(self, hear: Callable[[tuple[Any, ...]], None]) -> str:
-        """Pass on what it says until it has ended. Return how, as in "was killed by SIGSEGV"."""
+        """Pass on the process's messages until it has ended. Return how, as in "was killed by SIGSEGV"."""
         frames, looking = Frames(), self._loop.call_later(POLL_SECONDS, lambda: None)
 
         def look() -> None:

@@ -19,13 +19,13 @@ from millpond._transport.tasks import Tasks
 from millpond.wire.record import NO_HEADERS
 
 STUBBORN_SECONDS: Final = 5.0
-"""For a handler to end once it is cancelled. After that its message is given up."""
+"""How long a handler may take to end once it is cancelled. After that its message is given up."""
 YIELD_SECONDS: Final = 0.01
-"""The time after which handlers that never wait let the event loop do something else."""
+"""How long handlers that never await may run before they yield to the event loop."""
 
 
 class TaskHandlers(Handlers):
-    """See the module."""
+    """Runs an async handler in one long-lived task per slot."""
 
     def __init__(self, source: Source, work: Work) -> None:
         super().__init__(source, work)
@@ -48,7 +48,7 @@ class TaskHandlers(Handlers):
         slot.task.add_done_callback(lambda _task: self._replace(slot))
 
     def _replace(self, slot: Slot) -> None:
-        """A task has ended, for whatever reason."""
+        """Clean up after a task that has ended, and replace it if the worker continues."""
         has_place = slot in self.slots
         self._leave(slot)
         if has_place and not (self._is_ending or self._source.is_over or self.failure):
@@ -98,7 +98,7 @@ class TaskHandlers(Handlers):
     async def _ended(
         self, slot: Slot, message: Message[Any, Any], result: object, error: BaseException | None
     ) -> None:
-        """A handler has returned or raised something."""
+        """Process the end of a handler, which has returned or raised."""
         if process.forks != self._forks:
             end_forked_child(error)
         slot.message = None
@@ -147,7 +147,7 @@ class TaskHandlers(Handlers):
 
 
 def _differs(fresh: Context) -> bool:
-    """Whether the caller's context is not this one any more. If nothing was set, that takes no comparing."""
+    """Whether the caller's context differs from this one. The check is cheap if no variable was set."""
     try:
         return copy_context() != fresh
     except Exception:  # the program's own values

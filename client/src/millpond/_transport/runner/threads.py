@@ -1,6 +1,6 @@
-"""Runs a plain function. Threads are started when they are needed.
+"""Runs a synchronous handler in threads, which are started on demand.
 
-They cannot be cancelled: one whose time is over loses its message, and another takes its place.
+A thread cannot be cancelled. If it exceeds the time limit, its message fails and a new thread replaces it.
 """
 
 from __future__ import annotations
@@ -24,24 +24,24 @@ from millpond._transport.runner.job import call_surrounded, end_forked_child, fi
 from millpond.wire.record import NO_HEADERS
 
 AHEAD_SECONDS: Final = 0.05
-"""Messages that threads begin within this time are at hand. The event loop gets its turn only now and then
-while threads are busy.
+"""The threads' inbox holds the messages that they can start within this time, because the event loop runs
+only now and then while threads are busy.
 """
 
 _log: Final = logging.getLogger("millpond")
 
 
 class ThreadHandlers(Handlers):
-    """See the module."""
+    """Feeds messages to up to `concurrency` handler threads through an inbox."""
 
     def __init__(self, source: Source, work: Work) -> None:
         super().__init__(source, work)
         self._inbox: SimpleQueue[Message[Any, Any] | None] = SimpleQueue()
-        """Messages that threads are to begin. None ends one."""
+        """The messages that threads are to start. None tells one thread to exit."""
         self._given = 0
-        """Messages, so far."""
+        """The number of messages put into the inbox so far."""
         self._done = 0
-        """Those of threads that have ended."""
+        """The number of messages handled by threads that have exited."""
         self._threads = 0
         self._ahead = 0
         self._counted, self._counted_at = 0, self._loop.time()
@@ -59,7 +59,7 @@ class ThreadHandlers(Handlers):
         return self._done + sum([slot.done for slot in self.slots])
 
     def progress(self) -> None:
-        """Keep as many messages at hand as threads can begin soon."""
+        """Fill the inbox with as many messages as the threads can start soon."""
         if self._is_finishing:
             return
         now, done, concurrency = self._loop.time(), self._count_done(), self._work.concurrency
@@ -77,7 +77,7 @@ class ThreadHandlers(Handlers):
             self._looking = self._loop.call_later(GIVE_BACK_SECONDS, self._look, done)
 
     def _look(self, done_before: int) -> None:
-        """Give back what is at hand, if the threads have become too slow to begin it soon."""
+        """Release the messages in the inbox if the threads have become too slow to start them soon."""
         self._looking = None
         done = self._count_done()
         soon = (done - done_before) * SOON_SECONDS / GIVE_BACK_SECONDS
@@ -201,7 +201,7 @@ class ThreadHandlers(Handlers):
 
 
 async def _caught(work: Coroutine[Any, Any, Any]) -> tuple[Any, BaseException | None]:
-    """What a coroutine returns or raises. SystemExit would end the event loop."""
+    """Return what a coroutine returns or raises. An uncaught SystemExit would end the event loop."""
     try:
         return await work, None
     except BaseException as error:  # raised in the thread that waits for it

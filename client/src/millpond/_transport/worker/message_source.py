@@ -22,15 +22,15 @@ from millpond._transport.worker.streams import Options, WorkerStreams
 from millpond._transport.worker.watchdog import Pulse, unwatch, watch
 
 DURABLE_SECONDS: Final = 10.0
-"""For outcomes to become durable when a worker is closed."""
+"""How long a closing worker waits for its outcomes to become durable."""
 APART_SECONDS: Final = 10.0
-"""Without a connection to every leader, after which a worker is not well."""
+"""A worker is unhealthy after this long without a connection to every leader."""
 STUCK_SECONDS: Final = 30.0
-"""Likewise, with outcomes of which none becomes durable."""
+"""A worker is unhealthy if outcomes are pending and none has become durable for this long."""
 
 
 class _Loop:
-    """The event loop, as leases need it."""
+    """The parts of the event loop that leases use."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -46,7 +46,7 @@ class _Loop:
 
 
 class MessageSource:
-    """See the module. A `Source` for handlers."""
+    """Connects a worker's prefetcher and streams to whoever takes its messages. Implements `Source`."""
 
     def __init__(
         self,
@@ -75,7 +75,7 @@ class MessageSource:
         self._desk.inbox.group = options.group
         self._desk.outcomes = connection.telemetry.counters.outcomes
         self.take: Callable[[], Message[Any, Any] | None] = partial(self._desk.take, self._loop.time)
-        """A message, if there is one: what is called most."""
+        """Return a message if one is ready. This is the hot path."""
         self._working = WorkerStreams(connection, self._desk, topics, options, self._progress)
         self._waiters = Waiters(self._loop)
         self._running: dict[Handlers, None] = {}
@@ -109,7 +109,7 @@ class MessageSource:
         return not self._desk.is_ordered
 
     async def wait(self) -> None:
-        """Until there may be a message, or `wake_all` is called. Raises ClientClosed."""
+        """Wait until there may be a message, or `wake_all` is called. Raises ClientClosed."""
         self._desk.waiting += 1
         self._working.wake()
         try:
@@ -122,11 +122,11 @@ class MessageSource:
             raise self._working.refusal
 
     def wake_all(self) -> None:
-        """End the wait of all tasks."""
+        """Wake all tasks that are in `wait`."""
         self._waiters.wake_all()
 
     async def next(self) -> Message[Any, Any] | None:
-        """Wait for a message. None: there will be none."""
+        """Wait for a message. Returns None if there will be no more."""
         while not self.is_over:
             message = self.take()
             if message is not None:
@@ -135,7 +135,7 @@ class MessageSource:
         return None
 
     async def poll(self, messages_max: int, timeout: float) -> list[Message[Any, Any]]:
-        """Up to this many messages, at least one unless `timeout` seconds pass without any."""
+        """Return up to this many messages, and at least one unless `timeout` seconds pass without any."""
         found: list[Message[Any, Any]] = []
         if self._desk.ready or self.is_over:
             # A program that polls constantly must not keep outcomes from being sent. A caller cancelled here
@@ -165,14 +165,14 @@ class MessageSource:
     # --- news -----------------------------------------------------------------------------------------
 
     def _wake(self) -> None:
-        """There are outcomes to be sent. Called in any thread."""
+        """Wake the streams, because there are outcomes to send. Called in any thread."""
         if threading.get_ident() == self._thread:
             self._working.wake()
         else:
             self._loop.call_soon_threadsafe(self._working.wake)
 
     def _progress(self) -> None:
-        """Messages have come, or outcomes are on their way or durable."""
+        """Continue, because messages have arrived, or outcomes were sent or became durable."""
         self._changed.set()
         if self._working.refusal is not None:
             self._over.set()
@@ -182,7 +182,7 @@ class MessageSource:
             handlers.progress()
 
     def failed(self) -> None:
-        """The handlers cannot go on."""
+        """Note that the handlers cannot continue."""
         self._over.set()
 
     # --- handlers -------------------------------------------------------------------------------------
@@ -227,7 +227,7 @@ class MessageSource:
     # --- end ------------------------------------------------------------------------------------------
 
     def end(self) -> None:
-        """Take no more messages, and give back what has not begun."""
+        """Take no more messages, and release those that have not started."""
         self.is_over = self._desk.is_paused = True
         self._desk.give_back(self._loop.time(), all_of_them=True)
         self._working.wake()
@@ -261,7 +261,7 @@ class MessageSource:
     # --- health ---------------------------------------------------------------------------------------
 
     def troubles(self) -> list[str]:
-        """Why the worker does not get on. May be called in any thread."""
+        """Describe what blocks the worker. May be called in any thread."""
         found = [each for handlers in list(self._running) for each in handlers.troubles]
         found += [f"topic {name!r} was deleted" for name in self._working.missing]
         if self._pulse is not None and (blocked_s := self._pulse.blocked_s):

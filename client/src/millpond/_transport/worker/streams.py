@@ -1,4 +1,4 @@
-"""Runs a desk: opens a stream to each leader that it needs, writes its requests and reads the answers."""
+"""Runs a worker's prefetcher: opens a stream to each leader, writes its requests and reads the answers."""
 
 from __future__ import annotations
 
@@ -29,18 +29,18 @@ from millpond.wire.errors import Forbidden, InternalError, InvalidRequest, Millp
 QUEUES: Final = pb.DESCRIPTOR.services_by_name["QueueService"]
 
 POLL_SECONDS: Final = 0.1
-"""Between two looks for messages that wait for too long, while there are some."""
+"""The interval of checks for prefetched messages that have waited too long, while there are some."""
 LATE_SECONDS: Final = 0.05
-"""A look that comes later shows that the process is short of time. Giving back would cost it more."""
+"""A check that is this late shows that the process is overloaded. Releasing messages would add load."""
 IDLE_POLL_SECONDS: Final = 1.0
-"""Between two looks for new partitions."""
+"""The interval of checks for new partitions."""
 GATHER_SECONDS: Final = ((10_000, 0.03), (200, 0.02), (100, 0.01), (0, 0.003))
-"""Between two requests on a stream, for a worker that handles at least this many messages a second. Each one
-costs both ends processor time, and brokers gather outcomes anyway before they store them.
+"""The pause between two requests on a stream, by the messages that the worker handles per second. Each
+request costs both ends processor time, and brokers gather outcomes anyway before they store them.
 """
 
 TELL_AFTER_SECONDS: Final = 5.0
-"""Without a stream to every leader."""
+"""How long a worker may lack a stream to some leader before a warning is logged."""
 TELL_AGAIN_SECONDS: Final = 60.0
 
 _log: Final = logging.getLogger("millpond")
@@ -59,7 +59,7 @@ _ORDER_NAMES: Final = {number: name for name, number in _ORDERS.items()}
 
 
 class Options(NamedTuple):
-    """What a worker says of itself to brokers."""
+    """The settings that a worker sends to brokers."""
 
     group: str
     worker_id: str
@@ -101,7 +101,7 @@ class WorkerStreams:
             self._worker.retries.SetInParent()
             self._worker.retries.delays_ms.extend(round(1000 * delay) for delay in options.retries)
         self._retries = math.inf if options.retries is None else len(options.retries)
-        """How many there are, for brokers that are too old to say which attempt is the last."""
+        """The number of retries, for brokers that are too old to say which attempt is the last."""
         self._progress = progress
         self._tasks = Tasks("worker")
         self._wakes: dict[Stream, asyncio.Event] = {}
@@ -115,13 +115,13 @@ class WorkerStreams:
         self.trouble: MillpondError | None = None
         """Why no messages come from some partition."""
         self.refusal: MillpondError | None = None
-        """Why none will ever come, such as that the name of the group belongs to consumers."""
+        """Why no message will ever come, for example because the group's name belongs to consumers."""
         self.heard_at = self._loop.time()
         """When the worker was last connected to every leader."""
         self.settled_at = self._loop.time()
         """When an outcome last became durable, or none was waiting for that."""
         self.missing: list[str] = []
-        """Its topics that do not exist any more."""
+        """The worker's topics that no longer exist."""
         self._told_at = -TELL_AGAIN_SECONDS
         self._looking: asyncio.TimerHandle | None = None
         self.pulse: Pulse | None = None
@@ -132,7 +132,7 @@ class WorkerStreams:
         self._tasks.keep(self._follow, "work-metadata")
 
     def wake(self) -> None:
-        """Handlers have room, or outcomes are to be sent."""
+        """Wake the writers, because handlers have room or there are outcomes to send."""
         for wake in self._wakes.values():
             wake.set()
 
@@ -326,7 +326,7 @@ class WorkerStreams:
                 self._looking = self._loop.call_later(AHEAD_SECONDS, self._look)
 
     def _look(self) -> None:
-        """Messages may have waited for too long."""
+        """Wake the supervisor if prefetched messages may have waited too long."""
         self._looking = None
         if self._desk.ready:
             self._wake.set()
