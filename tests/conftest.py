@@ -9,6 +9,7 @@ from pathlib import Path
 import hypothesis
 import pytest
 
+from tests.support.clock import FakeClock
 from tests.support.marks import kinds_of, may_select
 
 # As `millpond._transport` has it; tests import grpc by themselves, some before it. See there.
@@ -92,3 +93,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 def _is_in(item: pytest.Item, path: str) -> bool:
     return item.nodeid.startswith((f"{path}/", f"{path}::"))
+
+
+@pytest.fixture
+def clock() -> FakeClock:
+    return FakeClock()

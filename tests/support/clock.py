@@ -1,10 +1,10 @@
-"""A clock that goes on when a test says so."""
+"""The fake clock. A test whose code also sleeps or sets timers runs on `tests/sim/loop.py` instead."""
 
 from __future__ import annotations
 
 
-class StoppedClock:
-    """In seconds, for every purpose."""
+class FakeClock:
+    """All clocks of a broker, standing at `now` seconds until the test moves it."""
 
     def __init__(self, now: float = 1000.0) -> None:
         self.now = now

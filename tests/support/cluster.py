@@ -1,4 +1,4 @@
-"""What tests of a cluster of real brokers wait for and ask about."""
+"""What tests do with real brokers: wait until they are whole, ask who leads, read a topic."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import sys
 from typing import Any
 
 from millpond.client import Client
+from millpond.errors import InvalidRequest
 from millpond.testing import LocalCluster
 
 HEALED_SECONDS = 40.0
@@ -69,3 +70,20 @@ async def millpond_command(cluster: LocalCluster, *arguments: str, status: int =
     )
     assert done.returncode == status, done.stderr
     return [json.loads(line) for line in done.stdout.splitlines()]
+
+
+async def values(client, topic):
+    async with client.consumer(topic, stop="end") as consumer:
+        return [record.value async for record in consumer]
+
+
+async def revive(cluster: LocalCluster, brokers: int) -> None:
+    """Resume the brokers that a test left paused, and restart those that it left dead."""
+    dead = []
+    for broker in range(brokers):
+        try:
+            cluster.resume(broker)
+        except InvalidRequest:
+            dead.append(broker)
+    if dead:
+        await cluster.aio.restart(*dead)

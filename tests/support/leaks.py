@@ -9,7 +9,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 
-def _descriptors() -> dict[str, str]:
+def descriptors() -> dict[str, str]:
+    """What this process has open, by the number of the descriptor."""
     found = {}
     for entry in Path("/proc/self/fd").iterdir():
         try:
@@ -32,12 +33,12 @@ def _children() -> set[str]:
 @contextmanager
 def nothing_left_behind() -> Iterator[None]:
     """Fail if the block leaves more of them than it found."""
-    threads, descriptors, children = set(threading.enumerate()), _descriptors(), _children()
+    threads, opened, children = set(threading.enumerate()), descriptors(), _children()
     yield
     gc.collect()  # a queue that a simulated crash took was never closed: its thread ends when it goes
     for thread in set(threading.enumerate()) - threads:
         thread.join(10 if thread.name == "millpond-calls" else 0)
     assert set(threading.enumerate()) <= threads
-    left = {number: path for number, path in _descriptors().items() if number not in descriptors}
+    left = {number: path for number, path in descriptors().items() if number not in opened}
     assert not left, f"descriptors left open: {left}"
     assert _children() <= children

@@ -14,6 +14,8 @@ from millpond_gateway.mqtt.packets import (
     Connect,
     Disconnect,
     Packet,
+    Pingreq,
+    Pingresp,
     Properties,
     Puback,
     Pubcomp,
@@ -152,3 +154,9 @@ class MqttClient:
     def _next_id(self) -> int:
         self._last_id += 1
         return self._last_id
+
+
+def is_quiet(client: MqttClient) -> bool:
+    """Whether nothing else is on its way."""
+    client.send(Pingreq())
+    return client.read() == Pingresp()

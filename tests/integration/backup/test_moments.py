@@ -12,6 +12,7 @@ from millpond._transport.admin import ends
 from millpond._transport.backup import cut
 from millpond.backup import back_up, opened, restore, writing
 from millpond.errors import InvalidRequest, OperationTimeout, TopicExists
+from tests.support.cluster import values
 from tests.support.served_broker import serving
 
 
@@ -22,11 +23,6 @@ async def client(tmp_path_factory):
         millpond.connect(broker.address) as client,
     ):
         yield client
-
-
-async def values(client, topic):
-    async with client.consumer(topic, stop="end") as consumer:
-        return [record.value async for record in consumer]
 
 
 async def restored(client, store, *topics):

@@ -9,15 +9,9 @@ import pytest
 import pytest_asyncio
 
 from tests.support.raw_client import RawClient
-from tests.support.served_broker import Served, serving
+from tests.support.served_broker import Served
 
 NewTopic = Callable[..., Awaitable[bytes]]
-
-
-@pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def served(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Served]:
-    async with serving(tmp_path_factory.mktemp("broker") / "data") as running:
-        yield running
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")

@@ -23,6 +23,7 @@ from hypothesis import strategies as st
 from millpond.v1 import admin_pb2, errors_pb2, fetch_pb2, metadata_pb2, offsets_pb2, produce_pb2
 from millpond.wire.errors import ERRORS, ErrorCode
 from tests.integration.broker.conftest import NewTopic
+from tests.support.leaks import descriptors
 from tests.support.raw_client import RawClient, batch, code_of, detail_of
 from tests.support.served_broker import Served
 from tests.support.waiting import until
@@ -36,10 +37,6 @@ LEFT_BYTES_MAX = 32 << 20
 """Of broker and clients together, whose hundred streams at once make the allocator grow. 16 KiB that each
 stream kept for good would show.
 """
-
-
-def descriptors() -> int:
-    return len(os.listdir("/proc/self/fd"))  # noqa: PTH208 - names only, as cheap as it gets
 
 
 def resident_bytes() -> int:
@@ -127,12 +124,12 @@ async def test_streams_by_the_thousand_leave_nothing_behind(
 
         await flood()
         await until(idle)
-        tasks, files, before = len(asyncio.all_tasks()), descriptors(), resident_bytes()
+        tasks, files, before = len(asyncio.all_tasks()), len(descriptors()), resident_bytes()
         for _ in range(STREAMS // AT_ONCE):
             await asyncio.gather(*(flood() for _ in range(AT_ONCE)))
         await until(idle)
         await until(lambda: len(asyncio.all_tasks()) <= tasks)
-        assert descriptors() <= files
+        assert len(descriptors()) <= files
         assert resident_bytes() - before < LEFT_BYTES_MAX
         await _assert_still_serves(client, topic)
 

@@ -5,11 +5,9 @@ from __future__ import annotations
 import asyncio
 import json
 import uuid
-from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 
 import pytest
-import pytest_asyncio
 
 from millpond.client import Client
 from millpond.errors import (
@@ -24,12 +22,6 @@ from millpond.errors import (
 )
 from millpond.testing import LocalCluster
 from tests.integration.client.writing import KEPT, NOW_MS, write
-
-
-@pytest_asyncio.fixture
-async def client(millpond_cluster: LocalCluster) -> AsyncIterator[Client]:
-    async with millpond_cluster.client(timeout=20.0) as made:
-        yield made
 
 
 async def test_a_topic_is_created_with_numbers_resolved_and_usable_at_once(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
@@ -10,16 +9,14 @@ import pytest_asyncio
 
 from millpond.client import Client
 from millpond.receipts import Outcome
-from millpond.testing import LocalCluster
 
 WAIT_SECONDS = 60
 
 
 @pytest_asyncio.fixture
-async def client(millpond_cluster: LocalCluster, millpond_topic: str) -> AsyncIterator[Client]:
-    async with millpond_cluster.client(timeout=20.0) as made:
-        await made.admin.create_topic(millpond_topic, partitions=1)
-        yield made
+async def client(client, millpond_topic):
+    await client.admin.create_topic(millpond_topic, partitions=1)
+    return client
 
 
 @pytest.mark.parametrize(("own", "expected"), [(None, [False, False, True]), ([0], [False, True])])

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import re
-from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 from typing import Literal
 
 import pytest
-import pytest_asyncio
 
 import millpond
 from millpond.client import Client
@@ -18,15 +15,10 @@ from millpond.consumer import Start
 from millpond.errors import MillpondError, OffsetOutOfRange
 from millpond.testing import LocalCluster
 from tests.integration.client.writing import KEPT, write
+from tests.support.leaks import descriptors
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.interpreter
-
-
-@pytest_asyncio.fixture
-async def client(millpond_cluster: LocalCluster) -> AsyncIterator[Client]:
-    async with millpond_cluster.client(timeout=20.0) as made:
-        yield made
 
 
 @pytest.mark.parametrize("stop", ["end", None])
@@ -156,10 +148,6 @@ async def test_a_topic_made_again_is_read_from_its_beginning(client: Client, mil
         assert (record.offset, record.value) == (0, b"new")
 
 
-def descriptors() -> int:
-    return len(os.listdir("/proc/self/fd"))  # noqa: PTH208 - a count, and the path is no directory of ours
-
-
 async def test_no_descriptor_is_left_behind(millpond_cluster: LocalCluster, millpond_topic: str) -> None:
     async with millpond_cluster.client() as client:
         await client.admin.create_topic(millpond_topic, partitions=1)
@@ -169,10 +157,10 @@ async def test_no_descriptor_is_left_behind(millpond_cluster: LocalCluster, mill
             assert await consumer.poll(timeout=0.05) == []
 
     await use()
-    before = descriptors()
+    before = len(descriptors())
     for _ in range(5):
         await use()
-    await until(lambda: descriptors() <= before)
+    await until(lambda: len(descriptors()) <= before)
 
 
 class Traffic:

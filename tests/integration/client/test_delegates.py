@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-import millpond
 from millpond import TopicPartition
 from millpond.errors import GroupNotEmpty, InvalidGroupName, OperationTimeout, ProducerFenced, UnknownMember
 from millpond.gateways import (
@@ -14,12 +13,6 @@ from millpond.gateways import (
     set_offsets,
     transaction_delegate,
 )
-
-
-@pytest.fixture
-async def client(millpond_cluster):
-    async with millpond.connect(millpond_cluster.bootstrap, timeout=20.0) as made:
-        yield made
 
 
 class Changes:

@@ -16,19 +16,12 @@ from millpond.client import Client
 from millpond.errors import InvalidRequest
 from millpond.producer import Producer
 from millpond.receipts import Outcome
-from millpond.testing import LocalCluster
 from millpond.worker import Message, Worker
 from tests.support.waiting import until
 
 WAIT_SECONDS = 30
 
 Sending = Producer[Any, Any]
-
-
-@pytest_asyncio.fixture
-async def client(millpond_cluster: LocalCluster) -> AsyncIterator[Client]:
-    async with millpond_cluster.client(timeout=20.0) as made:
-        yield made
 
 
 @pytest_asyncio.fixture

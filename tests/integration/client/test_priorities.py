@@ -13,12 +13,6 @@ from millpond.errors import InvalidRequest, UnknownTopic
 from millpond.testing import LocalCluster
 
 
-@pytest.fixture
-async def client(millpond_cluster: LocalCluster):
-    async with millpond_cluster.client() as made:
-        yield made
-
-
 async def values(client: Client, topic: str) -> list[bytes | None]:
     async with client.consumer(topic, stop="end") as consumer:
         return sorted([record.value async for record in consumer])

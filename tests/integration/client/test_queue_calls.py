@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 
 import grpc
-import pytest
 
 from millpond.client import Client
 from millpond.testing import LocalCluster
@@ -13,12 +12,6 @@ from millpond.v1 import queues_pb2 as pb
 from tests.support.waiting import until
 
 WAIT_SECONDS = 60
-
-
-@pytest.fixture
-async def client(millpond_cluster: LocalCluster):
-    async with millpond_cluster.client() as made:
-        yield made
 
 
 class Calls:

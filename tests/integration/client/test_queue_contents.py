@@ -3,26 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
-import pytest_asyncio
 
 from millpond.admin.queue_contents import QueueDescription
 from millpond.client import Client
 from millpond.errors import GroupNotEmpty, InvalidConfig, InvalidRequest, OffsetOutOfRange, UnknownGroup
-from millpond.testing import LocalCluster
 from millpond.wire.record import TopicPartition
 
 WAIT_SECONDS = 60
-
-
-@pytest_asyncio.fixture
-async def client(millpond_cluster: LocalCluster) -> AsyncIterator[Client]:
-    async with millpond_cluster.client(timeout=20.0) as made:
-        yield made
 
 
 async def worked_on(client: Client, topic: str, *, partitions: int = 2) -> str:

@@ -4,23 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import urllib.request
-from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
 
 import pytest
-import pytest_asyncio
 
 from millpond.client import Client
 from millpond.errors import PartialDelivery, QueueFull
 from millpond.testing import LocalCluster
 
 WAIT_SECONDS = 60
-
-
-@pytest_asyncio.fixture
-async def client(millpond_cluster: LocalCluster) -> AsyncIterator[Client]:
-    async with millpond_cluster.client(timeout=20.0) as made:
-        yield made
 
 
 async def test_a_full_queue_refuses_exactly_what_does_not_fit(client: Client, millpond_topic: str) -> None:

@@ -2,22 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-
 import pytest
-import pytest_asyncio
 
 from millpond import Backoff
 from millpond.admin.queues import QueueSettings
 from millpond.client import Client
 from millpond.errors import InvalidConfig, InvalidRequest, UnknownGroup, UnknownTopic
-from millpond.testing import LocalCluster
-
-
-@pytest_asyncio.fixture
-async def client(millpond_cluster: LocalCluster) -> AsyncIterator[Client]:
-    async with millpond_cluster.client(timeout=20.0) as made:
-        yield made
 
 
 async def test_a_queue_is_there_once_its_first_worker_has_come(client: Client, millpond_topic: str) -> None:

@@ -17,12 +17,6 @@ from millpond.requests import REPLIES
 from millpond.testing import LocalCluster
 
 
-@pytest.fixture
-async def client(millpond_cluster: LocalCluster):
-    async with millpond_cluster.client() as made:
-        yield made
-
-
 @asynccontextmanager
 async def answering(client: Client, topic: str) -> AsyncIterator[None]:
     """Reply as a worker does: with the value, or an error if there is none. What is `late` gets no reply."""

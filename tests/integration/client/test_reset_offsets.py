@@ -2,24 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
 
 import pytest
-import pytest_asyncio
 
 from millpond.client import Client
 from millpond.errors import InvalidRequest, UnknownPartition, UnknownTopic
-from millpond.testing import LocalCluster
 from tests.integration.client.writing import KEPT, write
 
 NOON = datetime(2026, 3, 1, 12, tzinfo=UTC)
-
-
-@pytest_asyncio.fixture
-async def client(millpond_cluster: LocalCluster) -> AsyncIterator[Client]:
-    async with millpond_cluster.client(timeout=20.0) as made:
-        yield made
 
 
 async def fill(client: Client, topic: str) -> None:

@@ -18,12 +18,6 @@ WAIT_SECONDS = 60
 
 
 @pytest.fixture
-async def client(millpond_cluster: LocalCluster):
-    async with millpond_cluster.client() as made:
-        yield made
-
-
-@pytest.fixture
 async def topic(client: Client):
     name = f"later-{time.monotonic_ns()}"
     await client.admin.create_topic(name, partitions=3)

@@ -6,12 +6,10 @@ import asyncio
 import contextlib
 import sys
 from asyncio.subprocess import PIPE
-from collections.abc import AsyncIterator
 from itertools import islice
 from typing import Any
 
 import pytest
-import pytest_asyncio
 
 import millpond.sync
 from millpond.client import Client
@@ -21,12 +19,6 @@ from tests.integration.client.writing import write
 from tests.support.waiting import until
 
 Place = tuple[int, int]
-
-
-@pytest_asyncio.fixture
-async def client(millpond_cluster: LocalCluster) -> AsyncIterator[Client]:
-    async with millpond_cluster.client(timeout=20.0) as made:
-        yield made
 
 
 async def fill(client: Client, topic: str, *, partitions: int, records: int) -> set[Place]:

@@ -18,12 +18,6 @@ from tests.support.waiting import until
 COMPACT = {"cleanup_policy": "compact", "delete_retention_ms": 0}
 
 
-@pytest.fixture
-async def client(millpond_cluster: LocalCluster):
-    async with millpond_cluster.client() as made:
-        yield made
-
-
 async def test_a_table_is_complete_when_it_opens_and_follows_all_changes(
     client: Client, millpond_topic: str
 ) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Any
 
@@ -19,15 +18,13 @@ from millpond.errors import (
     Outcome,
     TransactionAborted,
 )
-from millpond.testing import LocalCluster
 from tests.integration.client.test_transaction_faults import read
 
 
 @pytest.fixture
-async def client(millpond_cluster: LocalCluster, millpond_topic: str) -> AsyncIterator[Client]:
-    async with millpond_cluster.client() as made:
-        await made.admin.create_topic(millpond_topic, partitions=1)
-        yield made
+async def client(client, millpond_topic):
+    await client.admin.create_topic(millpond_topic, partitions=1)
+    return client
 
 
 async def test_tasks_that_begin_while_another_commits_lose_nothing(

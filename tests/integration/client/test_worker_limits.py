@@ -23,12 +23,6 @@ pytestmark = pytest.mark.interpreter
 WAIT_SECONDS = 60
 
 
-@pytest.fixture
-async def client(millpond_cluster: LocalCluster):
-    async with millpond_cluster.client() as made:
-        yield made
-
-
 async def filled(client: Client, topic: str, messages: int) -> None:
     await client.admin.create_topic(topic, partitions=1, exist_ok=True)
     async with client.producer() as producer:

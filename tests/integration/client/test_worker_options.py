@@ -11,18 +11,11 @@ from millpond import Record
 from millpond._transport.worker.streams import QUEUES
 from millpond.client import Client
 from millpond.errors import RequestFailed
-from millpond.testing import LocalCluster
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.companions import REPLIES, REPLY_TO, REQUEST_ERROR, REQUEST_ID
 from tests.support.waiting import until
 
 WAIT_SECONDS = 60
-
-
-@pytest.fixture
-async def client(millpond_cluster: LocalCluster):
-    async with millpond_cluster.client() as made:
-        yield made
 
 
 @pytest.fixture

@@ -23,12 +23,6 @@ pytestmark = pytest.mark.interpreter
 WAIT_SECONDS = 60
 
 
-@pytest.fixture
-async def client(millpond_cluster: LocalCluster):
-    async with millpond_cluster.client() as made:
-        yield made
-
-
 async def filled(client: Client, messages: int, partitions: int = 3) -> str:
     topic = f"jobs-{uuid.uuid4().hex[:12]}"
     await client.admin.create_topic(topic, partitions=partitions)

@@ -9,9 +9,8 @@ import pytest
 import pytest_asyncio
 
 from millpond.client import Client
-from millpond.errors import InvalidRequest
 from millpond.testing import LocalCluster
-from tests.support.cluster import healed
+from tests.support.cluster import healed, revive
 
 pytestmark = pytest.mark.real
 
@@ -30,16 +29,8 @@ async def all_run(request: pytest.FixtureRequest) -> AsyncIterator[None]:
     """A test that failed half-way leaves the others their brokers."""
     three = request.getfixturevalue("three") if "three" in request.fixturenames else None
     yield
-    if three is None:
-        return
-    dead = []
-    for broker in range(3):
-        try:
-            three.resume(broker)
-        except InvalidRequest:
-            dead.append(broker)
-    if dead:
-        await three.aio.restart(*dead)
+    if three is not None:
+        await revive(three, 3)
 
 
 @pytest_asyncio.fixture

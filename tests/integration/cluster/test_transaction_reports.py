@@ -18,10 +18,8 @@ import pytest
 from millpond.client import Client
 from millpond.errors import MillpondError, TransactionAborted
 from millpond.testing import LocalCluster
-from tests.integration.cluster.test_transactions import name, read, write
+from tests.integration.cluster.test_transactions import read, write
 from tests.support.cluster import healed
-
-__all__ = ["name"]
 
 
 async def test_workers_get_nothing_of_aborted_transactions_also_at_the_next_attempt(

@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import asyncio
 import sys
-import uuid
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -40,12 +39,6 @@ async def write(producer: Producer, topic: str, values: Sequence[bytes]) -> None
     """One value to each partition in turn."""
     for number, value in enumerate(values):
         await producer.enqueue(topic, value, partition=number % len(PARTITIONS))
-
-
-@pytest.fixture
-def name() -> str:
-    """A transactional id."""
-    return f"x-{uuid.uuid4().hex[:8]}"
 
 
 async def test_readers_get_committed_transactions_whole_and_nothing_of_aborted_ones(

@@ -10,9 +10,8 @@ import pytest_asyncio
 
 from millpond._local.process import BrokerProcess
 from millpond.client import Client
-from millpond.errors import InvalidRequest
 from millpond.testing import LocalCluster
-from tests.support.cluster import healed
+from tests.support.cluster import healed, revive
 
 pytestmark = pytest.mark.real
 
@@ -43,14 +42,7 @@ async def client(five: LocalCluster) -> AsyncIterator[Client]:
     """A test that failed half-way leaves the others their brokers."""
     async with five.client(timeout=30.0) as made:
         yield made
-    dead = []
-    for broker in range(BROKERS):
-        try:
-            five.resume(broker)
-        except InvalidRequest:
-            dead.append(broker)
-    if dead:
-        await five.aio.restart(*dead)
+    await revive(five, BROKERS)
 
 
 @pytest_asyncio.fixture

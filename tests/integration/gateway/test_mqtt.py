@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import time
-import uuid
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
@@ -31,7 +30,7 @@ from millpond_gateway.mqtt.packets import (
 )
 from millpond_gateway.mqtt.packets.codec import encode
 from tests.support.gateway import running
-from tests.support.mqtt_client import MqttClient
+from tests.support.mqtt_client import MqttClient, is_quiet
 
 WAIT_SECONDS = 30.0
 
@@ -44,12 +43,6 @@ def gateways(cluster: LocalCluster) -> Iterator[tuple[str, str]]:
     refused = ("--mqtt", "127.0.0.1:0", "--mqtt-refuse", "test/nosubscribe")
     with running(cluster.bootstrap, *refused) as one, running(cluster.bootstrap, *refused) as other:
         yield one.ready["mqtt"], other.ready["mqtt"]
-
-
-@pytest.fixture
-def name() -> str:
-    """A client id and a topic that no other test has."""
-    return f"t{uuid.uuid4().hex[:10]}"
 
 
 def test_messages_of_each_qos_reach_clients_of_both_versions_at_both_gateways(
@@ -329,12 +322,6 @@ def test_a_session_is_whole_after_a_storm_of_connections(gateways: tuple[str, st
 @pytest.fixture
 def address(gateways: tuple[str, str]) -> str:
     return gateways[0]
-
-
-def is_quiet(client: MqttClient) -> bool:
-    """Whether nothing else is on its way."""
-    client.send(Pingreq())
-    return client.read() == Pingresp()
 
 
 @pytest.mark.parametrize(("delay_s", "expiry_s", "clean"), [(0, 60, False), (30, 0, False), (30, 60, True)])

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shutil
 import subprocess
-import uuid
 from collections.abc import Iterator
 from contextlib import closing
 
@@ -20,11 +19,6 @@ from tests.integration.gateway.mqtt_devices import END_SECONDS, Device, Gateway,
 def mqtt(cluster: LocalCluster) -> Iterator[Gateway]:
     with gateway(cluster.bootstrap) as found:
         yield found
-
-
-@pytest.fixture
-def name() -> str:
-    return uuid.uuid4().hex[:12]
 
 
 @pytest.mark.parametrize("old", [False, True], ids=["5.0", "3.1.1"])

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-import uuid
 from collections.abc import Iterator
 from contextlib import closing
 
@@ -26,11 +25,6 @@ pytestmark = pytest.mark.real
 def mqtt(cluster: LocalCluster) -> Iterator[Gateway]:
     with gateway(cluster.bootstrap) as found:
         yield found
-
-
-@pytest.fixture
-def name() -> str:
-    return uuid.uuid4().hex[:12]
 
 
 def test_what_a_client_had_when_it_was_closed_goes_to_another(mqtt, name):

@@ -5,7 +5,6 @@ Each test says what happened there.
 
 from __future__ import annotations
 
-import uuid
 from collections.abc import Iterator
 from dataclasses import replace
 
@@ -14,8 +13,6 @@ import pytest
 from millpond.testing import LocalCluster
 from millpond_gateway.mqtt.packets import (
     Disconnect,
-    Pingreq,
-    Pingresp,
     Properties,
     Pubcomp,
     Publish,
@@ -26,7 +23,7 @@ from millpond_gateway.mqtt.packets import (
 )
 from millpond_gateway.mqtt.packets.codec import encode
 from tests.support.gateway import running
-from tests.support.mqtt_client import MqttClient
+from tests.support.mqtt_client import MqttClient, is_quiet
 
 KEPT = {"clean": False, "session_expiry_s": 60}
 
@@ -35,18 +32,6 @@ KEPT = {"clean": False, "session_expiry_s": 60}
 def address(cluster: LocalCluster) -> Iterator[str]:
     with running(cluster.bootstrap, "--mqtt", "127.0.0.1:0") as found:
         yield found.ready["mqtt"]
-
-
-@pytest.fixture
-def name() -> str:
-    """A client id and a topic that no other test has."""
-    return f"t{uuid.uuid4().hex[:10]}"
-
-
-def is_quiet(client: MqttClient) -> bool:
-    """Whether nothing else is on its way."""
-    client.send(Pingreq())
-    return client.read() == Pingresp()
 
 
 def test_an_alias_comes_beside_all_other_properties(address: str, name: str):

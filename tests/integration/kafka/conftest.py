@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import gc
 import time
-import uuid
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
+import millpond
+import millpond.sync
 from millpond.testing import LocalCluster
 from tests.integration.kafka.raw import RawClient
 from tests.support.gateway import running
@@ -70,6 +71,13 @@ def wait_for_gateways(address: str, wanted: set[str], gone: frozenset[str] = fro
 
 
 @pytest.fixture
-def name() -> str:
-    """A topic, a group or an id that no other test has."""
-    return f"t{uuid.uuid4().hex[:10]}"
+def topic(kafka_cluster: LocalCluster, name: str) -> str:
+    with millpond.sync.connect(kafka_cluster.bootstrap) as client:
+        client.admin.create_topic(name, partitions=1)
+    return name
+
+
+@pytest.fixture
+def client(kafka_cluster):
+    with millpond.sync.connect(kafka_cluster.bootstrap) as made:
+        yield made

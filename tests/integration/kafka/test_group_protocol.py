@@ -135,13 +135,6 @@ def client(gateways, name):
         yield made
 
 
-@pytest.fixture
-def topic(kafka_cluster, name):
-    with millpond.sync.connect(kafka_cluster.bootstrap) as made:
-        made.admin.create_topic(name, partitions=1)
-    return name
-
-
 @pytest.mark.parametrize("age", range(10))
 def test_a_member_lives_in_every_version(client, topic, age):
     member = Member(client, topic, age)

@@ -70,12 +70,6 @@ class Setting:
 
 
 @pytest.fixture
-def client(kafka_cluster):
-    with millpond.sync.connect(kafka_cluster.bootstrap) as made:
-        yield made
-
-
-@pytest.fixture
 def setting(client, name):
     made = Setting(client, name)
     yield made

@@ -46,13 +46,6 @@ def write(address: str, topic: str, messages: list[dict[str, object]], **options
     return offsets
 
 
-@pytest.fixture
-def topic(kafka_cluster: LocalCluster, name: str) -> str:
-    with millpond.sync.connect(kafka_cluster.bootstrap) as client:
-        client.admin.create_topic(name, partitions=1)
-    return name
-
-
 SHAPES: list[dict[str, object]] = [
     {"value": b"plain"},
     {"value": b"with a key", "key": b"k"},

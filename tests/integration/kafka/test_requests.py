@@ -69,13 +69,6 @@ def read(client: RawClient, topic: str, offset: int, *, wait_ms: int = 0) -> Any
 
 
 @pytest.fixture
-def topic(kafka_cluster: LocalCluster, name: str) -> str:
-    with millpond.sync.connect(kafka_cluster.bootstrap) as client:
-        client.admin.create_topic(name, partitions=1)
-    return name
-
-
-@pytest.fixture
 def client(gateways: tuple[str, str]) -> Iterator[RawClient]:
     with RawClient(gateways[0]) as made:
         yield made

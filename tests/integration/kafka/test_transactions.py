@@ -8,8 +8,6 @@ from contextlib import ExitStack
 import pytest
 from confluent_kafka import KafkaException, Producer
 
-import millpond
-import millpond.sync
 from millpond.testing import LocalCluster
 from tests.integration.kafka.processes import Client
 from tests.support.gateway import running
@@ -19,12 +17,6 @@ pytestmark = pytest.mark.real
 
 
 CALL_SECONDS = 30
-
-
-@pytest.fixture
-def client(kafka_cluster):
-    with millpond.sync.connect(kafka_cluster.bootstrap) as made:
-        yield made
 
 
 def values(client, topic, **options):

@@ -4,17 +4,10 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 
-import pytest
 import pytest_asyncio
 
 import millpond
-from tests.support.served_broker import Served, serving
-
-
-@pytest_asyncio.fixture(scope="module", loop_scope="session")
-async def served(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Served]:
-    async with serving(tmp_path_factory.mktemp("broker") / "data") as running:
-        yield running
+from tests.support.served_broker import Served
 
 
 @pytest_asyncio.fixture

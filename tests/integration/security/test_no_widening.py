@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from pathlib import Path
 
 import pytest
 
@@ -15,18 +13,8 @@ from millpond.v1 import schedules_pb2
 from millpond.wire.schedules import partition_of
 from millpond_broker.core.queues import outcomes
 from tests.integration.security.calls import answer
-from tests.integration.security.secured import Secured, secured
-
-
-@pytest.fixture
-async def cluster(tmp_path: Path) -> AsyncIterator[Secured]:
-    async with secured(tmp_path) as made:
-        yield made
-
-
-async def values(client: millpond.Client, topic: str) -> list[bytes | None]:
-    async with client.consumer(topic, stop="end") as consumer:
-        return [record.value async for record in consumer]
+from tests.integration.security.secured import Secured
+from tests.support.cluster import values
 
 
 async def topics(client: millpond.Client) -> set[str]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
@@ -12,14 +11,8 @@ import millpond
 from millpond.errors import Forbidden, UnknownTopic
 from millpond.v1 import metadata_pb2
 from tests.integration.security.calls import answer
-from tests.integration.security.secured import Secured, secured
+from tests.integration.security.secured import Secured
 from tests.support.served_broker import serving
-
-
-@pytest.fixture
-async def cluster(tmp_path: Path) -> AsyncIterator[Secured]:
-    async with secured(tmp_path) as made:
-        yield made
 
 
 async def test_without_a_rule_nothing_is_allowed_and_the_error_says_what_is_missing(cluster: Secured) -> None:

@@ -1,15 +1,13 @@
-"""A client of the shared broker, and topics for one test."""
+"""Topics for one test, and ways to fill and read them."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
 from typing import NamedTuple
 
 import pytest
 
 from millpond.client import Client
-from millpond.testing import LocalCluster
 
 NUMBERS = {"value_serializer": lambda number: b"%d" % number, "value_deserializer": int}
 
@@ -21,12 +19,6 @@ class Names(NamedTuple):
     target: str
     table: str
     name: str
-
-
-@pytest.fixture
-async def client(millpond_cluster: LocalCluster) -> AsyncIterator[Client]:
-    async with millpond_cluster.client() as made:
-        yield made
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from millpond_broker.core.metadata.access import AccessImage
 from millpond_broker.core.metadata.image import MetadataImage, TopicImage, frozen
 from millpond_broker.core.metadata.topic_config import TopicConfig
 from tests.support.builders.metadata import id_of
-from tests.support.clock import StoppedClock
+from tests.support.clock import FakeClock
 
 READ = Rule("alice", Operation.READ, Kind.TOPIC, "orders")
 ALICE = Principal("alice", "token")
@@ -47,12 +47,7 @@ def topic(name: str, topic_id: bytes = b"") -> TopicImage:
 
 
 @pytest.fixture
-def clock() -> StoppedClock:
-    return StoppedClock()
-
-
-@pytest.fixture
-def access(clock: StoppedClock) -> AccessControl:
+def access(clock: FakeClock) -> AccessControl:
     return AccessControl(
         clock, Quotas(clock, Held(tuple, tuple)), is_required=True, administrators=("admin",)
     )
@@ -112,7 +107,7 @@ def test_a_new_tenant_ends_the_streams_of_its_members(access: AccessControl) -> 
 
 
 def test_refusals_are_logged_once_a_minute_and_counted(
-    access: AccessControl, clock: StoppedClock, caplog: pytest.LogCaptureFixture
+    access: AccessControl, clock: FakeClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     alice = access.caller(ALICE, Rights())
     resource = Resource(Kind.TOPIC, "orders")

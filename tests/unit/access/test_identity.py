@@ -19,21 +19,11 @@ from millpond_broker.core.access.principal import ANONYMOUS, Principal
 from millpond_broker.core.metadata.access import AccessImage
 from millpond_broker.core.metadata.apply import EMPTY
 from millpond_broker.core.metadata.commands import ACCESS_LEVEL
+from tests.support.clock import FakeClock
 from tests.support.waiting import until
 
 TOKEN = make_token("aa", bytes(SECRET_BYTES))
 VERIFIER = verifier_of("pencil", b"s" * 16, 4096)
-
-
-class Clock:
-    def __init__(self) -> None:
-        self.ms = 1_000_000
-
-    def now_ms(self) -> int:
-        return self.ms
-
-    def monotonic(self) -> float:
-        return self.ms / 1000
 
 
 class Broker:
@@ -63,12 +53,7 @@ def broker() -> Broker:
 
 
 @pytest.fixture
-def clock() -> Clock:
-    return Clock()
-
-
-@pytest.fixture
-def identity(broker: Broker, clock: Clock) -> Identity:
+def identity(broker: Broker, clock: FakeClock) -> Identity:
     return Identity(broker, clock, is_required=True)
 
 
@@ -84,7 +69,7 @@ async def test_each_credential_names_its_principal(identity: Identity) -> None:
     assert (await identity.caller(Shown("", "broker-7"))).principal == Principal("broker-7", "certificate")
 
 
-async def test_without_a_credential_one_is_anonymous_or_refused(broker: Broker, clock: Clock) -> None:
+async def test_without_a_credential_one_is_anonymous_or_refused(broker: Broker, clock: FakeClock) -> None:
     assert (await Identity(broker, clock, is_required=False).caller(Shown())).principal is ANONYMOUS
     assert "requires a token" in await refusal(Identity(broker, clock, is_required=True), Shown())
 
@@ -95,7 +80,7 @@ FOREIGN = ["Bearer", "Bearer eyJ.x.y", "Basic", "Basic ====", "Digest x", "\x00"
 
 @pytest.mark.parametrize("authorization", FOREIGN)
 async def test_what_is_meant_for_others_counts_for_nothing(
-    broker: Broker, clock: Clock, authorization: str
+    broker: Broker, clock: FakeClock, authorization: str
 ) -> None:
     open_to_all = Identity(broker, clock, is_required=False)
     assert (await open_to_all.caller(Shown(authorization))).principal is ANONYMOUS
@@ -106,7 +91,7 @@ async def test_what_is_meant_for_others_counts_for_nothing(
 
 
 async def test_a_token_that_is_wrong_is_refused_also_where_none_is_required(
-    broker: Broker, clock: Clock
+    broker: Broker, clock: FakeClock
 ) -> None:
     open_to_all = Identity(broker, clock, is_required=False)
     assert "revoked" in await refusal(open_to_all, bearer(TOKEN[:-1] + "1"))
@@ -122,10 +107,10 @@ async def test_before_there_can_be_tokens_callers_are_told_to_wait(
             await identity.caller(shown)
 
 
-async def test_a_token_expires_by_the_clock_of_the_broker(identity: Identity, clock: Clock) -> None:
-    clock.ms = 1_999_999
+async def test_a_token_expires_by_the_clock_of_the_broker(identity: Identity, clock: FakeClock) -> None:
+    clock.now = 1999.999
     await identity.caller(bearer(TOKEN))
-    clock.ms = 2_000_000
+    clock.now = 2000.0
     assert await refusal(identity, bearer(TOKEN)) == "the token has expired"
 
 
@@ -139,7 +124,7 @@ async def test_a_token_that_was_just_made_is_waited_for(identity: Identity, brok
 
 
 async def test_a_flood_of_wrong_tokens_makes_one_line_and_few_waiting_calls(
-    identity: Identity, clock: Clock, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    identity: Identity, clock: FakeClock, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "BEHIND_SECONDS", 0.2)
     caplog.set_level(logging.INFO)
@@ -153,7 +138,7 @@ async def test_a_flood_of_wrong_tokens_makes_one_line_and_few_waiting_calls(
     assert kinds.count(Unauthenticated) == module.WAITING_MAX
     assert kinds.count(BrokerNotReady) == 1000 - module.WAITING_MAX, "one of them may be known in a moment"
     assert len(caplog.records) == 1
-    clock.ms += 60_000
+    clock.now += 60.0
     await refusal(identity, bearer(wrong[0]))
     assert len(caplog.records) == 2
     assert caplog.records[1].millpond_fields["left_out"] == module.WAITING_MAX - 1
@@ -201,7 +186,7 @@ def test_a_machine_with_many_addresses_is_one_place() -> None:
 
 @pytest.mark.parametrize("how", ["revoked", "expired"])
 async def test_an_open_call_ends_when_its_token_does(
-    identity: Identity, broker: Broker, clock: Clock, monkeypatch: pytest.MonkeyPatch, how: str
+    identity: Identity, broker: Broker, clock: FakeClock, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
     monkeypatch.setattr(module, "POLL_SECONDS", 0.01)
     credential = (await identity.caller(bearer(TOKEN))).credential
@@ -216,10 +201,10 @@ async def test_an_open_call_ends_when_its_token_does(
         if how == "revoked":
             del broker.tokens["aa"]
         else:
-            clock.ms = 2_000_000
+            clock.now = 2000.0
         await until(lambda: failed)
         assert not ended.is_set(), "it may answer what is in progress"
-        clock.ms += 1000
+        clock.now += 1.0
         await ended.wait()
     assert len(failed) == 1
     assert open_call.get() is None

@@ -17,7 +17,7 @@ from millpond_broker.core.metadata.access import AccessImage
 from millpond_broker.core.metadata.image import MetadataImage, PartitionImage, TopicImage, frozen
 from millpond_broker.core.metadata.topic_config import TopicConfig
 from tests.support.builders.metadata import id_of
-from tests.support.clock import StoppedClock
+from tests.support.clock import FakeClock
 
 GROUPS = ["acme.a", "acme.b", "others"]
 
@@ -38,12 +38,7 @@ def image(rights: Rights, **partitions: int) -> MetadataImage:
 
 
 @pytest.fixture
-def clock() -> StoppedClock:
-    return StoppedClock()
-
-
-@pytest.fixture
-def quotas(clock: StoppedClock) -> Quotas:
+def quotas(clock: FakeClock) -> Quotas:
     return Quotas(clock, Held(tuple, lambda: GROUPS))
 
 
@@ -58,7 +53,7 @@ def test_who_has_no_quota_is_not_counted(quotas: Quotas) -> None:
     assert quotas.meter(with_quotas(bob={"connections": 1}), "alice", "acme") is None
 
 
-def test_who_exceeds_a_rate_waits_until_it_is_made_up_for(quotas: Quotas, clock: StoppedClock) -> None:
+def test_who_exceeds_a_rate_waits_until_it_is_made_up_for(quotas: Quotas, clock: FakeClock) -> None:
     its = meter(quotas, with_quotas(alice={"write_rate": 100}))
     its.take("write_rate", int(100 * BURST_SECONDS))
     assert its.wait_seconds("write_rate") == 0

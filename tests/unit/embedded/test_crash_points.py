@@ -15,6 +15,7 @@ from millpond import embedded
 from millpond.embedded import worker as worker_module
 from millpond.errors import MillpondError, PartialDelivery
 from tests.sim.disk import SimFiles, SimulatedCrash
+from tests.unit.embedded.watched import end_thread
 
 pytestmark = pytest.mark.simulated
 
@@ -140,16 +141,6 @@ def test_death_of_the_process_at_any_operation_keeps_what_was_acknowledged(
         files.kill()
         with opened(files, flush) as queue:
             history.check(queue)
-
-
-def end_thread(queue: embedded.Queue) -> None:
-    """A simulated death of the process does not end the real thread of flush=interval."""
-    with queue._changed:
-        queue._closing = True
-        queue._changed.notify_all()
-    queue._upkeep.stop()
-    queue._shield.stop()
-    queue._shield.join(10)
 
 
 @pytest.mark.parametrize("seed", range(40))

@@ -14,17 +14,11 @@ from millpond import embedded
 from millpond.errors import CorruptBatch, MillpondError, PartialDelivery, StorageFailed, StorageFull
 from millpond.wire.batch import encode_batch, seal
 from millpond.wire.header import HEADER_BYTES
-from millpond.wire.partitioner import partition_for
 from tests.sim.disk import SimFiles
-from tests.unit.embedded.watched import WAIT_SECONDS_MAX, WatchedFiles
+from tests.unit.embedded.watched import WAIT_SECONDS_MAX, WatchedFiles, key_of
 
 HOME = Path("/queue")
 """Where a queue lies on a simulated disk."""
-
-
-def key_of(partition: int, partitions: int) -> bytes:
-    """A key that goes to this partition."""
-    return next(b"%d" % n for n in range(10_000) if partition_for(b"%d" % n, partitions) == partition)
 
 
 def outcome(error: MillpondError) -> str:

@@ -15,6 +15,7 @@ from millpond.embedded.partition import RawRecord
 from millpond.errors import StorageFull
 from millpond_broker.storage.document import write_document
 from tests.sim.disk import SimFiles, SimulatedCrash
+from tests.unit.embedded.watched import end_thread
 
 HOME = Path("/queue")
 LAZY = {"flush_interval_ms": 3_600_000}
@@ -23,16 +24,6 @@ LAZY = {"flush_interval_ms": 3_600_000}
 def offsets_bytes(queue: embedded.Queue) -> int:
     """Size of the log of committed offsets."""
     return queue._partitions[-1].log.size_bytes
-
-
-def vanish(queue: embedded.Queue) -> None:
-    """Let a queue's thread end without a word to the disk, as the death of its process would."""
-    with queue._changed:
-        queue._closing = True
-        queue._changed.notify_all()
-    queue._upkeep.stop()
-    queue._shield.stop()
-    queue._shield.join(10)
 
 
 def filled(queue: embedded.Queue, records: int) -> list[RawRecord]:
@@ -123,7 +114,7 @@ def test_a_crash_at_any_operation_while_the_offsets_log_is_shortened_loses_no_co
                     break
         except SimulatedCrash:
             finished = False
-        vanish(queue)
+        end_thread(queue)
         if flush == "commit":
             files.crash()
         else:
@@ -172,7 +163,7 @@ def lose_records_but_not_commits(files: SimFiles, *, keep: int, records: int) ->
     queue.commit("group", last)
     queue.commit("other", first)
     queue._commits.sync(queue._partitions[1:])
-    vanish(queue)
+    end_thread(queue)
     files.crash()
 
 
@@ -207,7 +198,7 @@ def test_taking_a_commit_back_is_durable_before_new_records_can_be() -> None:
         end = queue.stats().partitions[0].log_end
         queue.produce_many([(b"k", b"new %d" % n) for n in range(20)])
         queue._commits.sync(queue._partitions[:1])
-        vanish(queue)
+        end_thread(queue)
         files.crash()
         with embedded.open(HOME, partitions=1, flush="interval", files=files) as queue:
             found = [record.value for record in queue.consume("group", timeout=0)]

@@ -14,14 +14,7 @@ import pytest
 from millpond import embedded
 from millpond.embedded import opening, upkeep
 from millpond.embedded import queue as queue_module
-from millpond.wire.partitioner import partition_for
-from tests.unit.embedded.watched import WAIT_SECONDS_MAX, WatchedFiles
-
-
-def key_of(partition: int, partitions: int) -> bytes:
-    """A key that goes to this partition."""
-    return next(b"%d" % n for n in range(10_000) if partition_for(b"%d" % n, partitions) == partition)
-
+from tests.unit.embedded.watched import WAIT_SECONDS_MAX, WatchedFiles, key_of
 
 # --- stats ----------------------------------------------------------------------------------------
 

@@ -13,16 +13,10 @@ import pytest
 from millpond import embedded
 from millpond.embedded import commits
 from millpond.errors import DeliveryTimeout, StorageFailed
-from millpond.wire.partitioner import partition_for
 from tests.support.waiting import block_until
-from tests.unit.embedded.watched import WAIT_SECONDS_MAX, WatchedFiles
+from tests.unit.embedded.watched import WAIT_SECONDS_MAX, WatchedFiles, key_of
 
 THREADS = 8
-
-
-def key_of(partition: int, partitions: int) -> bytes:
-    """A key that goes to this partition."""
-    return next(b"%d" % n for n in range(10_000) if partition_for(b"%d" % n, partitions) == partition)
 
 
 @pytest.mark.parametrize("flush", ["commit", "interval"])

@@ -7,6 +7,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
+from millpond import embedded
+from millpond.wire.partitioner import partition_for
 from millpond_broker.storage.files import Buffer, File, Files, FileSystem, Lock, OsFiles
 
 WAIT_SECONDS_MAX: Final = 10.0
@@ -150,3 +152,18 @@ class FailAt:
         if not self._left:
             self.fired = True
             raise OSError(self._number, f"planted in {operation}", str(path))
+
+
+def key_of(partition: int, partitions: int) -> bytes:
+    """A key that goes to this partition."""
+    return next(b"%d" % n for n in range(10_000) if partition_for(b"%d" % n, partitions) == partition)
+
+
+def end_thread(queue: embedded.Queue) -> None:
+    """A simulated death of the process does not end the real thread of flush=interval."""
+    with queue._changed:
+        queue._closing = True
+        queue._changed.notify_all()
+    queue._upkeep.stop()
+    queue._shield.stop()
+    queue._shield.join(10)

@@ -34,11 +34,6 @@ SEEDS = range(12)
 
 
 @pytest.fixture
-def files() -> SimFiles:
-    return disk()
-
-
-@pytest.fixture
 def log(files: SimFiles) -> Log:
     """Three records durable, two more whose sync failed."""
     made = open_log(files)

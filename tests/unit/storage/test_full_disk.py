@@ -37,11 +37,6 @@ from tests.unit.storage.tap import Countdown, TapFiles, broken, full
 BATCH_BYTES = STORED_BYTES + VALUE_BYTES
 
 
-@pytest.fixture
-def files() -> SimFiles:
-    return disk()
-
-
 def used_bytes(files: SimFiles) -> int:
     return sum(files.list(DIRECTORY).values())
 

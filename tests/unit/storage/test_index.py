@@ -11,15 +11,10 @@ from hypothesis import strategies as st
 from millpond_broker.storage.files import File
 from millpond_broker.storage.index import OFFSET_KEY, TIME_KEY, SparseIndex
 from tests.sim.disk import SimFiles
-from tests.support.builders.storage import disk, get
+from tests.support.builders.storage import get
 
 PATH = Path("/index")
 ENTRIES = [(0, 0), (3, 100), (9, 250), (10, 400), (40, 900)]
-
-
-@pytest.fixture
-def files() -> SimFiles:
-    return disk()
 
 
 @pytest.fixture

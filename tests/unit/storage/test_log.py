@@ -20,7 +20,6 @@ from tests.support.builders.storage import (
     batch,
     begun,
     contents,
-    disk,
     expected,
     fill,
     open_log,
@@ -33,11 +32,6 @@ from tests.support.builders.storage import (
     value,
 )
 from tests.unit.storage.tap import TapFiles
-
-
-@pytest.fixture
-def files() -> SimFiles:
-    return disk()
 
 
 def offsets(seen: list[Seen]) -> list[int]:

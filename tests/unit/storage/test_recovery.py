@@ -21,7 +21,6 @@ from tests.support.builders.storage import (
     Seen,
     batch,
     contents,
-    disk,
     everything,
     expected,
     fill,
@@ -42,11 +41,6 @@ from tests.unit.storage.tap import TapFiles
 
 BATCH_BYTES = STORED_BYTES + VALUE_BYTES
 OPTIONS = per_segment(3, VALUE_BYTES)
-
-
-@pytest.fixture
-def files() -> SimFiles:
-    return disk()
 
 
 def stopped(files: SimFiles, *, durable: int, more: int = 0, synced: bool = False) -> Log:

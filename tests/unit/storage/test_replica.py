@@ -41,11 +41,6 @@ from tests.unit.storage.tap import TapFiles
 OPTIONS = per_segment(3, VALUE_BYTES)
 
 
-@pytest.fixture
-def files() -> SimFiles:
-    return disk()
-
-
 def push_of(leader: Log, start: int, end: int = EVERYTHING) -> bytes:
     return leader.read_framed(start, EVERYTHING, end).data
 

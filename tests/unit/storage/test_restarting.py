@@ -44,11 +44,6 @@ PLACES = [0, 2, 5, 11, 50]
 """Before the log start, at it, inside, at the log end, far behind it."""
 
 
-@pytest.fixture
-def files() -> SimFiles:
-    return disk()
-
-
 def filled(files: SimFiles | TapFiles) -> Log:
     log = open_log(files, OPTIONS)
     fill(log, 5, epoch=3)

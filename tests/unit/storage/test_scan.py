@@ -13,15 +13,10 @@ from millpond.wire.header import HEADER_BYTES
 from millpond_broker.storage.files import File
 from millpond_broker.storage.scan import BadBatch, scan, sound_frame_saw
 from tests.sim.disk import SimFiles
-from tests.support.builders.storage import EPOCH, batch, disk, get, placed
+from tests.support.builders.storage import EPOCH, batch, get, placed
 
 PATH = Path("/segment")
 VALUES = [b"", b"a", b"b" * 300, b"c" * 2000, b"d" * 7]
-
-
-@pytest.fixture
-def files() -> SimFiles:
-    return disk()
 
 
 @pytest.fixture

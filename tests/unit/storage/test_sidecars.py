@@ -12,7 +12,6 @@ from tests.support.builders.storage import (
     STORED_BYTES,
     VALUE_BYTES,
     batch,
-    disk,
     fill,
     open_log,
     opened,
@@ -25,11 +24,6 @@ from tests.unit.storage.tap import TapFiles
 
 BATCH_BYTES = STORED_BYTES + VALUE_BYTES
 OPTIONS = per_segment(3, VALUE_BYTES)
-
-
-@pytest.fixture
-def files() -> SimFiles:
-    return disk()
 
 
 @pytest.mark.parametrize("damage", ["none", "missing", "flipped"])

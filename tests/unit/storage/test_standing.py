@@ -38,11 +38,6 @@ from tests.unit.storage.tap import TapFiles
 OPTIONS = per_segment(3, VALUE_BYTES)
 
 
-@pytest.fixture
-def files() -> SimFiles:
-    return disk()
-
-
 def filled(files: SimFiles | TapFiles, count: int = 8) -> Log:
     log = open_log(files, OPTIONS)
     fill(log, count)

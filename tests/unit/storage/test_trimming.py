@@ -36,11 +36,6 @@ SEGMENT_BYTES = 3 * (STORED_BYTES + VALUE_BYTES)
 RECORDS = 11
 
 
-@pytest.fixture
-def files() -> SimFiles:
-    return disk()
-
-
 def filled(files: SimFiles | TapFiles) -> Log:
     log = open_log(files, OPTIONS)
     fill(log, RECORDS)

@@ -38,11 +38,6 @@ RECORDS = 11
 """In segments 0, 3, 6 and 9, the last of them not full."""
 
 
-@pytest.fixture
-def files() -> SimFiles:
-    return disk()
-
-
 def filled(files: SimFiles | TapFiles, *, durable: int = RECORDS) -> Log:
     log = open_log(files, OPTIONS)
     fill(log, durable)

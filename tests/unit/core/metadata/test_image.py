@@ -51,6 +51,7 @@ from tests.support.builders.metadata import (
     registration,
     topic,
 )
+from tests.support.builders.replicas import only
 
 ORDERS = id_of("orders")
 
@@ -337,12 +338,6 @@ def with_one_partition(leader: int | None = 1, isr: tuple[int, ...] = (1, 2)) ->
     c.must(ChangePartitions((change("orders", old, isr=isr, leader=leader, elr=elr),)))
     assert c.partition("orders").isr == isr
     return c
-
-
-def only(result: Applied) -> Refused | None:
-    """What was refused of a command with one change."""
-    assert isinstance(result.value, tuple)
-    return result.value[0].refused if result.value else None
 
 
 def test_a_leader_resigns_in_its_epoch_and_the_next_one_is_elected_in_the_next() -> None:
