@@ -1,4 +1,4 @@
-"""Gateways: processes that let programs speak other protocols with a cluster, on the public SDK.
+"""Gateways: processes that let programs speak other protocols with a cluster. They use only the public SDK.
 
-`process` runs one, `cluster` is its connection, and each protocol is a package. `millpond gateway` starts it.
+`millpond gateway` calls `process`. Each protocol is a package, and `shared` has what they have in common.
 """

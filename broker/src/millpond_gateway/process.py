@@ -27,11 +27,11 @@ from millpond_gateway.shared.cluster import Cluster
 from millpond_gateway.shared.listener import BACKLOG
 
 CREDENTIALS: Final = ("MILLPOND_TOKEN", "MILLPOND_TOKEN_FILE", "MILLPOND_CERTIFICATE")
-"""The environment variables from which the gateway has rights of its own, also if options have set them."""
+"""The environment variables that give the gateway rights of its own. Command-line options set them too."""
 _log: Final = logging.getLogger("millpond")
 RACK: Final = "MILLPOND_RACK"
 GARBAGE_OBJECTS: Final = 50_000
-"""New objects before the next search for garbage, as in brokers."""
+"""How many new objects trigger a garbage collection, as in brokers."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -84,7 +84,7 @@ async def run(
 
     Raises InvalidConfig for an address, a file or a setting that cannot be used.
     """
-    millpond.connect(bootstrap)  # raises for settings that cannot be used, and connects to nobody yet
+    millpond.connect(bootstrap)  # only checks the settings
     async with AsyncExitStack() as stack:
         services = []
         for protocol, address, make in (("http", http, make_app), ("schemas", schemas, make_schema_app)):
@@ -104,7 +104,7 @@ async def run(
         if kafka is not None:
             services.append(await _kafka_service(stack, bootstrap, delivery_s, kafka))
         _stop_at_the_end(services, stops_with_stdin=stops_with_stdin)
-        # What exists now stays. To search it for garbage again and again would delay requests.
+        # These objects live on. Scanning them in every garbage collection would delay requests.
         gc.collect()
         gc.freeze()
         gc.set_threshold(GARBAGE_OBJECTS)
@@ -175,20 +175,20 @@ async def _kafka_service(
 
 
 def _own_host(bootstrap: str | None) -> str:
-    """The address of this machine in the network in which the cluster is."""
+    """Return this machine's address on the network that leads to the cluster."""
     first = (bootstrap or os.environ.get("MILLPOND_BOOTSTRAP") or "localhost").partition(",")[0]
     host = first.rpartition(":")[0] or first
     try:
         family, kind, _, _, address = socket.getaddrinfo(host.strip("[]"), 1, type=socket.SOCK_DGRAM)[0]
         with socket.socket(family, kind) as probe:
-            probe.connect(address)  # sends nothing: it only chooses a way
+            probe.connect(address)  # sends nothing: it only selects a route
             return str(probe.getsockname()[0])
     except OSError:
         return socket.gethostname()
 
 
 def _stop_at_the_end(services: Sequence[_Service], *, stops_with_stdin: bool) -> None:
-    """End all services with a signal, or with standard input."""
+    """Stop all services at SIGINT or SIGTERM, and optionally when standard input closes."""
     loop = asyncio.get_running_loop()
 
     def stop() -> None:
@@ -208,7 +208,7 @@ def _stop_at_the_end(services: Sequence[_Service], *, stops_with_stdin: bool) ->
 
 
 def _has_rights() -> bool:
-    """Whether callers without a credential get the rights of one."""
+    """Whether the gateway has a credential of its own, whose rights anonymous callers get."""
     return any(map(os.environ.get, CREDENTIALS))
 
 
@@ -218,7 +218,7 @@ def _address_of(listener: socket.socket) -> str:
 
 
 def _is_local(listener: socket.socket) -> bool:
-    """Whether it can be reached from this machine only. Warns if others get rights there."""
+    """Whether only this machine can reach the port. Warns if remote callers get the gateway's rights."""
     is_local = ip_address(listener.getsockname()[0]).is_loopback
     if not is_local and _has_rights():
         _log.warning("callers without a token have the rights of this gateway's own credential")

@@ -1,4 +1,4 @@
-"""A request on its way to an answer, and the client that has sent it."""
+"""The types that request handlers work with: a request, its client, and the entry of an API."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ class Caller:
         self.reached_at: Final = reached_at
         self.is_encrypted: Final = is_encrypted
         self.client_id = ""
-        """Of its last request."""
+        """The client id of the latest request."""
         self.wants_answers = True
-        """False if its last Produce has asked for no acknowledgement."""
+        """False if the client's latest Produce request had acks=0."""
         self.sign_in: SignIn | None = None
-        """While the client says who it is, nothing else is served."""
+        """The SASL exchange in progress. No other requests are served meanwhile."""
         self.is_refused = False
-        """Whether the cluster does not let it in. Its connection ends with the answer."""
+        """Whether authentication has failed. The connection is closed after the answer."""
         self._leaving = ExitStack()
         self._parts: dict[Callable[[Caller], Any], Any] = {}
         self.credential = ANONYMOUS
@@ -51,8 +51,8 @@ class Caller:
         return self.sign_in is not None or is_refused
 
     def become(self, credential: Credential) -> None:
-        """From now on the client has the rights of this credential. Whether the cluster knows it, the first
-        call tells: `await caller.cluster.client()` raises Unauthenticated. See `Pool.use`.
+        """Give the client the rights of this credential. If the cluster refuses the credential, `await
+        caller.cluster.client()` raises Unauthenticated. Raises the errors of `Pool.use`.
         """
         entered = ExitStack()
         self.cluster = entered.enter_context(self.gateway.clusters.use(credential))
@@ -74,24 +74,24 @@ class Caller:
         self._leaving.callback(work)
 
     def left(self) -> None:
-        """Its connection has ended."""
+        """Release what the client held, once its connection has ended."""
         self._leaving.close()
 
 
 @dataclass(slots=True)
 class Call:
-    """One request. `types` makes the parts of its answer."""
+    """One request. `types` builds the parts of its answer."""
 
     caller: Caller
     request: Any
     version: int
     types: Types
     received_at: float = field(default=0.0)
-    """By the clock of the loop."""
+    """When handling began, by the event loop's clock."""
 
     @property
     def gateway(self) -> Gateway:
-        """What all clients share."""
+        """The state that all clients share."""
         return self.caller.gateway
 
 
@@ -116,4 +116,4 @@ class Api(NamedTuple):
     highest: int
     handle: Handler
     before_login: bool = False
-    """Whether a client may send it before it has said who it is."""
+    """Whether a client may send this request while it is signing in."""

@@ -1,4 +1,4 @@
-"""One client's connection: its requests are dealt with one after the other, and answered in their order."""
+"""One Kafka client's connection, which starts its requests one after another and answers them in order."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ from millpond_gateway.kafka.protocol.messages import Header, Malformed, Types, h
 from millpond_gateway.shared.listener import Link
 
 UNANSWERED_MAX: Final = 64
-"""With this many requests under way, no more are begun."""
+"""No further request is started while this many are in progress."""
 UNANSWERED_BYTES_MAX: Final = 16 << 20
-"""The same for their bytes."""
+"""The same limit for the bytes of those requests."""
 LEFT_SECONDS: Final = 5.0
-"""How long requests are dealt with after their client has left, if it has asked for no answers to them."""
+"""How long the requests of a client with acks=0 are still handled after it has disconnected."""
 
 _log: Final = logging.getLogger("millpond")
 
 
 class _Slot:
-    """The place of an answer among those of one client."""
+    """Holds the position of an answer in the order of one client's answers."""
 
     __slots__ = ("data", "is_done", "size")
 
@@ -40,7 +40,7 @@ class _Slot:
 
 
 class Connection:
-    """The link calls `received` with each request, and `lost` at the end."""
+    """The requests and answers of one client. Its link calls `received` for each request, then `lost`."""
 
     def __init__(self, link: Link, caller: Caller, apis: Mapping[int, Api]) -> None:
         self._link = link
@@ -50,11 +50,11 @@ class Connection:
         self._frames: deque[bytes] = deque()
         self._slots: deque[_Slot] = deque()
         self._bytes = 0
-        """Of all requests that are not answered."""
+        """The size of all unanswered requests."""
         self._arrived = 0
-        """Bytes of a request whose end has not come yet."""
+        """The bytes received so far of a partial request."""
         self._is_in_line = False
-        """Whether it is among those whose requests are arriving."""
+        """Whether the backlog has this connection's partial request registered."""
         self._is_stalled = False
         self._is_lost = False
         self._ending: asyncio.TimerHandle | None = None
@@ -71,27 +71,27 @@ class Connection:
     # --- calls from the link ------------------------------------------------------------------------------
 
     def received(self, frame: bytes) -> None:
-        """The client has sent a request."""
+        """Queue a complete request."""
         self._frames.append(frame)
         self._count(len(frame))
         self._pace()
         self._changed.set()
 
     def arriving(self, size: int) -> None:
-        """This many bytes of the next request are here, and not its end."""
+        """Record that this many bytes of an incomplete request have arrived."""
         more, self._arrived = size - self._arrived, size
         self._caller.gateway.backlog.add(more)
         self._pace()
 
     def stalled(self, *, is_stalled: bool) -> None:
-        """The client does not read what is sent, or does again."""
+        """Record that the client has stopped reading, or has resumed."""
         self._is_stalled = is_stalled
         self._pace()
         self._changed.set()
 
     def lost(self) -> None:
-        """The connection has ended. A client that waits for answers repeats what has none. One that asks for
-        none takes its records for delivered, so these are still written.
+        """Handle the end of the connection. A client that waits for answers will resend its requests. One
+        with acks=0 considers its records delivered, so they are still written.
         """
         self.arriving(0)
         self._is_lost = True
@@ -102,7 +102,7 @@ class Connection:
             self.stalled(is_stalled=False)
 
     def _end(self) -> None:
-        """Give up what is under way."""
+        """Cancel the requests in progress, and release the client."""
         if self._ending is not None:
             self._ending.cancel()
         for task in self._tasks:
@@ -113,7 +113,7 @@ class Connection:
 
     @property
     def is_idle(self) -> bool:
-        """Whether nothing is under way."""
+        """Whether no request is queued or in progress."""
         return not (self._frames or self._slots)
 
     @property
@@ -136,7 +136,7 @@ class Connection:
         )
 
     def _pace(self) -> None:
-        """Read no faster than requests are dealt with."""
+        """Pause or resume reading, so that requests arrive no faster than they are handled."""
         if self._is_lost:
             return
         is_busy = self._is_stalled or len(self._frames) > UNANSWERED_MAX or self._bytes > UNANSWERED_BYTES_MAX
@@ -206,7 +206,7 @@ class Connection:
             self._link.close()
 
     async def _outcome(self, call: Call, answer: Awaitable[Any]) -> Any:
-        """The answer, or one that tells what the cluster refuses."""
+        """Await a handler's answer. An error of the cluster becomes an error response if the API has one."""
         try:
             return await answer
         except MillpondError as error:

@@ -18,44 +18,45 @@ T = TypeVar("T")
 
 BACKLOG_BYTES_MAX: Final = 256 << 20
 TELL_SECONDS: Final = 5.0
-"""How often the log tells of connections that were closed."""
+"""The shortest interval between two warnings about closed connections."""
 
 _log: Final = logging.getLogger("millpond")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Options:
-    """What holds for all clients of a gateway."""
+    """The settings of a Kafka gateway."""
 
     creates_topics: bool = True
-    """Whether a topic that does not exist is made when a client asks for that."""
+    """Whether a missing topic is created when a client asks for that."""
     delivery_s: float = 5.0
     """How long the gateway itself tries to write something. Clients say how long they wait."""
     rack: str = ""
-    """Where this gateway is, for clients that care."""
+    """The rack that this gateway advertises."""
     is_on_demand: bool = False
-    """Whether nothing is made in the cluster before the first client comes."""
+    """Whether the gateway creates nothing in the cluster before its first client connects."""
 
 
 class Backlog:
-    """The bytes of all requests that are not answered yet, also of those that have come in part. While there
-    are too many, only those clients are read that have none among them, and the one whose request has been
-    arriving for longest: so one after the other becomes complete.
+    """Counts the bytes of all unanswered requests, including those that have arrived in part.
+
+    While it is full, the gateway reads only from clients with nothing in it, and from the one whose request
+    has been arriving longest. So partial requests complete one after another.
     """
 
     def __init__(self) -> None:
         self._bytes = 0
         self._waiting: dict[Callable[[], None], None] = {}
         self._arriving: dict[Callable[[], None], None] = {}
-        """For each request that has come in part, what lets its client go on. The oldest is the first."""
+        """For each partial request, the callback that resumes reading from its client. Oldest first."""
 
     @property
     def is_full(self) -> bool:
-        """Whether there are too many."""
+        """Whether the backlog is over its limit."""
         return self._bytes > BACKLOG_BYTES_MAX
 
     def add(self, size: int) -> None:
-        """So much has come, or with a negative size was answered."""
+        """Count bytes that have arrived, or with a negative size bytes that were answered."""
         was_full = self.is_full
         self._bytes += size
         if was_full and not self.is_full:
@@ -64,17 +65,17 @@ class Backlog:
                 go_on()
 
     def begin(self, go_on: Callable[[], None]) -> None:
-        """A request has come in part."""
+        """Register a request that has arrived in part."""
         self._arriving[go_on] = None
 
     def end(self, go_on: Callable[[], None]) -> None:
-        """Its end has come, or never will. If there are too many bytes, it is the next one's turn."""
+        """Remove a partial request that is complete or abandoned. In a full backlog, the next one resumes."""
         del self._arriving[go_on]
         if self.is_full and self._arriving:
             next(iter(self._arriving))()
 
     def has_room_for(self, go_on: Callable[[], None]) -> bool:
-        """Whether a client with bytes among them is read on."""
+        """Whether to keep reading from a client that has bytes in the backlog."""
         return not self.is_full or go_on == next(iter(self._arriving), None)
 
     def wait(self, go_on: Callable[[], None]) -> None:
@@ -83,7 +84,7 @@ class Backlog:
 
 
 class Gateway:
-    """A gateway, for those who answer requests."""
+    """The state that all request handlers of a Kafka gateway share."""
 
     def __init__(
         self, options: Options, clusters: Pool[Cluster], peers: Peers, background: Background
@@ -92,16 +93,16 @@ class Gateway:
         self.clusters: Final = clusters
         self.peers: Final = peers
         self.background: Final = background
-        """For work that outlives a request. It ends when the gateway stops."""
+        """Runs work that outlives a request, and ends when the gateway stops."""
         self.backlog: Final = Backlog()
         self._closed = 0
         self._closed_at = -math.inf
         self.visited: Final = asyncio.Event()
-        """Set when the first client has come."""
+        """Set when the first client has connected."""
         self._parts: dict[Callable[[Gateway], Any], Any] = {}
 
     def closed(self, host: str, reason: object) -> None:
-        """Tell why a client's connection is closed. Clients may come back at once, and again."""
+        """Log why a client's connection was closed. The rate is limited, since clients reconnect at once."""
         self._closed += 1
         now = asyncio.get_running_loop().time()
         if now >= self._closed_at + TELL_SECONDS:
@@ -110,8 +111,8 @@ class Gateway:
             self._closed, self._closed_at = 0, now
 
     def part(self, kind: Callable[[Gateway], T]) -> T:
-        """What a part of the gateway keeps for all clients, such as its groups: one `kind(gateway)`, made
-        when it is first asked for.
+        """Return the state that a part of the gateway, such as its groups, keeps for all clients: one
+        `kind(gateway)`, created on first use.
         """
         if kind not in self._parts:
             self._parts[kind] = kind(self)

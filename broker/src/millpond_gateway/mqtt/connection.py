@@ -1,4 +1,4 @@
-"""One client's connection: what its packets ask for is done in their order, and answered.
+"""One MQTT client's connection, which handles and answers its packets in order.
 
 Most packets are dealt with as they arrive. Some have to wait for the cluster; what comes after them waits in
 a backlog. Messages with QoS 1 and 2 are stored side by side, and acknowledged in their order.
@@ -55,20 +55,20 @@ if TYPE_CHECKING:
     from millpond_gateway.mqtt.hubs import Hubs
 
 CONNECT_SECONDS: Final = 10.0
-"""How long a client may take to send its CONNECT, and then the cluster to let it in."""
+"""How long a client may take to send its CONNECT, and then the cluster to accept the client."""
 BACKLOG_MAX: Final = 100
-"""After this many packets that wait, no more are read."""
+"""Reading pauses while more than this many packets wait."""
 STORING_BYTES_MAX: Final = 4 << 20
-"""The same for messages that are being stored."""
+"""Reading also pauses while more than this many bytes of messages are being stored."""
 PUBACK: Final = b"\x40\x02"
 PUBREC: Final = b"\x50\x02"
-"""How these begin if they tell of a success. The packet id follows."""
+"""The first bytes of a successful PUBACK and PUBREC. The packet id follows."""
 STALLED_SECONDS: Final = 60.0
-"""How long a client may leave unread what was sent."""
+"""How long a client may leave the gateway's packets unread."""
 TOGETHER: Final = 100
-"""After this many packets of one client others get their turn: each may be a message for many."""
+"""Other tasks run after this many packets of one client, since each may fan out to many subscribers."""
 RETAINED_TOGETHER: Final = 50
-"""After this many retained messages it is seen whether the client takes them."""
+"""Retained messages are flushed, and other tasks run, after this many."""
 WRITTEN_BYTES_MAX: Final = 1 << 20
 """With more than this unsent, a client gets no messages with QoS 0."""
 
@@ -76,7 +76,9 @@ _log: Final = logging.getLogger("millpond")
 
 
 class Connection:
-    """It becomes a client with its CONNECT. Its link calls `received` and `lost`."""
+    """The state of one connection. It gets a session with its CONNECT. Its link calls `received` and
+    `lost`.
+    """
 
     session: Session
     """Set with the CONNACK."""
@@ -94,20 +96,20 @@ class Connection:
         self.is_ended = False
         self._is_clean = False
         self._backlog: deque[Packet | Malformed] | None = None
-        """Packets that wait, while one of them waits for the cluster."""
+        """The packets queued behind one that is waiting for the cluster."""
         self._storing: deque[tuple[Publish, Awaitable[object]]] = deque()
         self._storing_bytes = 0
         self._is_storing = False
         self._has_lost = False
-        """Whether it was logged that messages are not stored."""
+        """Whether the log already says that this client's messages are not stored."""
         self._unsaved: list[bytes] = []
-        """What may be sent once the session is stored: the second half of QoS 2 survives a gateway."""
+        """Packets to send once the session is stored, so that a QoS 2 exchange survives the gateway."""
         self._is_saving = False
         self._is_sending_retained = False
         self.tasks: Final[set[asyncio.Task[None]]] = set()
-        """What the cluster is asked for this client."""
+        """The running tasks that call the cluster for this client."""
         self.once: Final = asyncio.Lock()
-        """Lets messages with QoS 2 be stored in their order."""
+        """Keeps messages with QoS 2 in order while they are stored."""
         self._is_stalled = False
         self._stalled_at = 0.0
         self._is_read = True
@@ -124,17 +126,17 @@ class Connection:
 
     @property
     def is_v5(self) -> bool:
-        """Whether it speaks version 5."""
+        """Whether the client speaks version 5."""
         return self.session.is_v5
 
     @property
     def receive_max(self) -> int | None:
-        """What its CONNECT has said."""
+        """The Receive Maximum of the client's CONNECT, if it has one."""
         return None if self._connect is None else self._connect.properties.receive_max
 
     @property
     def cluster(self) -> Cluster:
-        """The connection to the cluster with its rights."""
+        """The connection to the cluster, with this client's rights."""
         return self.hub.cluster
 
     @property
@@ -143,7 +145,7 @@ class Connection:
 
     @property
     def hub(self) -> Hub:
-        """The hub that has it."""
+        """The hub that serves this client."""
         assert self._hub is not None, "it is connected"
         return self._hub
 
@@ -155,7 +157,7 @@ class Connection:
         return self._has_begun
 
     def received(self, data: bytes) -> None:
-        """Take what the client has sent."""
+        """Handle bytes from the client."""
         if self.is_ended or self._hubs.is_closed:
             return
         self._has_begun = True
@@ -176,7 +178,7 @@ class Connection:
         self._pace()
 
     def _pace(self) -> None:
-        """Read no faster than what comes can be dealt with."""
+        """Pause or resume reading, so that packets arrive no faster than they are handled."""
         is_busy = (
             len(self._backlog or ()) > BACKLOG_MAX
             or len(self._storing) > RECEIVE_MAX
@@ -192,13 +194,13 @@ class Connection:
         self.begin(self._work(self._backlog), "mqtt-client")
 
     def begin(self, work: Coroutine[Any, Any, None], name: str) -> None:
-        """Do something for this client. What its end leaves behind is looked after when this is done."""
+        """Start a task for this client. Cleanup after a disconnect waits for it."""
         task = self._hubs.background.start(work, name)
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
 
     async def _work(self, backlog: deque[Packet | Malformed]) -> None:
-        """Deal with a packet that has to wait for the cluster, and with those behind it."""
+        """Handle a packet that has to wait for the cluster, and those queued behind it."""
         count = 0
         while backlog and not self.is_ended:
             count += 1
@@ -239,7 +241,7 @@ class Connection:
             self._link.write(unsent[0] if len(unsent) == 1 else b"".join(unsent))
 
     def stalled(self, *, is_stalled: bool) -> None:
-        """The client does not read what is sent, or does again."""
+        """Record that the client has stopped reading, or has resumed."""
         self._is_stalled, self._stalled_at = is_stalled, self._loop.time()
         self._wake()
         if not self.is_ended and self._hub is not None:
@@ -249,13 +251,13 @@ class Connection:
     # --- the end ------------------------------------------------------------------------------------------
 
     def check(self, now: float) -> None:
-        """End it if the client has gone without a word."""
+        """End the connection if its keep-alive has run out, or the client has been stalled for too long."""
         if self._is_stalled:
             if now > self._stalled_at + STALLED_SECONDS:
                 self._link.abort()
                 self.lost()
         elif not self._is_read:
-            self.heard_at = now  # it may have sent much that was not read yet
+            self.heard_at = now  # reading is paused, so the client may not be silent at all
         elif self.session.is_silent(self.heard_at, now):
             self.end(Answer(ReasonCode.KEEP_ALIVE_TIMEOUT))  # [MQTT-3.1.2-22]
 
@@ -281,7 +283,7 @@ class Connection:
         self._close()  # [MQTT-3.2.2-7]
 
     def taken_over(self) -> None:
-        """The client has a later connection. [MQTT-3.1.4-3]."""
+        """End this connection because the client has opened a newer one. [MQTT-3.1.4-3]."""
         self.end(Answer(ReasonCode.SESSION_TAKEN_OVER))
 
     def _close(self) -> None:
@@ -302,7 +304,7 @@ class Connection:
     # --- packets ------------------------------------------------------------------------------------------
 
     def _take(self, packet: Packet) -> bool:
-        """Deal with a packet at once. Returns False if that has to wait for something. Raises Malformed."""
+        """Handle a packet at once, or return False if it has to wait for the cluster. Raises Malformed."""
         kind = type(packet)
         if kind is Publish and self._hub is not None:
             self._publish(packet)  # type: ignore[arg-type]  # it is one
@@ -332,7 +334,7 @@ class Connection:
         return True
 
     async def _do(self, packet: Packet) -> None:
-        """What has to wait for the cluster."""
+        """Handle a packet that has to wait for the cluster."""
         match packet:
             case Connect():
                 await self._open(packet)
@@ -368,7 +370,7 @@ class Connection:
             return
         self._hub = hub
         self._late.cancel()
-        if self.is_ended:  # meanwhile
+        if self.is_ended:  # the client left while its session was opened
             hub.left(self, is_clean=False)
             return
         self.send(Connack(ReasonCode.SUCCESS, is_present, self._terms(connect, client_id)))
@@ -377,7 +379,7 @@ class Connection:
         hub.joined(self)
 
     def _terms(self, connect: Connect, client_id: str) -> Properties:
-        """What the client has to know of this server."""
+        """Return the CONNACK's properties: this server's limits, and an assigned client id."""
         if connect.version is not Version.V5_0:
             return NO_PROPERTIES
         options = self._hubs.options
@@ -425,7 +427,7 @@ class Connection:
     # --- messages of the client ---------------------------------------------------------------------------
 
     def _publish(self, packet: Publish) -> None:
-        """Store a message, or hand it on."""
+        """Store a message, or forward one with QoS 0."""
         publish = self.session.incoming.accept(packet)
         if publish is None:
             if self.session.incoming.held[packet.packet_id]:  # [MQTT-4.3.3-10]
@@ -463,8 +465,8 @@ class Connection:
             self._pace()
 
     async def _answer(self, publish: Publish, stored: Awaitable[object]) -> Answer:
-        """Wait until a message is stored. If it may be the next time, the connection ends instead: without an
-        acknowledgement, the client sends it again.
+        """Wait until a message is stored, and return the answer. After a transient error the connection ends
+        without an acknowledgement, so that the client sends the message again.
         """
         try:
             answer, is_final = self.hub.answer_of(await stored), True
@@ -489,7 +491,7 @@ class Connection:
     # --- messages for the client --------------------------------------------------------------------------
 
     def offer(self, message: Message, wanted: Wanted[Any]) -> None:
-        """A message that its subscriptions match."""
+        """Offer a message that matches the client's subscriptions."""
         due = self.session.offer(message, wanted)
         if due is not None:
             self.send_message(due)
@@ -503,7 +505,7 @@ class Connection:
         return not (self.is_ended or self._is_stalled or outgoing.waiting) and outgoing.has_credit
 
     def send_message(self, due: Due) -> None:
-        """Send it, or let it wait for its turn."""
+        """Send a message with QoS 0, or queue one with a higher QoS."""
         if due.qos:
             self.session.outgoing.add(due)
         else:
@@ -546,7 +548,7 @@ class Connection:
         self._write_due(due, data)
 
     def _write_due(self, due: Due, data: bytes) -> None:
-        """The client remembers packet ids with QoS 2, so another gateway has to know them first."""
+        """Send a PUBLISH. With QoS 2 the session is stored first, as the client remembers the packet id."""
         if due.qos == 2 and self.session.is_kept:
             self._after_saving(data)
         else:
@@ -559,7 +561,7 @@ class Connection:
         await room
 
     def _wake(self) -> None:
-        """There may be room for messages of queues."""
+        """Wake the tasks that are waiting for room to send."""
         waiting, self._room = self._room, []
         for room in waiting:
             if not room.done():
@@ -568,7 +570,7 @@ class Connection:
     # --- QoS 2 --------------------------------------------------------------------------------------------
 
     def _second_half(self, answer: Packet) -> None:
-        """PUBREL or PUBCOMP. Another gateway has to know what they say of the session, if that is kept."""
+        """Send a PUBREL or PUBCOMP. A persistent session is stored first, for the next gateway."""
         if self.session.is_kept:
             self._after_saving(self.session.writer.packet(answer))
         else:

@@ -1,4 +1,4 @@
-"""Errors of the cluster as reasons for clients."""
+"""Translates the cluster's errors into MQTT reason codes."""
 
 from __future__ import annotations
 
@@ -16,16 +16,16 @@ from millpond_gateway.mqtt.queue_port import Answer
 
 
 def may_pass(error: MillpondError) -> bool:
-    """Whether the same may work a moment later."""
+    """Whether the error is transient, so that a retry may succeed."""
     return error.retriable or isinstance(error, TimeoutError)
 
 
 def is_refusal(error: MillpondError, *, is_v5: bool) -> bool:
-    """Whether a message was not stored, and is not to come again. After any other error the client has to
-    send it again, as it may have the only copy.
+    """Whether a message is rejected for good, and should be acknowledged so that it is not sent again. After
+    any other error the client has to resend it, as it may have the only copy.
 
-    Version 3.1.1 has no reason codes. Its clients take every acknowledgement for a success, so that they get
-    none for a message for which there is no room, or once their credentials have ended.
+    Version 3.1.1 has no reason codes, and its clients take every acknowledgement for a success. So they get
+    none when a quota is exceeded or their credential has expired.
     """
     if isinstance(error, QuotaExceeded | Unauthenticated):
         return is_v5
@@ -33,7 +33,7 @@ def is_refusal(error: MillpondError, *, is_v5: bool) -> bool:
 
 
 def refused_by_cluster(error: MillpondError) -> Answer:
-    """The reason that is nearest to an error, for PUBACK, PUBREC, SUBACK and DISCONNECT alike."""
+    """Return the closest reason code for an error, for PUBACK, PUBREC, SUBACK or DISCONNECT."""
     match error:
         case Forbidden() | Unauthenticated():
             reason = ReasonCode.NOT_AUTHORIZED

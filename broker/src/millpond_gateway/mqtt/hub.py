@@ -46,7 +46,7 @@ from millpond_gateway.shared.tasks import Background, result_of
 
 CHECK_SECONDS: Final = 0.5
 CLOSE_SECONDS: Final = 3.0
-"""How long each step may take at the end, if the cluster is not there."""
+"""How long each step of a shutdown may take if the cluster is unreachable."""
 TABLE: Final = {"cleanup_policy": "compact", "segment_bytes": 4 << 20}
 TOPICS: Final[dict[str, tuple[int, dict[str, Any]]]] = {
     MESSAGES: (PARTITIONS, {}),
@@ -54,13 +54,13 @@ TOPICS: Final[dict[str, tuple[int, dict[str, Any]]]] = {
     SESSIONS: (1, TABLE),  # one partition, so a hub that reads its own value has read all earlier ones
     RETAINED: (4, TABLE),
 }
-"""What the gateway keeps in the cluster: partitions and settings. Those that exist stay as they are."""
+"""The gateway's topics, with their partitions and settings. Existing topics are not changed."""
 
 _log: Final = logging.getLogger("millpond")
 
 
 class Hub:
-    """Run it as a task; it is `open` once that has connected to the cluster."""
+    """Serves the MQTT clients of one credential: routes their messages, and keeps their subscriptions."""
 
     def __init__(
         self, cluster: Cluster, queues: Queues, background: Background, refused: Collection[str] = ()
@@ -85,8 +85,8 @@ class Hub:
         self._stopping = asyncio.Event()
 
     async def run(self, opened: Callable[[], None]) -> None:
-        """Serve until `stop`. Calls `opened` when clients can come. Raises MillpondError, on its own or in
-        groups, when the cluster refuses to serve.
+        """Serve until `stop`, and call `opened` once clients can join. Raises MillpondError, alone or in a
+        group, if the cluster fails or refuses a call.
         """
         client = await self.cluster.client()
         for name, (partitions, config) in TOPICS.items():
@@ -118,7 +118,7 @@ class Hub:
                 await self._end()
         finally:
             for each in (table, retained):
-                with suppress(MillpondError):  # it is for good
+                with suppress(MillpondError):  # the hub is ending anyway
                     await each.close(CLOSE_SECONDS)
 
     async def _serve(self, opened: Callable[[], None]) -> None:
@@ -149,7 +149,9 @@ class Hub:
         self._stopping.set()
 
     async def _end(self) -> None:
-        """Leave the sessions to other gateways. Wills wait, since the clients may come back to those."""
+        """Leave the sessions to other gateways. Wills are held back, since the clients may reconnect
+        there.
+        """
         self._is_ending = self.sessions.is_over = True
         left = list(self.sessions.connected.values())
         for client in left:
@@ -167,11 +169,11 @@ class Hub:
         self.sessions.connected.clear()
 
     def start(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
-        """Do something in the background. What it raises is logged."""
+        """Start a background task. Its errors are logged."""
         return self._background.start(work, name)
 
     def _has_share(self, name: str) -> bool:
-        """Whether another hub, or a client that is away, has a shared subscription."""
+        """Whether another hub, or an offline client, has this shared subscription."""
         needle = needle_of(name)
         return bool(self._peers.has_share(name)) or any(
             needle in value for value in self.sessions.table.values()
@@ -183,7 +185,9 @@ class Hub:
     # --- what other hubs say ------------------------------------------------------------------------------
 
     def _changed(self, key: bytes, value: bytes | None) -> None:
-        """A value in the table of sessions has changed. What comes before this hub is open is read then."""
+        """Handle a change in the table of sessions. Sessions that change before the hub opens are read
+        then.
+        """
         if not self._is_open:
             if key.startswith(HUB):
                 self._peers.changed(key.removeprefix(HUB).decode(), value, self._loop.time())
@@ -200,7 +204,7 @@ class Hub:
             self._say_soon()
 
     async def _look_for_silent(self) -> None:
-        """End the connections of clients that have gone without a word."""
+        """Disconnect clients whose keep-alive has run out, or that have stopped reading."""
         while True:
             await asyncio.sleep(CHECK_SECONDS)
             now = self._loop.time()
@@ -208,7 +212,7 @@ class Hub:
                 client.check(now)
 
     async def _beats_on(self) -> None:
-        """Say regularly that this hub is alive and what its clients have, and look for those that are not."""
+        """Send heartbeats. The hub with the lowest rank also removes expired retained messages."""
         while True:
             await asyncio.sleep(BEAT_SECONDS)
             self._has_others = any(self._peers.alive())
@@ -252,10 +256,10 @@ class Hub:
 
     def _dispatch_live(self, batch: Batch) -> None:
         for message, _ in messages_of(batch, self._is_wanted, but=self._live.own):
-            message.partition = message.offset = -1  # it is not in the log
+            message.partition = message.offset = -1  # the message is not in the log
             self._send(message, self._routes.of(message.topic))
             for share in self._shares.of(message.topic):
-                # The hub that has sent it has no client for it. The first of the others takes it.
+                # If the sending hub had no client for this share, the hub with the lowest id delivers.
                 others = self._peers.has_share(share.name)
                 if share.name not in message.served and all(self._own < other for other in others):
                     self._give(share, message)
@@ -283,15 +287,15 @@ class Hub:
         return found is not None
 
     def _publish_live(self, message: Message) -> None:
-        """Hand on a message with QoS 0."""
+        """Deliver a message with QoS 0 to this hub's clients, and forward it to the other hubs."""
         self._send(message, self._routes.of(message.topic))
         served = [share.name for share in self._shares.of(message.topic) if self._give(share, message)]
         if self._has_others:
             self._live.send(message, served)
 
     async def _store_copies(self, client: Connection, publish: Publish, retained: Message | None) -> None:
-        """Retain it, and store it in the queues that bind it. Neither waits for the other, or later messages
-        would overtake it.
+        """Retain a message, and store it in the queues that bind its topic. Neither step waits for the other,
+        or later messages could overtake it.
         """
         retaining = None if retained is None else self._later(self._retained.put(retained))
         if self.queues.is_binding:
@@ -300,8 +304,8 @@ class Hub:
             await result_of(retaining)
 
     def publish(self, client: Connection, publish: Publish) -> Awaitable[object] | None:
-        """Store a message, or hand on one with QoS 0. Returns what to wait for before it is acknowledged, and
-        what `answer_of` makes an answer of.
+        """Store a message, or forward one with QoS 0. Returns what to await before acknowledging it, if
+        anything. Pass the result to `answer_of`.
         """
         queues = self.queues
         if queues.owns(publish.topic):
@@ -329,11 +333,11 @@ class Hub:
         return self._later(self._store_when_there_is_room(client, publish))
 
     def _later(self, work: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
-        """Begin it now, in a task that ends with the error instead of failing."""
+        """Start a task that returns its error instead of raising it."""
         return self._background.begin(work, "mqtt-store")
 
     def answer_of(self, outcome: object) -> Answer:
-        """What a client is told of its message. Raises what kept it from being stored."""
+        """Return the answer to a PUBLISH, or raise the error that kept it from being stored."""
         if isinstance(outcome, Exception):
             raise outcome
         if isinstance(outcome, Ack):
@@ -341,7 +345,7 @@ class Hub:
         return outcome if isinstance(outcome, Answer) else Answer()
 
     async def _store_when_there_is_room(self, client: Connection, publish: Publish) -> object:
-        """The tasks that do this get room in the order in which they began."""
+        """Store a message once the producer's buffer has room. Waiting messages keep their order."""
         try:
             delivery = await self._messages.enqueue(
                 publish.payload, key=publish.topic.encode(), headers=headers_of(publish, client.id)
@@ -351,20 +355,20 @@ class Hub:
         return await self._store_more(client, publish, delivery)
 
     async def _store_more(self, client: Connection, publish: Publish, delivery: Awaitable[Ack]) -> Ack:
-        """Wait until a message is stored, and whatever else has to be stored for it."""
+        """Wait until a message and its retained and queued copies are stored."""
         retained = Message.of(publish, client.id, now_ms()) if publish.retain else None
         await self._store_copies(client, publish, retained)
         return await delivery
 
     async def _store_once(self, client: Connection, publish: Publish) -> object:
-        """Store a message with QoS 2 so that it is there once, also if this gateway is lost before the client
-        has its PUBREC, and another one gets the message again. First its name becomes part of the session; by
-        that the cluster knows the message. It begins with the time at which the message first came.
+        """Store a message with QoS 2 exactly once, even if this gateway dies before the PUBREC and another
+        one receives the message again. Its idempotency key is first stored with the session. The key begins
+        with the time at which the message first arrived.
         """
         async with client.once:
             received = client.session.received
             if not publish.is_duplicate or publish.packet_id not in received:
-                # [MQTT-3.3.1-1]: otherwise a client that has forgotten its packet ids uses one again.
+                # [MQTT-3.3.1-1]: without DUP this is a new message, even if it reuses a packet id.
                 received[publish.packet_id] = f"{now_ms()}-{secrets.token_hex(12)}"
             name = received[publish.packet_id]
             await self.sessions.save(client)
@@ -413,7 +417,9 @@ class Hub:
     # --- subscriptions ------------------------------------------------------------------------------------
 
     def joined(self, client: Connection) -> None:
-        """A client has its CONNACK. If its session goes on, so do its subscriptions."""
+        """Restore the subscriptions and unsent retained messages of a client that has just got its
+        CONNACK.
+        """
         session = client.session
         for held in session.subscriptions.values():
             if self._is_ordinary(held.subscription.filter):
@@ -429,7 +435,7 @@ class Hub:
         client.pump()
 
     async def _again(self, client: Connection, held: Held) -> None:
-        """Let a client that is back have what it gets from queues and shared subscriptions."""
+        """Restore a returning client's subscription to a queue, or its shared subscription."""
         answer = await self._subscribe_elsewhere(client, held)
         if answer.reason.is_failure:
             _log.warning("MQTT client %r has lost %r: %s", client.id, held.subscription.filter, answer.text)
@@ -438,7 +444,7 @@ class Hub:
         return not (topic_filter.startswith(SHARE) or self.queues.owns(topic_filter))
 
     async def subscribe(self, client: Connection, packet: Subscribe) -> list[Answer]:
-        """Returns an answer for each filter. The session notes those that get retained messages."""
+        """Subscribe, and return an answer for each filter. The session notes which get retained messages."""
         session, answers = client.session, list[Answer]()
         properties = NO_PROPERTIES
         if packet.properties is not NO_PROPERTIES:
@@ -467,7 +473,9 @@ class Hub:
         return answers
 
     async def _subscribe(self, client: Connection, held: Held) -> Answer:
-        """The subscription is part of the session before anything is waited for. So it also ends with it."""
+        """Add one subscription. It joins the session before the first await, so a disconnect removes it
+        too.
+        """
         topic_filter, session = held.subscription.filter, client.session
         answer = self._check(held.subscription)
         if answer is not None:
@@ -491,7 +499,7 @@ class Hub:
         return answer
 
     def _check(self, subscription: Subscription) -> Answer | None:
-        """Why nobody may subscribe to this, or None."""
+        """Return the refusal for an invalid or forbidden filter, or None."""
         topic_filter = subscription.filter
         try:
             shared = shared_of(topic_filter)
@@ -508,18 +516,18 @@ class Hub:
         return None
 
     async def _subscribe_elsewhere(self, client: Connection, held: Held) -> Answer:
-        """Subscribe to a queue, or to what clients share."""
+        """Subscribe to a queue, or join a shared subscription."""
         if self.queues.owns(held.subscription.filter):
             return await self.queues.subscribe(client, held.subscription, held.properties)
         return await self._shares.subscribe(client, held)
 
     def retained(self, client: Connection, held: Held) -> Iterator[Due]:
-        """The retained messages for a subscription."""
+        """Yield the retained messages for a subscription."""
         for message in self._retained.matching(held.subscription.filter):
             yield client.session.retained(message, held)
 
     async def unsubscribe(self, client: Connection, filters: Sequence[str]) -> list[ReasonCode]:
-        """[MQTT-3.10.4-1], -2 and -6."""
+        """Unsubscribe, and return a reason for each filter. [MQTT-3.10.4-1], -2 and -6."""
         reasons = []
         for topic_filter in filters:
             if not client.session.drop(topic_filter):
@@ -537,7 +545,7 @@ class Hub:
         return reasons
 
     def left(self, client: Connection, *, is_clean: bool) -> None:
-        """A connection has ended."""
+        """Stop delivering to a client whose connection has ended, and close its session."""
         for topic_filter in client.session.subscriptions:
             self._routes.remove(client, topic_filter)
         self._shares.left(client)
@@ -548,7 +556,7 @@ class Hub:
         leaving.add_done_callback(self._leaving.discard)
 
     async def _leave_queues(self, client: Connection, *, is_clean: bool) -> None:
-        """Leave them after whatever was under way: it may have been a subscription."""
+        """Remove a client from queues and shares once its tasks are done, since one may be subscribing."""
         while client.tasks:
             await asyncio.wait(client.tasks)
         self._shares.left(client)
@@ -560,7 +568,7 @@ class Hub:
 
 
 class Absent:
-    """Stands for a client that has gone, for queues that get its will."""
+    """Stands in for a disconnected client when its will is published to a queue."""
 
     is_v5 = True
     receive_max = None
@@ -570,8 +578,8 @@ class Absent:
         self.cluster = cluster
 
     async def deliver(self, delivery: Delivery) -> None:
-        """Nothing reaches it."""
+        """Raise Gone, since there is no connection."""
         raise Gone
 
     def end(self, answer: Answer) -> None:
-        """It has no connection."""
+        """Do nothing, since there is no connection."""

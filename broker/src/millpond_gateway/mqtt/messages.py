@@ -16,9 +16,9 @@ from millpond_gateway.mqtt.packets.codec import Reader, encode, encode_publish
 from millpond_gateway.mqtt.packets.fields import STRING_BYTES_MAX
 
 OURS: Final = "mqtt-"
-"""What the names of our own headers begin with."""
+"""The prefix of the gateway's own headers."""
 USER: Final = "mqtt-user-"
-"""Goes before the name of a user property that would else be taken for one of ours, or has no name."""
+"""The prefix for a user property whose name is empty, or could be taken for one of the gateway's headers."""
 SENDER: Final = "mqtt-client"
 QOS: Final = "mqtt-qos"
 RETAIN: Final = "mqtt-retain"
@@ -70,16 +70,16 @@ class Message:
         self.sender = sender
         """The client id of the publisher."""
         self.at_ms = at_ms
-        """When it was published."""
+        """When the message was published."""
         self.partition = partition
         self.offset = offset
         self.served: frozenset[str] = frozenset()
-        """Shared subscriptions that have it already; only for messages with QoS 0 from other hubs."""
+        """The shared subscriptions that another hub has already served. Only for messages with QoS 0."""
         self._encoded: dict[tuple[Version, int, bool], tuple[bytes, bytes]] = {}
 
     @classmethod
     def of(cls, publish: Publish | Will, sender: str, at_ms: int) -> Message:
-        """What a client has published. An alias and subscription ids are not part of the message."""
+        """Return the message that a client has published, without its topic alias and subscription ids."""
         properties = publish.properties
         if properties is not NO_PROPERTIES:
             properties = replace(properties, topic_alias=None, subscription_ids=(), will_delay_s=None)
@@ -94,12 +94,14 @@ class Message:
         )
 
     def expires_in_s(self, now_ms: int) -> int | None:
-        """The seconds that are left of its expiry interval, below 1 if it has passed; None if it has none."""
+        """Return the seconds left until the message expires: below 1 if it has, and None if it never does."""
         expiry_s = self.properties.message_expiry_s
         return None if expiry_s is None else expiry_s - max(0, now_ms - self.at_ms) // 1000
 
     def encoded(self, version: Version, qos: int, *, retain: bool) -> tuple[bytes, bytes]:
-        """The PUBLISH before and after its packet id. Encoded once for all clients that get the same."""
+        """Return the bytes of the PUBLISH before and after its packet id. They are cached for other
+        clients.
+        """
         found = self._encoded.get((version, qos, retain))
         if found is None:
             publish = Publish(self.topic, self.payload, qos, retain, properties=self.properties)
@@ -145,8 +147,8 @@ def message_of(
     partition: int = -1,
     offset: int = -1,
 ) -> Message:
-    """The message of a record, also of one that some other program has written: headers that MQTT has no room
-    for are left out.
+    """Return the message of a record, which any program may have written. Headers that MQTT cannot express
+    are left out.
     """
     sender, qos, retain, served = "", 1, False, frozenset[str]()
     found: dict[str, Any] = {}
@@ -193,7 +195,7 @@ def _number(value: bytes) -> int | None:
 
 
 def _text(value: bytes) -> str | None:
-    """A header may have any bytes, but a string of MQTT has no NUL, and not more than 65,535 bytes."""
+    """Convert a header's bytes to an MQTT string, which has no NUL. Returns None above 65,535 bytes."""
     text = value.decode(errors="replace").replace("\0", "\ufffd")
     is_short = len(value) <= STRING_BYTES_MAX // 3  # a byte that is not valid UTF-8 becomes three
     return text if is_short or len(text.encode()) <= STRING_BYTES_MAX else None
@@ -203,7 +205,7 @@ def _text(value: bytes) -> str | None:
 
 
 def stored(message: Message) -> bytes:
-    """A message as one value: when it was published, by whom, and its PUBLISH of version 5."""
+    """Encode a message as one value: its time, its sender, and its PUBLISH in version 5."""
     sender = message.sender.encode()
     publish = Publish(
         message.topic,
@@ -218,7 +220,7 @@ def stored(message: Message) -> bytes:
 
 
 def restored(value: bytes) -> Message:
-    """The opposite of `stored`. Raises ValueError for anything else."""
+    """Decode a value from `stored`. Raises ValueError for anything else."""
     at_ms, length = int.from_bytes(value[:8]), int.from_bytes(value[8:10])
     packets = list(Reader(_STORED_BYTES_MAX, Version.V5_0).feed(value[10 + length :]))
     if len(packets) != 1 or not isinstance(packets[0], Publish):

@@ -1,4 +1,4 @@
-"""What the gateway and its work queues ask of each other. All under `$queue/` and `$admin/` is theirs."""
+"""The interface between the MQTT gateway and its work queues, which serve `$queue/…` and `$admin/…`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from millpond_gateway.shared.cluster import Cluster
 
 
 class TooLarge(Exception):
-    """The client takes no packet of this size, and will never get it."""
+    """The packet exceeds the client's Maximum Packet Size, so it can never be delivered to that client."""
 
 
 class Gone(ConnectionError):
@@ -17,13 +17,13 @@ class Gone(ConnectionError):
 
 
 class Unavailable(Exception):
-    """The cluster cannot store it for now. The connection ends without an acknowledgement, so that every
-    client sends it again. The text tells the client why.
+    """The cluster cannot store the message for now. The connection ends without an acknowledgement, so that
+    the client sends it again. The error's text tells the client why.
     """
 
 
 class Answer(NamedTuple):
-    """What became of a request. The text goes to clients of version 5 as the reason string."""
+    """The outcome of a request. Clients of version 5 get the text as the reason string."""
 
     reason: ReasonCode = ReasonCode.SUCCESS
     text: str = ""
@@ -34,7 +34,7 @@ class Delivery(Protocol):
 
     @property
     def publish(self) -> Publish:
-        """It has no packet id; the connection adds one."""
+        """The packet to send. The connection adds its packet id."""
         ...
 
     def acknowledged(self, reason: ReasonCode) -> None:
@@ -47,12 +47,12 @@ class Client(Protocol):
 
     @property
     def id(self) -> str:
-        """The client id, also one that was assigned: `mqtt-` and random characters."""
+        """The client id. An assigned one is `mqtt-` and random characters."""
         ...
 
     @property
     def is_v5(self) -> bool:
-        """Version 3.1.1 has no properties: it settles by PUBACK and PUBCOMP."""
+        """Whether the client speaks version 5. Others have no properties, and settle by PUBACK or PUBCOMP."""
         ...
 
     @property
@@ -66,7 +66,7 @@ class Client(Protocol):
         ...
 
     async def deliver(self, delivery: Delivery) -> None:
-        """Send it. This waits while the client's Receive Maximum or its socket have no room.
+        """Send a message, once the client's Receive Maximum and its socket have room.
 
         Raises TooLarge and Gone.
         """
@@ -78,7 +78,7 @@ class Client(Protocol):
 
 
 class Queues(Protocol):
-    """What serves `$queue/…` and `$admin/…`."""
+    """The service for `$queue/…` and `$admin/…`."""
 
     @property
     def is_binding(self) -> bool:
@@ -86,7 +86,7 @@ class Queues(Protocol):
         ...
 
     def owns(self, topic: str) -> bool:
-        """Whether this topic or filter is one of queues, `$share/GROUP/$queue/…` included."""
+        """Whether queues serve this topic or filter, including `$share/GROUP/$queue/…`."""
         ...
 
     async def publish(self, client: Client, publish: Publish) -> Answer:
@@ -107,11 +107,11 @@ class Queues(Protocol):
         ...
 
     async def unsubscribe(self, client: Client, topic_filter: str) -> Answer:
-        """Stop it."""
+        """Stop delivering for a subscription."""
         ...
 
     async def disconnected(self, client: Client, *, is_clean: bool) -> None:
-        """The client has gone, and its deliveries with it. Clean: after a DISCONNECT of its own."""
+        """End the deliveries to a client that has gone. `is_clean`: the client sent a DISCONNECT."""
         ...
 
     async def store_bound(self, client: Client, publish: Publish) -> None:

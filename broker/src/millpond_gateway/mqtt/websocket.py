@@ -21,11 +21,11 @@ from wsproto.events import (
 from wsproto.utilities import LocalProtocolError, RemoteProtocolError
 
 PROTOCOLS: Final = ("mqtt", "mqttv3.1")
-"""[MQTT-6.0.0-3] and -4. Older pages name only the second."""
+"""The subprotocols of [MQTT-6.0.0-3] and -4. Older web clients offer only the second."""
 
 
 class WebSocket:
-    """One connection."""
+    """The server's side of one WebSocket connection."""
 
     def __init__(self, origins: Collection[str] | None) -> None:
         """`origins`: the hosts whose pages may connect, beside those of this machine; None for all."""
@@ -68,7 +68,7 @@ class WebSocket:
         return None
 
     def _lets_in(self, request: Request) -> bool:
-        """Whether it does not come from a page of another site. Browsers tell where a page is from."""
+        """Whether the request's Origin is allowed. Browsers send that header, and other clients do not."""
         if self._origins is None:
             return True
         headers = {name.lower(): value for name, value in request.extra_headers}
@@ -79,14 +79,14 @@ class WebSocket:
         return host == "localhost" or host in self._origins or _is_loopback(host)
 
     def framed(self, data: bytes) -> bytes:
-        """The frame for some bytes."""
+        """Wrap bytes in a binary frame."""
         return self._connection.send(BytesMessage(data=data))
 
     def closing(self) -> bytes:
-        """The frame that ends the connection."""
+        """Return the frame that closes the connection, or nothing if it is not open."""
         try:
             return self._connection.send(CloseConnection(code=1000))
-        except LocalProtocolError:  # it has ended, or has not begun
+        except LocalProtocolError:  # the WebSocket is closed, or its handshake is not done
             return b""
 
 

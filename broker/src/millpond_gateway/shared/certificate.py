@@ -13,13 +13,13 @@ from typing import Final
 from millpond.errors import InvalidConfig
 
 RENEW_SECONDS: Final = 2.0
-"""How often the files are looked at."""
+"""How often the files are checked for changes."""
 
 _log: Final = logging.getLogger("millpond")
 
 
 def context_of(files: Sequence[str], option: str) -> ssl.SSLContext | None:
-    """What encrypts a port with a certificate and its key, in one file or in two. None: there are no files.
+    """Return the TLS context for a certificate and its key, in one file or two. Without files, return None.
 
     Raises InvalidConfig with the name of the option for files that cannot be used.
     """
@@ -28,7 +28,7 @@ def context_of(files: Sequence[str], option: str) -> ssl.SSLContext | None:
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     try:
         context.load_cert_chain(files[0], files[-1])
-    except OSError as error:  # SSL's errors are some, too
+    except OSError as error:  # includes SSLError
         raise unusable(files, option, error) from None
     return context
 
@@ -41,7 +41,7 @@ def unusable(files: Sequence[str], option: str, error: OSError) -> InvalidConfig
 
 @asynccontextmanager
 async def renewing(context: ssl.SSLContext | None, files: Sequence[str]) -> AsyncIterator[None]:
-    """Meanwhile new connections get what is in the files now."""
+    """Reload the certificate whenever its files change, for as long as the block runs."""
     if context is None:
         yield
         return
@@ -60,10 +60,10 @@ async def _renew(context: ssl.SSLContext, files: Sequence[str]) -> None:
         now = await asyncio.to_thread(_changed_at, files)
         if now != seen:
             try:
-                # A context that refuses a pair may have lost the one that it had: another one tries it first.
+                # A failed load may damage a context, so a scratch context tries the pair first.
                 for each in (ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), context):
                     each.load_cert_chain(files[0], files[-1])
-            except OSError as error:  # the files do not fit together yet
+            except OSError as error:  # the certificate and key do not match yet
                 _log.info("the certificate in %s is not renewed yet: %s", files[0], error)
             else:
                 seen = now

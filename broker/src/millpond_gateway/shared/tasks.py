@@ -1,4 +1,4 @@
-"""Tasks in the background. They end with the gateway, and none that fails takes others along."""
+"""Background tasks that end with the gateway, and whose failures do not affect each other."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _log: Final = logging.getLogger("millpond")
 
 
 class Background:
-    """Enter it with `async with`. At its end it waits for all tasks."""
+    """A task group that logs failures instead of cancelling other tasks. Leaving it waits for all tasks."""
 
     def __init__(self) -> None:
         self._tasks = asyncio.TaskGroup()
@@ -29,7 +29,7 @@ class Background:
         await self._tasks.__aexit__(kind, error, trace)
 
     def start(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
-        """Begin something. What it raises is logged."""
+        """Start a task. Its errors are logged."""
         return self._tasks.create_task(_guarded(work, name), name=name)
 
     def begin(self, work: Coroutine[Any, Any, object], name: str) -> asyncio.Task[object]:

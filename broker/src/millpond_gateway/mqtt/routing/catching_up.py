@@ -1,4 +1,4 @@
-"""Reads the log again for clients that lack something of it: they were away, or could not take more.
+"""Replays the log for clients that are behind, because they were offline or could not take more.
 
 Clients that wait at the same time share one pass. Most of them miss the last moments only, which the hub
 still has in memory.
@@ -26,15 +26,15 @@ _log: Final = logging.getLogger("millpond")
 
 
 class Reader(Protocol):
-    """A connected client."""
+    """A connected client that may have to catch up."""
 
     @property
     def session(self) -> Session:
-        """Its session, whose `behind` says what it lacks."""
+        """The client's session, whose `behind` says where to resume."""
         ...
 
     def pump(self) -> None:
-        """Send what can be sent."""
+        """Send the queued messages for which the client has room."""
         ...
 
 
@@ -45,13 +45,13 @@ class _Pass:
         self._log = log
         self._routes = routes
         self.group: Final = {client: frozenset(client.session.behind) for client in clients}
-        """The partitions that each client gets from this pass. It may fall behind with others meanwhile."""
+        """The partitions that each client gets from this pass. It may fall behind in others meanwhile."""
         self._at: dict[int, int] = {}
-        """For each partition how far this pass has come."""
+        """The offset that this pass has reached in each partition."""
         self._since_pause = 0
 
     async def run(self) -> None:
-        """Until each client has all that was dispatched, or has enough for now."""
+        """Replay the log until each client has caught up, or its queue is full."""
         for client in self.group:
             for partition, offset in client.session.behind.items():
                 self._at[partition] = min(offset, self._at.get(partition, offset))
@@ -63,7 +63,7 @@ class _Pass:
                         tasks.create_task(self._read(partition, offset), name="mqtt-catching-up")
             elif not await self._remember():
                 break
-        for client, partitions in self.group.items():  # nothing was awaited since the last look
+        for client, partitions in self.group.items():  # nothing was awaited since the last check
             for partition in partitions:
                 del client.session.behind[partition]
             if not client.session.behind:
@@ -87,7 +87,7 @@ class _Pass:
         for partition, at in self._at.items():
             if at < self._log.ends[partition]:
                 batch = self._log.recent(partition, at)
-                if batch is None:  # what was between is gone, or was no message
+                if batch is None:  # the offsets in between are gone, or held no messages
                     self._at[partition] = self._log.ends[partition]
                     return True
                 self._take(batch)
@@ -110,8 +110,8 @@ class _Pass:
         self._at[partition] = max(self._at[partition], batch.next_offset)
 
     def leave(self, client: Reader, partition: int = -1, offset: int = 0) -> None:
-        """The client has enough for now. Another pass goes on where this one has come for it: at `offset` in
-        this partition.
+        """Remove a client from this pass, and note where the next one resumes: at `offset` in `partition`,
+        and elsewhere where this pass has got to.
         """
         behind = client.session.behind
         for each in self.group.pop(client):
@@ -128,7 +128,7 @@ class _Pass:
 
 
 class CatchingUp:
-    """Lets clients catch up. Run it as a task."""
+    """Groups the clients that are behind into passes over the log, and runs those."""
 
     def __init__(self, log: Log, routes: Routes[Reader]) -> None:
         self._log = log
@@ -138,13 +138,13 @@ class CatchingUp:
         self._is_needed = asyncio.Event()
 
     def add(self, client: Reader) -> None:
-        """A client is behind, and can take more."""
+        """Include a client that is behind, and has room, in the next pass."""
         if not any(client in each.group for each in self._passes):
             self._waiting[client] = None
             self._is_needed.set()
 
     def remove(self, client: Reader) -> None:
-        """The client has gone."""
+        """Remove a disconnected client from all passes."""
         self._waiting.pop(client, None)
         for each in self._passes:
             if client in each.group:
@@ -175,4 +175,4 @@ class CatchingUp:
             self._passes.remove(found)
             self._is_needed.set()
         for client in clients:
-            client.pump()  # it asks for another pass if it needs one
+            client.pump()  # the client asks for another pass if it needs one

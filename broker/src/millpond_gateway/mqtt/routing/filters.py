@@ -12,7 +12,7 @@ SHARE: Final = "$share/"
 
 
 def is_topic(name: str) -> bool:
-    """Whether messages can be published to it.
+    """Whether messages can be published to this name.
 
     [MQTT-4.7.0-1] and [MQTT-3.3.2-2] no wildcards, [MQTT-4.7.3-1] at least one character, [MQTT-4.7.3-2] no
     NUL. How long it may be is checked where it is decoded.
@@ -23,7 +23,7 @@ def is_topic(name: str) -> bool:
 
 
 def is_filter(name: str) -> bool:
-    """Whether it can be subscribed to. A shared subscription is judged by `shared_of`, and by its filter.
+    """Whether this is a valid topic filter. For a shared subscription, call `shared_of` first.
 
     [MQTT-4.7.1-1] `#` is the last level, alone; [MQTT-4.7.1-2] `+` has a whole level.
     """

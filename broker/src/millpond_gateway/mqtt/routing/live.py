@@ -1,4 +1,4 @@
-"""Messages with QoS 0 between hubs, in the topic `mqtt.live`. Nothing waits for them, and nothing is kept."""
+"""Forwards messages with QoS 0 between hubs, in the topic `mqtt.live`, without acknowledgements."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from millpond_gateway.mqtt.routing.log import Batch
 LIVE: Final = "mqtt.live"
 PARTITIONS: Final = 2
 FROM: Final = "mqtt-hub"
-"""The header with the hub that has sent a message. Its own clients have it already."""
+"""The header that names the sending hub, whose own clients already have the message."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -27,24 +27,24 @@ class Live:
     def __init__(self, client: millpond.Client, own: str, dispatch: Callable[[Batch], None]) -> None:
         self._client = client
         self.own: Final = (FROM, own.encode())
-        """The header of what this hub sends."""
+        """The header on this hub's messages."""
         self._dispatch = dispatch
         self.lost = 0
-        """Messages that could not be sent."""
+        """How many messages could not be sent."""
 
     async def open(self) -> None:
-        """Begin at the end."""
+        """Start reading at the end of the topic."""
         self._consumer = await self._client.consumer(LIVE, start="end", trouble_timeout=math.inf)
         producer: Any = await self._client.producer(acks="none", buffer_bytes=8 << 20, delivery_timeout=5.0)
         self._topic = producer.topic(LIVE)
 
     async def follow(self) -> None:
-        """Dispatch what comes, until the consumer is closed."""
+        """Dispatch each new batch, until the consumer is closed."""
         async for batch in self._consumer.batches():
             self._dispatch(batch)
 
     def send(self, message: Message, served: Iterable[str]) -> None:
-        """Hand it to the other hubs. `served`: the shared subscriptions that have it already."""
+        """Forward a message to the other hubs. `served`: the shared subscriptions that already have it."""
         publish = Publish(
             message.topic, message.payload, message.qos, message.retain, properties=message.properties
         )

@@ -17,11 +17,11 @@ from millpond_gateway.mqtt.routing.filters import BYTES_MAX, is_topic
 MESSAGES: Final = "mqtt.messages"
 PARTITIONS: Final = 8
 RECENT_BYTES_MAX: Final = 32 << 20
-"""How much of what was read stays in memory, for clients that were away for a moment."""
+"""The size of the cache of recent batches, for clients that were offline for a moment."""
 PART_RECORDS: Final = 200
 PASSED_SECONDS: Final = 2.0
 RECORD_BYTES: Final = 200
-"""What a record takes in memory beside its value, roughly."""
+"""The approximate memory that a record takes in addition to its value."""
 
 Batch = Any
 """A RecordBatch of the SDK."""
@@ -43,14 +43,14 @@ class Log:
         self._recent_bytes = 0
 
     async def open(self) -> None:
-        """Begin at the end of the log."""
+        """Start reading at the end of the log."""
         self._consumer = await self._client.consumer(MESSAGES, start="end", trouble_timeout=math.inf)
         for topic, partition in self._consumer.assignment:
             self._grow(partition)
             self.ends[partition] = self.stored[partition] = self._consumer.position(topic, partition)
 
     async def follow(self) -> None:
-        """Dispatch what comes, until the consumer is closed."""
+        """Dispatch each new batch, until the consumer is closed."""
         async for whole in self._consumer.batches():
             self._grow(whole.partition)
             for batch in _parts(whole):
@@ -61,7 +61,7 @@ class Log:
                     await asyncio.sleep(0)
 
     def _grow(self, partition: int) -> None:
-        """Partitions that are added later are read from their beginning."""
+        """Make room for a partition. One that is added later is read from its beginning."""
         while len(self.ends) <= partition:
             self.ends.append(0)
             self.stored.append(0)
@@ -78,12 +78,12 @@ class Log:
             self._recent_bytes -= size
 
     def acknowledged(self, partition: int, offset: int) -> None:
-        """The cluster has stored a record there."""
+        """Note that the cluster has acknowledged a record at this offset."""
         self._grow(partition)
         self.stored[partition] = max(self.stored[partition], offset + 1)
 
     def now(self) -> tuple[int, ...]:
-        """Where a new subscription begins: after everything that was acknowledged before."""
+        """Return the offsets at which a new subscription begins: after everything acknowledged so far."""
         return tuple(map(max, self.ends, self.stored))
 
     def recent_from(self, partition: int) -> int:
@@ -105,7 +105,7 @@ class Log:
 
 
 def _parts(batch: Batch) -> Iterator[Batch]:
-    """The batch in pieces after which other tasks get their turn: each message may be for many clients."""
+    """Split a batch into pieces, between which other tasks run, since each message may fan out widely."""
     if len(batch) <= PART_RECORDS:
         yield batch
         return
@@ -117,12 +117,12 @@ def _parts(batch: Batch) -> Iterator[Batch]:
 def messages_of(
     batch: Batch, wanted: Callable[[str], Any], but: tuple[str, bytes] | None = None
 ) -> Iterator[tuple[Message, Any]]:
-    """The messages of a batch for whose topics `wanted` returns something, and that. Those with the header
-    `but` are left out.
+    """Yield each message of a batch with what `wanted` returns for its topic, unless that is empty. Messages
+    with the header `but` are skipped.
     """
     for index, key in enumerate(batch.keys):
         if key is None or len(key) > BYTES_MAX:
-            continue  # written by a program that does not know what belongs here
+            continue  # another program wrote a key that is not an MQTT topic
         try:
             topic = key.decode()
         except UnicodeDecodeError:
@@ -144,8 +144,8 @@ def messages_of(
 
 
 async def passed(log: Log, partition: int, offset: int) -> None:
-    """Wait until the log was dispatched up to there. It was read by another consumer, so it is on its way,
-    unless the last offsets have no messages.
+    """Wait briefly until the log has been dispatched up to this offset. Another consumer has read that far,
+    so the records are on their way, unless the last offsets hold no messages.
     """
     with suppress(TimeoutError):
         async with asyncio.timeout(PASSED_SECONDS):

@@ -16,7 +16,7 @@ from millpond_gateway.mqtt.sessions.agenda import Agenda
 RETAINED: Final = "mqtt.retained"
 
 SLICE: Final = 500
-"""This many messages are read at once, while others wait."""
+"""Other tasks run after each slice of this many messages while the table is loaded."""
 
 TOGETHER: Final = 200
 LINGER_MS: Final = 2_261_000
@@ -38,7 +38,7 @@ class Retained:
         """Topics whose expired messages are being removed, with what was published there meanwhile."""
 
     async def read(self, table: Any) -> None:
-        """Begin with what the table has. `changed` gets what follows."""
+        """Load the table's current contents. `changed` receives later changes."""
         self._table = table
         for index, key in enumerate(table):
             self.changed(key, table.get(key))
@@ -46,7 +46,7 @@ class Retained:
                 await asyncio.sleep(0)
 
     def changed(self, key: bytes, value: bytes | None) -> None:
-        """The message of a topic was replaced or removed, by whomever."""
+        """Record that any hub has replaced or removed a topic's message."""
         topic = key.decode(errors="replace")
         expires_ms = None
         if value is not None:
@@ -73,7 +73,7 @@ class Retained:
             raise
 
     async def _remove(self, topic: str) -> None:
-        """Remove a message, but not one that is published in this moment, perhaps at another gateway."""
+        """Remove an expired message, and restore a new one that any gateway publishes at the same moment."""
         assert self._table is not None, "it was read"
         key = topic.encode()
         self._removing[topic] = None
@@ -103,7 +103,7 @@ class Retained:
                     self._topics.discard(topic)
 
     def of(self, topic: str) -> Message | None:
-        """The message of a topic, unless there is none."""
+        """Return the retained message of a topic, or None."""
         assert self._table is not None, "it was read"
         if (newer := self._newer.get(topic)) is not None:
             return newer if newer.payload else None

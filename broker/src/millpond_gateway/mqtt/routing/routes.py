@@ -11,7 +11,7 @@ from millpond_gateway.mqtt.sessions.stored import Held
 C = TypeVar("C")
 
 TOPICS_MAX: Final = 20_000
-"""For how many topics the clients are remembered."""
+"""The size of the cache of each topic's subscribers."""
 
 
 class Wanted(NamedTuple, Generic[C]):
@@ -19,15 +19,15 @@ class Wanted(NamedTuple, Generic[C]):
 
     client: C
     qos: int
-    """The highest of all. [MQTT-3.3.4-2]"""
+    """The highest QoS of those subscriptions. [MQTT-3.3.4-2]"""
     retain_as_published: bool
     subscription_ids: tuple[int, ...]
     since: tuple[int, ...]
-    """Below this offset of each partition there is nothing for it."""
+    """For each partition, the first offset that the client may get."""
     is_plain: bool = False
     """Whether all such clients of the same version get the same bytes of a message with QoS 0."""
     own: Wanted[C] | None = None
-    """What it gets of its own messages; None if nothing. [MQTT-3.8.3-3]"""
+    """How the client gets messages that it published itself; None if it does not. [MQTT-3.8.3-3]"""
 
 
 class Routes(Generic[C]):
@@ -43,7 +43,7 @@ class Routes(Generic[C]):
         self._known.clear()
 
     def remove(self, client: C, topic_filter: str) -> None:
-        """Remove it, if it is there."""
+        """Remove a subscription, if it exists."""
         self._tree.remove(topic_filter, client)
         self._known.clear()
 
@@ -80,5 +80,5 @@ def _together(client: C, held: Sequence[Held]) -> Wanted[C]:
 
 
 def _earliest(sinces: Iterable[tuple[int, ...]]) -> tuple[int, ...]:
-    """A partition that is missing in one of them begins at 0."""
+    """Return the lowest offset for each partition. A partition that one of them lacks begins at 0."""
     return tuple(map(min, zip(*sinces, strict=False)))

@@ -38,9 +38,9 @@ COMMIT_SECONDS: Final = 1.0
 BUSY_SECONDS: Final = 0.05
 """How long to wait before looking again for a client with room."""
 REVOKE_SECONDS: Final = 3.0
-"""How long clients may finish with the messages of a partition that goes to another hub."""
+"""How long clients may take to acknowledge the messages of a partition that moves to another hub."""
 SHARES_MAX: Final = 500
-"""How many a hub has at the same time. Each reads the log by itself."""
+"""The limit of shared subscriptions in one hub. Each has its own consumer of the log."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -57,7 +57,7 @@ class _Delivery:
         self.publish = publish
 
     def acknowledged(self, _: ReasonCode) -> None:
-        """Whatever the client says: [MQTT-4.8.2-6]."""
+        """Settle the message, whatever the reason code is. [MQTT-4.8.2-6]."""
         self._share.acknowledged(self)
 
 
@@ -69,7 +69,7 @@ class Share:
         self.topic_filter: Final = topic_filter
         self._background = background
         self.members: Final[dict[Connection, Held]] = {}
-        """In the order in which they get messages."""
+        """The subscribers, in round-robin order."""
         self._under_way: dict[_Delivery, None] = {}
         self._progress = Progress()
         self._reached: dict[int, int] = {}
@@ -78,7 +78,7 @@ class Share:
         self._topics: dict[str, bool] = {}
 
     async def open(self, client: millpond.Client) -> None:
-        """Join the other hubs. A new group begins at the end of the log."""
+        """Join the share's consumer group. A new group begins at the end of the log."""
         self._consumer = await client.consumer(
             MESSAGES,
             group=group_of(self.name),
@@ -117,14 +117,14 @@ class Share:
             self._reached[partition] = batch.next_offset
 
     async def _give(self, message: Message) -> None:
-        """Send it to the next client that has room."""
+        """Send a message to the next client that has room."""
         while self.members:
             client = next((each for each in self.members if each.has_room), None)
             if client is None:
                 await asyncio.sleep(BUSY_SECONDS)
                 continue
             held = self.members.pop(client)
-            self.members[client] = held  # it is the last one now
+            self.members[client] = held  # moves the client to the end of the rotation
             publish = _publish_for(message, held)
             if publish is None:
                 break
@@ -148,12 +148,12 @@ class Share:
         self._progress.ended(message.partition, message.offset)
 
     def acknowledged(self, delivery: _Delivery) -> None:
-        """A client has it."""
+        """Record that a client has acknowledged a message."""
         if self._under_way.pop(delivery, 0) is None:
             self._progress.ended(delivery.message.partition, delivery.message.offset)
 
     def left(self, client: Connection) -> None:
-        """A client has gone, or does not want more. Others get what it has not acknowledged."""
+        """Remove a client that has disconnected or unsubscribed. Others get its unacknowledged messages."""
         self.members.pop(client, None)
         again = [delivery for delivery in self._under_way if delivery.client is client]
         for delivery in again:
@@ -168,7 +168,7 @@ class Share:
             await self._give(message)
 
     def next_for(self, message: Message) -> tuple[Connection, Due] | None:
-        """Who gets a message with QoS 0, which nobody waits for."""
+        """Choose the next client for a message with QoS 0, without waiting for room."""
         for client in list(self.members):
             held = self.members.pop(client)
             self.members[client] = held
@@ -183,7 +183,7 @@ class Share:
     async def _commit_regularly(self) -> None:
         while True:
             await asyncio.sleep(COMMIT_SECONDS)
-            with suppress(MillpondError):  # the next one says the same and more
+            with suppress(MillpondError):  # the next commit includes these offsets
                 await self._commit()
 
     async def _commit(self) -> None:
@@ -200,7 +200,7 @@ class Share:
             self._committed |= new
 
     async def _revoked(self, partitions: list[TopicPartition]) -> None:
-        """Another hub goes on with these."""
+        """Wait briefly for acknowledgements and commit, before these partitions move to another hub."""
         gone = {partition for _, partition in partitions}
         with suppress(TimeoutError):
             async with asyncio.timeout(REVOKE_SECONDS):
@@ -224,7 +224,9 @@ class Shares:
         is_kept: Callable[[str], bool],
         changed: Callable[[], None],
     ) -> None:
-        """`is_kept`: whether anybody else has a subscription. `changed` is called when the names change."""
+        """`is_kept` says whether another hub or an offline client has a shared subscription. `changed` is
+        called when `names` changes.
+        """
         self._client = client
         self._background = background
         self._is_kept = is_kept
@@ -235,11 +237,11 @@ class Shares:
 
     @property
     def names(self) -> Collection[str]:
-        """Those that clients of this hub have."""
+        """The shared subscriptions that this hub's clients have."""
         return self._shares.keys()
 
     async def subscribe(self, client: Connection, held: Held) -> Answer:
-        """Let a client take part. Raises MillpondError."""
+        """Add a client to a shared subscription. Raises MillpondError."""
         name = held.subscription.filter
         shared = shared_of(name)
         assert shared is not None, "it was checked"
@@ -269,7 +271,7 @@ class Shares:
         self._end_if_empty(share)  # its clients may have gone meanwhile
 
     def left(self, client: Connection, name: str | None = None) -> None:
-        """A client has gone, or has unsubscribed from this one."""
+        """Remove a client from the named shared subscription, or from all."""
         for share in [*self._shares.values()]:
             if client in share.members and name in (None, share.name):
                 share.left(client)
@@ -289,12 +291,12 @@ class Shares:
                 await self._client.admin.delete_group(group_of(share.name))
 
     async def close(self) -> None:
-        """Leave all of them."""
+        """Close all shared subscriptions."""
         for share in self._shares.values():
             await share.close()
 
     def of(self, topic: str) -> Iterator[Share]:
-        """Those that a topic matches."""
+        """Yield the shared subscriptions that match a topic."""
         return (share for _, share in self._tree.match(topic))
 
 

@@ -18,20 +18,20 @@ class _Node(Generic[K, V]):
 
 
 class FilterTree(Generic[K, V]):
-    """What is held for topic filters, by a key of its own."""
+    """Maps a topic filter and a key to a value, and finds the values whose filters match a topic."""
 
     def __init__(self) -> None:
         self._root: _Node[K, V] = _Node()
 
     def put(self, topic_filter: str, key: K, value: V) -> None:
-        """Hold a value for a filter, in place of the one that this key has there."""
+        """Set the value for a filter and key."""
         node = self._root
         for level in topic_filter.split("/"):
             node = node.below.setdefault(level, _Node())
         node.held[key] = value
 
     def remove(self, topic_filter: str, key: K) -> None:
-        """Forget it, if it is there."""
+        """Remove the value for a filter and key, if there is one."""
         path, node = [], self._root
         for level in topic_filter.split("/"):
             if level not in node.below:
@@ -45,7 +45,7 @@ class FilterTree(Generic[K, V]):
             del above.below[level]
 
     def match(self, topic: str) -> Iterator[tuple[K, V]]:
-        """What is held for filters that match this topic."""
+        """Yield the keys and values of the filters that match this topic."""
         levels = topic.split("/")
         nodes = [self._root]
         # [MQTT-4.7.2-1] Wildcards at the beginning match no topic that begins with `$`.

@@ -1,4 +1,4 @@
-"""When something is due of the sessions of clients that are away. It does no I/O and knows no clock."""
+"""The deadlines of offline sessions and retained messages. It does no I/O and has no clock."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ OUTDATED_MIN: Final = 1000
 
 
 class Agenda:
-    """One time for each client: the latest that was set."""
+    """A priority queue with one deadline for each name. Setting a deadline replaces the earlier one."""
 
     def __init__(self) -> None:
         self._times: dict[str, int] = {}
         self._order: list[tuple[int, str]] = []
-        """What is not in `_times` any more is passed over."""
+        """A heap. Entries that no longer match `_times` are skipped."""
 
     def set(self, client_id: str, at_ms: int | None) -> None:
-        """Something is due then; with None, nothing is."""
+        """Set a client's deadline, or remove it with None."""
         if at_ms is None:
             self._times.pop(client_id, None)
             return
@@ -28,7 +28,7 @@ class Agenda:
             heapify(self._order)
 
     def take(self, until_ms: int, count: int) -> list[str]:
-        """Up to this many clients of whom something is due by then, those that wait the longest first."""
+        """Remove and return up to `count` clients that are due by `until_ms`, earliest first."""
         found = list[str]()
         while self._order and self._order[0][0] <= until_ms and len(found) < count:
             at_ms, client_id = heappop(self._order)

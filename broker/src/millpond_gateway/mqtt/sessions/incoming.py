@@ -13,7 +13,7 @@ RECEIVE_MAX: Final = 256
 """How many messages with QoS 1 and 2 a client of version 5 may have under way."""
 TOPIC_ALIAS_MAX: Final = 100
 WILL_BYTES_MAX: Final = 512 << 10
-"""It is stored with its session, in one record."""
+"""The largest will. It is stored with its session, in one record."""
 
 
 def check_connect(connect: Connect) -> None:
@@ -37,16 +37,16 @@ class Incoming:
 
     def __init__(self, *, limits: bool) -> None:
         self.limits = limits
-        """Whether the client was told of RECEIVE_MAX. Version 3.1.1 cannot be told: it is read slower."""
+        """Whether the client was told RECEIVE_MAX. Version 3.1.1 cannot be, so it is read more slowly."""
         self._aliases: dict[int, str] = {}
-        """[MQTT-3.3.2-7]: they end with the connection."""
+        """The client's topic aliases, which end with the connection. [MQTT-3.3.2-7]."""
         self.storing = 0
         """How many messages with QoS 1 are not acknowledged yet."""
         self.held: dict[int, bool] = {}
         """Packet ids with QoS 2, from PUBLISH to PUBCOMP, and whether the message is stored."""
 
     def accept(self, publish: Publish) -> Publish | None:
-        """The message to hand on, with its topic. None for a message with QoS 2 that comes again.
+        """Check a PUBLISH, and return it with its alias resolved. Returns None for a duplicate with QoS 2.
 
         Raises Malformed.
         """
@@ -89,7 +89,7 @@ class Incoming:
         return replace(publish, topic=self._aliases[alias])
 
     def acknowledged(self, publish: Publish, reason: ReasonCode) -> None:
-        """PUBACK or PUBREC leaves now."""
+        """Record that the PUBACK or PUBREC for a message is being sent."""
         if publish.qos == 1:
             self.storing -= 1
         elif reason.is_failure:
@@ -98,7 +98,7 @@ class Incoming:
             self.held[publish.packet_id] = True
 
     def release(self, packet_id: int) -> ReasonCode:
-        """PUBREL has come. Returns the reason for PUBCOMP. [MQTT-4.3.3-11] and -12."""
+        """Handle a PUBREL, and return the reason for its PUBCOMP. [MQTT-4.3.3-11] and -12."""
         if self.held.pop(packet_id, None) is None:
             return ReasonCode.PACKET_IDENTIFIER_NOT_FOUND
         return ReasonCode.SUCCESS

@@ -17,7 +17,7 @@ from millpond_gateway.mqtt.sessions.stored import StoredSession
 from millpond_gateway.mqtt.sessions.table import CLIENT, HUB, TOGETHER, WITH_HUB, Sessions, now_ms
 
 POLL_SECONDS: Final = 0.25
-"""How late a will may be."""
+"""How often deadlines are checked, and so how late a will may be."""
 RANK_DELAY_MS: Final = 2000
 """How long each hub waits for the one before it, which may have died a moment ago."""
 RETRY_MS: Final = 5000

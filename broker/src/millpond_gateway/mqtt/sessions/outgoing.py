@@ -28,7 +28,7 @@ class Due:
     retain: bool = False
     subscription_ids: tuple[int, ...] = ()
     delivery: Delivery | None = None
-    """Set if a queue sends it."""
+    """Set if the message comes from a queue or a shared subscription."""
     packet_id: int = 0
     is_duplicate: bool = False
     is_released: bool = False
@@ -36,7 +36,7 @@ class Due:
 
 
 class Outgoing:
-    """What waits, and what was sent with QoS 1 or 2 and is not acknowledged."""
+    """A client's queued messages, and those in flight: sent with QoS 1 or 2, and not yet acknowledged."""
 
     __slots__ = ("_last_id", "_waiting_bytes", "receive_max", "reserved", "sent", "waiting")
 
@@ -44,7 +44,7 @@ class Outgoing:
         self.receive_max = SENT_MAX
         self.waiting: deque[Due] = deque()
         self.sent: dict[int, Due] = {}
-        """By packet id, in the order in which they were sent."""
+        """The messages in flight by packet id, in the order in which they were sent."""
         self.reserved: set[int] = set()
         """Packet ids of messages that were sent on an earlier connection, and will be sent again."""
         self._waiting_bytes = 0
@@ -52,12 +52,12 @@ class Outgoing:
 
     @property
     def is_full(self) -> bool:
-        """Whether no more should be added."""
+        """Whether the queue is full."""
         return len(self.waiting) >= WAITING_MAX or self._waiting_bytes >= WAITING_BYTES_MAX
 
     @property
     def is_drained(self) -> bool:
-        """Whether it is time to get more."""
+        """Whether the queue is short enough to be refilled from the log."""
         return len(self.waiting) <= WAITING_MAX // 4 and self._waiting_bytes <= WAITING_BYTES_MAX // 4
 
     @property
@@ -66,12 +66,12 @@ class Outgoing:
         return len(self.sent) < self.receive_max
 
     def add(self, due: Due) -> None:
-        """Let it wait for its turn."""
+        """Queue a message."""
         self.waiting.append(due)
         self._waiting_bytes += len(due.message.payload)
 
     def next(self) -> Due | None:
-        """Take the next one that can be sent, with its packet id."""
+        """Take the next queued message and give it a packet id, if the client has room."""
         if not self.waiting or not self.has_credit:
             return None
         due = self.waiting.popleft()
@@ -80,7 +80,7 @@ class Outgoing:
         return due
 
     def begin(self, due: Due) -> None:
-        """Give it a packet id that is not in use, or leave it the one that it had.
+        """Put a message in flight, with an unused packet id or the one that it had on an earlier connection.
 
         [MQTT-2.2.1-4], [MQTT-4.3.2-1], [MQTT-4.3.3-1], [MQTT-4.4.0-1].
         """
@@ -95,11 +95,13 @@ class Outgoing:
         self.sent[due.packet_id] = due
 
     def dropped(self, due: Due) -> None:
-        """It was not sent after all: it had expired, or was too large."""
+        """Take a message out of flight that was not sent after all, because it had expired or was too
+        large.
+        """
         self.sent.pop(due.packet_id, None)
 
     def on_puback(self, packet_id: int) -> Due | None:
-        """Return the message that is settled with it; None for one that is not known (any more)."""
+        """Handle a PUBACK. Returns the message that it settles, or None for an unknown packet id."""
         due = self.sent.get(packet_id)
         if due is None:
             return None
@@ -120,6 +122,6 @@ class Outgoing:
         return Pubrel(packet_id), None
 
     def on_pubcomp(self, packet_id: int) -> Due | None:
-        """Return the message that is settled with it, if it is known."""
+        """Handle a PUBCOMP. Returns the message that it settles, or None for an unknown packet id."""
         due = self.sent.get(packet_id)
         return self.sent.pop(packet_id) if due is not None and due.is_released else None

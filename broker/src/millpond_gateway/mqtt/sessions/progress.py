@@ -17,16 +17,16 @@ class Progress:
 
     def __init__(self, done: Iterable[tuple[int, int]] = ()) -> None:
         self._order: dict[int, deque[int]] = {}
-        """For each partition what was taken, from the first on that is not acknowledged."""
+        """For each partition, the offsets taken, starting with the first unacknowledged one."""
         self.done = set(done)
-        """Partition and offset of those that are acknowledged, above one that is not."""
+        """The partition and offset of acknowledged messages that follow an unacknowledged one."""
 
     def begun(self, partition: int, offset: int) -> None:
-        """It was taken from the log, in the order of offsets."""
+        """Record that a message was taken from the log. Call it in the order of offsets."""
         self._order.setdefault(partition, deque()).append(offset)
 
     def ended(self, partition: int, offset: int) -> None:
-        """It is acknowledged."""
+        """Record that a message was acknowledged."""
         self.done.add((partition, offset))
         order = self._order.get(partition)
         while order and (partition, order[0]) in self.done:
@@ -35,7 +35,9 @@ class Progress:
             self._order.pop(partition, None)
 
     def is_done(self, partition: int, offset: int) -> bool:
-        """Whether the client had acknowledged it before its session was resumed. Then it counts as taken."""
+        """Whether the client acknowledged this message before its session resumed. If so, mark it as
+        taken.
+        """
         if (partition, offset) not in self.done:
             return False
         self.begun(partition, offset)

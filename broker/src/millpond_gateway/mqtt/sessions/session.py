@@ -32,14 +32,14 @@ from millpond_gateway.mqtt.sessions.stored import Held, Sent, StoredSession
 from millpond_gateway.mqtt.sessions.writer import Writer
 
 V3_EXPIRY_SECONDS: Final = 30 * 24 * 3600
-"""How long the session of a client of version 3.1.1 is kept, which cannot say it."""
+"""The session expiry for clients of version 3.1.1, which cannot choose one."""
 KEEP_ALIVE_FACTOR: Final = 1.5
 STUCK_TICKS: Final = 5
-"""After this many looks at the same unacknowledged message, the session's own offsets are stored."""
+"""A session's own offsets are stored once the same message has stayed unacknowledged for this many ticks."""
 SUBSCRIBED_BYTES_MAX: Final = 900_000
-"""For the subscriptions of a session that is not kept: as much as a kept one has room for in its record."""
+"""The limit for the subscriptions of a transient session: as much as fits into a persistent one's record."""
 OWED_BYTES_MAX: Final = SUBSCRIBED_BYTES_MAX
-"""For subscriptions that wait for their retained messages: all that a session has, each of them once."""
+"""The limit for subscriptions that await retained messages: enough for all of a session's, once each."""
 SUBSCRIPTION_BYTES: Final = 30
 PROPERTY_BYTES: Final = 8
 """What a subscription and a user property count for beside their texts: about what they take in a record."""
@@ -64,7 +64,7 @@ class Session:
         self.outgoing: Final = Outgoing()
         self.outgoing.receive_max = min(connect.properties.receive_max or SENT_MAX, SENT_MAX)
         self.received: Final[dict[int, str]] = {} if before is None else dict(before.received)
-        """The names of messages with QoS 2 that are not released; see StoredSession."""
+        """The idempotency keys of unreleased messages with QoS 2, by packet id."""
         self.incoming: Final = Incoming(limits=self.is_v5)
         self.subscriptions: Final[dict[str, Held]] = {} if before is None else dict(before.subscriptions)
         """Changed only by `hold` and `drop`."""
@@ -74,13 +74,13 @@ class Session:
         self._owed_bytes = 0
         self.progress: Final = Progress(() if before is None else before.done)
         self.behind: Final[dict[int, int]] = {}
-        """For partitions with messages that were not taken: the offset from which the log has them."""
+        """For each partition in which the client is behind, the offset from which to replay the log."""
         self.is_apart = False
-        """Whether the cluster has this session's own offsets; see StoredSession."""
+        """Whether only this session's own offsets count, and not those in its hub's heartbeat."""
         self.retained_again: Final[list[Sent]] = []
         """Retained messages that an earlier connection did not finish with."""
         self._resent: dict[tuple[int, int], Sent] = {}
-        """What was sent on an earlier connection and is still to be found in the log."""
+        """Messages in flight on an earlier connection that have not been found in the log yet."""
         self._firsts: dict[int, int] = {}
         self._stuck_ticks = 0
         will = connect.will
@@ -135,7 +135,7 @@ class Session:
 
     @property
     def has_too_many_subscriptions(self) -> bool:
-        """Whether they are more than a session that is not kept may have."""
+        """Whether the subscriptions exceed the limit for a transient session."""
         return self._subscribed_bytes > SUBSCRIBED_BYTES_MAX
 
     def can_owe_retained(self, held: Held) -> bool:
@@ -149,11 +149,11 @@ class Session:
 
     @property
     def owes_retained(self) -> bool:
-        """Whether any subscription waits for them."""
+        """Whether any subscription awaits its retained messages."""
         return bool(self._owed)
 
     def owed_retained(self) -> Iterator[Held]:
-        """Take the subscriptions that wait, also those that come meanwhile."""
+        """Take the subscriptions that await retained messages, including those added during the iteration."""
         while self._owed:
             held = self._owed.popleft()
             self._owed_bytes -= _size_of(held)
@@ -162,8 +162,8 @@ class Session:
     # --- messages for the client --------------------------------------------------------------------------
 
     def offer(self, message: Message, wanted: Wanted[Any]) -> Due | None:
-        """A message that the client's subscriptions match. Returns it if it has QoS 0, to be sent at once.
-        Otherwise `take` has it, unless the session is behind.
+        """Offer a message that matches the client's subscriptions. One with QoS 0 is returned, to be sent at
+        once. Others are queued for `take`, unless the session is behind.
         """
         due = self._due(message, wanted)
         if due is None or not due.qos:
@@ -174,7 +174,7 @@ class Session:
         return None
 
     def catch_up(self, message: Message, wanted: Wanted[Any]) -> None:
-        """The same for a message that was read again. QoS 0 means that nobody waits for it."""
+        """Queue a message that was replayed from the log. Those that would have QoS 0 are skipped."""
         partition, offset = message.partition, message.offset
         if offset < self.behind.get(partition, offset + 1) or self.progress.is_done(partition, offset):
             return
@@ -222,13 +222,13 @@ class Session:
                 yield due, data
 
     def resumed(self) -> Iterator[bytes]:
-        """What a client that is back gets first: PUBREL for what it has ([MQTT-4.4.0-1])."""
+        """Yield the PUBRELs that a returning client gets before anything else ([MQTT-4.4.0-1])."""
         for due in self.outgoing.sent.values():
             if due.is_released:
                 yield self.writer.packet(Pubrel(due.packet_id))
 
     def caught_up(self) -> None:
-        """Everything was read that an earlier connection had sent. What was not found is gone."""
+        """Finish a replay: forget the earlier connection's messages that were not found in the log."""
         self._resent.clear()
         self.outgoing.reserved &= {due.packet_id for due in self.outgoing.waiting}
 
@@ -255,7 +255,7 @@ class Session:
             self.progress.ended(due.message.partition, due.message.offset)
 
     def changed_expiry(self, expiry_s: int | None) -> None:
-        """A DISCONNECT may change how long the session is kept, but not make one that ends a kept one."""
+        """Apply the expiry of a DISCONNECT. Raises Malformed if it would make a transient session persist."""
         if expiry_s is None:
             return
         if expiry_s and not self.expiry_s:
@@ -264,7 +264,7 @@ class Session:
         self.expiry_s = expiry_s
 
     def release(self, packet_id: int) -> Pubcomp:
-        """PUBREL has come, perhaps for a message that an earlier connection has brought."""
+        """Handle a PUBREL, which may be for a message that arrived on an earlier connection."""
         reason = self.incoming.release(packet_id)
         if self.received.pop(packet_id, None) is not None:
             reason = ReasonCode.SUCCESS
@@ -274,11 +274,11 @@ class Session:
 
     @property
     def lags(self) -> bool:
-        """Whether it holds back what its hub can call settled, and needs offsets of its own."""
+        """Whether the session would hold back its hub's settled offsets, and so needs offsets of its own."""
         return bool(self.behind) or self._stuck_ticks >= STUCK_TICKS
 
     def tick(self) -> None:
-        """Look whether the same message is still not acknowledged."""
+        """Count the consecutive ticks for which the same message has been unacknowledged."""
         firsts = self.progress.firsts
         is_stuck = any(self._firsts.get(partition) == offset for partition, offset in firsts.items())
         self._stuck_ticks = self._stuck_ticks + 1 if is_stuck else 0
@@ -293,7 +293,7 @@ class Session:
         )
 
     def stored(self, hub: str, ends: Sequence[int], will: Message | None) -> StoredSession:
-        """What another gateway needs to go on with the session."""
+        """Return the state that another gateway needs to resume the session."""
         sent = [_sent(due) for due in self.outgoing.sent.values() if due.delivery is None or due.qos == 2]
         waiting = [_sent(due) for due in self.outgoing.waiting if due.message.offset < 0]
         return StoredSession(
@@ -329,5 +329,5 @@ def _sent(due: Due) -> Sent:
 
 
 def _nothing() -> Message:
-    """Stands for a message that the client has."""
+    """Return a placeholder for a released message, whose content is no longer needed."""
     return Message("", b"", qos=2, retain=False, properties=NO_PROPERTIES, sender="", at_ms=0)

@@ -23,13 +23,13 @@ class Held(NamedTuple):
 
     @property
     def identifier(self) -> int:
-        """Its subscription identifier, or 0."""
+        """The subscription identifier, or 0."""
         return self.properties.subscription_ids[0] if self.properties.subscription_ids else 0
 
 
 class Sent(NamedTuple):
-    """A message that was sent, or was about to be, and is not acknowledged. It is read again when the client
-    is back: from the log, or for a retained message by its topic.
+    """A message that is unacknowledged, or was about to be sent. When the client returns, it is read again:
+    from the log, or by its topic if it is a retained message.
     """
 
     packet_id: int
@@ -42,7 +42,7 @@ class Sent(NamedTuple):
 
 @dataclass(slots=True, kw_only=True)
 class StoredSession:
-    """What outlives a connection."""
+    """The part of a session that outlives its connection."""
 
     hub: str = ""
     """Which hub has the connection; empty if the client is away."""
@@ -55,13 +55,13 @@ class StoredSession:
     at: tuple[int, ...] = ()
     """For each partition the first offset that the client may not have."""
     is_apart: bool = False
-    """While the client is connected: whether only `at` counts. Otherwise it also has what its hub calls
-    settled."""
+    """While the client is connected: whether only `at` counts. Otherwise the client also has everything below
+    its hub's settled offsets.
+    """
     done: tuple[tuple[int, int], ...] = ()
     sent: tuple[Sent, ...] = ()
     received: dict[int, str] = field(default_factory=dict)
-    """Packet ids of messages with QoS 2 that came from the client and are not released, each with a name that
-    no other message has."""
+    """The packet ids of the client's unreleased messages with QoS 2, each with its idempotency key."""
     will: Message | None = None
     will_delay_s: int = 0
 
@@ -78,7 +78,7 @@ class StoredSession:
         return None if self.expiry_s == FOREVER_SECONDS else self.away_since_ms + 1000 * self.expiry_s
 
     def to_bytes(self) -> bytes:
-        """Its JSON, without what is empty."""
+        """Encode the session as JSON, without empty fields."""
         held = [_held_to_json(each) for each in self.subscriptions.values()]
         found: dict[str, Any] = {
             "hub": self.hub,
@@ -100,7 +100,7 @@ class StoredSession:
 
     @classmethod
     def of(cls, data: bytes) -> StoredSession:
-        """Read it. Raises ValueError, KeyError or TypeError for anything else."""
+        """Decode a session. Raises ValueError, KeyError or TypeError for anything else."""
         found = json.loads(data)
         will = found.get("will")
         held = [_held_of(each) for each in found.get("subscriptions", ())]

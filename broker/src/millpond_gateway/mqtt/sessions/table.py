@@ -39,15 +39,15 @@ OBJECT_MS: Final = 4000
 """How long a hub that was wrongly taken for dead has to claim a client, before its will is sent."""
 SESSION_BYTES_MAX: Final = 900_000
 TOGETHER: Final = 200
-"""How many sessions are looked after at the same time, to share writes."""
+"""How many sessions are expired or adopted concurrently, so that their writes are batched."""
 WITH_HUB: Final = b'{"hub":'
-"""How the value of a session begins that some hub has a connection for."""
+"""The first bytes of a stored session whose client is connected to some hub."""
 
 _log: Final = logging.getLogger("millpond")
 
 
 def now_ms() -> int:
-    """The time of day, which stored times are in."""
+    """Return the wall-clock time in milliseconds, as stored sessions and messages use it."""
     return time.time_ns() // 1_000_000
 
 
@@ -56,7 +56,7 @@ class Holder(Protocol):
 
     session: Session
     will: Message | None
-    """What to publish if the connection ends without a DISCONNECT."""
+    """The message to publish if the connection ends without a DISCONNECT."""
 
     def taken_over(self) -> None:
         """End the connection, since the client has a later one."""
@@ -90,7 +90,7 @@ class Sessions:
         self.connected: Final[dict[str, Any]] = {}
         """The connection of each client that this hub has."""
         self.is_over = False
-        """Whether the hub ends. What is not stored then is as if the gateway had been lost."""
+        """Whether the hub is stopping. Sessions not yet stored are then left as if the gateway had died."""
         self._peers = peers
         self._log = log
         self._publish_will = publish_will
@@ -104,7 +104,7 @@ class Sessions:
     # --- what is stored -----------------------------------------------------------------------------------
 
     def stored(self, client_id: str) -> StoredSession | None:
-        """What the cluster has of a client."""
+        """Return a client's stored session, or None if there is none or it cannot be decoded."""
         value = self.table.get(CLIENT + client_id.encode())
         if value is None:
             return None
@@ -117,7 +117,7 @@ class Sessions:
             return None
 
     async def put(self, client_id: str, stored: StoredSession | None) -> None:
-        """Store it, or delete it."""
+        """Store a session, or delete it with None."""
         key = CLIENT + client_id.encode()
         if stored is None:
             await self.table.delete(key)
@@ -125,7 +125,7 @@ class Sessions:
             await self.table.set(key, stored.to_bytes())
 
     def is_too_large(self, holder: Holder) -> bool:
-        """Whether its session has no room in a record."""
+        """Whether a client's session is too large for a record."""
         return len(self._of(holder).to_bytes()) > SESSION_BYTES_MAX
 
     async def save(self, holder: Holder) -> None:
@@ -147,7 +147,7 @@ class Sessions:
 
     @asynccontextmanager
     async def _turn(self, name: str) -> AsyncIterator[None]:
-        """One after the other for each client."""
+        """Hold the lock with this name, which exists only while it is in use."""
         turn = self._turns.setdefault(name, _Turn())
         turn.waiting += 1
         try:
@@ -220,7 +220,7 @@ class Sessions:
             await self.table.delete(LOOK + self._peers.own.encode())
 
     async def _find_place(self, session: Session, at: tuple[int, ...]) -> None:
-        """Note from where on the session lacks the log. Its hub may not have read so far yet."""
+        """Set the offsets from which a resumed session replays the log. Waits for the hub to reach them."""
         for partition in range(max(len(at), len(self._log.ends))):
             session.behind[partition] = at[partition] if partition < len(at) else 0
             if partition < len(self._log.ends):
@@ -257,7 +257,7 @@ class Sessions:
             await self.table.delete(key)
 
     def orphaned(self, before: StoredSession) -> StoredSession:
-        """The session of a hub that has died, as if its client had just gone away."""
+        """Return a dead hub's session as if its client had just disconnected."""
         if not before.is_apart:
             settled = self._peers.settled(before.hub)
             before.at = tuple(map(max, zip_longest(before.at, settled, fillvalue=0)))
@@ -265,8 +265,8 @@ class Sessions:
         return before
 
     async def close(self, holder: Holder) -> None:
-        """The connection has ended. Returns when what is left of its session is stored, however long that
-        takes. Closing twice is closing once.
+        """Close the session of a connection that has ended: publish its will if due, and store or delete it.
+        Retries transient errors until the hub stops. A second call does nothing.
         """
         async with self._turn(f"client/{holder.session.id}"):
             await self._close(holder)
@@ -332,7 +332,7 @@ class Sessions:
     # --- changes by other hubs ----------------------------------------------------------------------------
 
     def changed(self, client_id: str, value: bytes | None) -> None:
-        """The session of a client was stored, by whomever."""
+        """Handle a write to a client's session by any hub. A newer epoch takes the client over."""
         if (event := self._changed.get(client_id)) is not None:
             event.set()
         holder = self.connected.get(client_id)
@@ -342,7 +342,7 @@ class Sessions:
         if other is not None and other.epoch > holder.session.epoch:
             del self.connected[client_id]  # the session is no longer ours to store
             holder.taken_over()
-        else:  # by a hub that had lost the client, and did not know it
+        else:  # a hub wrote it that did not know yet that it had lost the client
             self._background.start(self._save_again(holder), "mqtt-save")
 
     async def _save_again(self, holder: Holder) -> None:
@@ -350,7 +350,7 @@ class Sessions:
             await self.save(holder)
 
     def wanted(self, client_id: str, hub: bytes | None) -> None:
-        """Another hub has a later connection of a client."""
+        """Hand over a session, because another hub has a newer connection of its client."""
         holder = self.connected.get(client_id)
         if holder is not None and hub is not None and hub != self._peers.own.encode():
             holder.taken_over()

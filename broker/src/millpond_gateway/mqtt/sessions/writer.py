@@ -1,4 +1,4 @@
-"""Messages to bytes for one client, within what its CONNECT allows. It does no I/O."""
+"""Encodes packets for one client, within what its CONNECT allows. It does no I/O."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ class Writer:
         self._aliases: dict[str, int] = {}
         self._is_kept = bool(properties.session_expiry_s)
         self.is_plain: Final = properties.packet_bytes_max is None and not self._alias_max
-        """Whether messages need nothing of their own for this client."""
+        """Whether this client can be sent the same bytes as others: it has no size limit and no aliases."""
         self._wants_reasons = properties.request_problem_information != 0
 
     def message(self, due: Due, now_ms: int) -> bytes | None:
-        """Its PUBLISH, or None if that is too large for this client, or the message has expired."""
+        """Encode a PUBLISH. Returns None if it is too large for this client, or the message has expired."""
         try:
             return self._message(due, now_ms)
-        except (ValueError, OverflowError):  # something in it has no place in a packet
+        except (ValueError, OverflowError):  # a field of the message does not fit into a packet
             return None
 
     def _message(self, due: Due, now_ms: int) -> bytes | None:
@@ -54,7 +54,7 @@ class Writer:
         return head + due.packet_id.to_bytes(2) + tail
 
     def _own(self, due: Due, left_s: int | None) -> bytes | None:
-        """A PUBLISH that no other client gets."""
+        """Encode a PUBLISH with this client's own alias, subscription ids or remaining expiry."""
         topic, used = due.message.topic, len(self._aliases)
         alias = self._aliases.get(topic)
         # With QoS 2 it waits until a kept session is stored. Others pass it, and must not rely on its alias.
@@ -81,8 +81,8 @@ class Writer:
         return encode(publish, self.version)
 
     def packet(self, packet: Packet) -> bytes:
-        """Any other packet. Its reason string and user properties are left out if the client does not want
-        them, or has no room for them. [MQTT-3.1.2-29], [MQTT-3.4.2-2] and its like.
+        """Encode any other packet. Its reason string and user properties are left out if the client does not
+        want them, or has no room for them. [MQTT-3.1.2-29], [MQTT-3.4.2-2] and similar rules.
         """
         properties: Properties = getattr(packet, "properties", NO_PROPERTIES)
         data = encode(packet, self.version)
