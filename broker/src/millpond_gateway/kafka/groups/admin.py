@@ -1,4 +1,4 @@
-"""What Kafka's tools ask about groups. They see those of our own clients, too."""
+"""Requests of Kafka's tools about groups. They see the groups of the SDK's clients too."""
 
 from __future__ import annotations
 
@@ -23,20 +23,20 @@ from millpond_gateway.kafka.protocol.messages import NO_TIME
 
 ASK_SECONDS: Final = 10.0
 DEAD: Final = "Dead"
-"""How Kafka calls a group that does not exist."""
+"""Kafka's state for a group that does not exist."""
 CLASSIC: Final = "classic"
-"""The type of groups whose members use the older protocol. The newer one is called as the type of members."""
+"""The type of groups with the older protocol. Those with the newer one have the type `consumer`."""
 NOT_ASKED: Final = -(1 << 31)
-"""In place of the operations that a client may do."""
+"""The value for authorized operations that were not requested."""
 
 _STATES: Final[Mapping[str, State]] = MappingProxyType(
     {"empty": State.EMPTY, "rebalancing": State.PREPARING, "stable": State.STABLE}
 )
-"""What the states of groups of our own clients are called."""
+"""Kafka's names for the states of the SDK's groups."""
 
 
 async def list_groups(call: Call) -> Any:
-    """The groups that this gateway coordinates, with or without members. Others list theirs."""
+    """ListGroups: the groups that this gateway coordinates, with or without members."""
     return Later(_list(call))
 
 
@@ -67,7 +67,7 @@ async def _list(call: Call) -> Any:
 
 
 async def describe_groups(call: Call) -> Any:
-    """Members of groups, and what they read."""
+    """DescribeGroups: the members of groups, and their assignments."""
     return Later(_describe_all(call))
 
 
@@ -182,8 +182,8 @@ async def _delete(call: Call, name: str) -> ErrorCode:
 
 
 async def offset_delete(call: Call) -> Any:
-    """Forget what a group has committed. Brokers can only forget all offsets of a group together: single ones
-    are kept from clients of Kafka.
+    """OffsetDelete. Brokers can only delete all offsets of a group together, so single ones are hidden from
+    Kafka clients instead.
     """
     return Later(_delete_offsets(call))
 

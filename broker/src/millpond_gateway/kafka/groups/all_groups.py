@@ -25,15 +25,15 @@ if TYPE_CHECKING:
     from millpond_gateway.kafka.gateway import Gateway
 
 POLL_SECONDS: Final = 0.5
-"""How often to look whether groups belong to other gateways."""
+"""How often to check whether groups have moved to other gateways."""
 TAKE_OVER_SECONDS: Final = 60.0
 """How long after the set of gateways changes members of other gateways may still come back."""
 GROUPS_MAX: Final = 5000
-"""With members, in one gateway. Each is a stream to a broker."""
+"""The limit of classic groups with members for one credential. Each has a stream to a broker."""
 
 
 class AllGroups:
-    """Those of the clients of one credential, which share a connection to the cluster."""
+    """The groups of the clients of one credential, which share a connection to the cluster."""
 
     def __init__(self, cluster: Cluster, peers: Peers, background: Background) -> None:
         self._cluster = cluster
@@ -41,16 +41,16 @@ class AllGroups:
         self._background = background
         self._groups: dict[str, Group] = {}
         self._ending: dict[str, asyncio.Task[None]] = {}
-        """Delegates that leave their groups."""
+        """The tasks in which delegates are leaving their groups."""
         self._known_peers = peers.all
         self._loop = asyncio.get_running_loop()
         self._takes_over_until = self._loop.time() + TAKE_OVER_SECONDS
         self.served: Final = ServedGroups(cluster, background, lambda: self.takes_over)
-        """Members that let the cluster assign. They can be in groups of the same names."""
+        """The KIP-848 groups, in which the cluster assigns. They may have the same names as classic ones."""
 
     @property
     def takes_over(self) -> bool:
-        """Whether members may come that another gateway has had."""
+        """Whether members of another gateway may still arrive."""
         return self._loop.time() < self._takes_over_until
 
     @property
@@ -59,7 +59,7 @@ class AllGroups:
         return self._groups
 
     def refusal(self, name: str) -> Code:
-        """Why this gateway does not coordinate a group."""
+        """Return why this gateway does not coordinate a group, or NONE if it does."""
         if not name:
             return Code.INVALID_GROUP_ID
         return Code.NONE if self._peers.is_own("group", name) else Code.NOT_COORDINATOR
@@ -69,8 +69,8 @@ class AllGroups:
         return self._groups.get(name)
 
     def is_nobody(self, name: str, member_id: str, generation: int) -> bool:
-        """Whether who commits speaks for no member. With `group.protocol=consumer`, librdkafka names its id
-        though it has never joined, which Kafka takes while a group is empty.
+        """Whether a commit comes from a client that is not a member. With `group.protocol=consumer`,
+        librdkafka sends an id although it has never joined, which Kafka accepts while a group is empty.
         """
         if generation >= 0 or not member_id:
             return generation < 0
@@ -79,7 +79,7 @@ class AllGroups:
         return is_served(member_id) and not has_members
 
     def delegate_of(self, name: str) -> Delegate | None:
-        """A member of the group for brokers, if this gateway has one."""
+        """Return any delegate that this gateway has in the group, or None."""
         group = self.find(name)
         if group is not None and group.delegate is not None:
             return group.delegate
@@ -87,7 +87,7 @@ class AllGroups:
         return None if served is None else served.any_delegate
 
     def get(self, name: str) -> Group | None:
-        """The group, made if need be; None if there are too many."""
+        """Return a group, and create it if necessary. Returns None if there are too many."""
         group = self._groups.get(name)
         if group is None and len(self._groups) < GROUPS_MAX:
 
@@ -99,7 +99,7 @@ class AllGroups:
         return group
 
     def returning(self, name: str, member_id: str, generation: int) -> Group | None:
-        """The group, if this is a member that another gateway had, and that may come back."""
+        """Return the group if this is a member from another gateway that may rejoin, and otherwise None."""
         if not (member_id and self.takes_over) or is_served(member_id):
             return None
         group = self.get(name)
@@ -116,7 +116,7 @@ class AllGroups:
             self._end(group, Code.UNKNOWN_MEMBER_ID)
 
     def _end(self, group: Group, code: Code) -> None:
-        """The group has no members here any more."""
+        """Dismiss a group's members, and close its delegate in the background."""
         name = group.name
         del self._groups[name]
         group.dismiss(code)
@@ -135,9 +135,7 @@ class AllGroups:
         task.add_done_callback(ended)
 
     async def watch(self) -> None:
-        """Give up groups that belong to other gateways by now, whose members look for them there, and all
-        when the gateway stops.
-        """
+        """Give up the groups that have moved to other gateways, and all groups when the connection stops."""
         while not self._cluster.stopping.is_set():
             if self._peers.all != self._known_peers:
                 self._known_peers = self._peers.all
@@ -154,7 +152,7 @@ class AllGroups:
 
 
 class _Registry:
-    """A part of the gateway."""
+    """Keeps the groups of each credential. It is a part of the gateway."""
 
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway

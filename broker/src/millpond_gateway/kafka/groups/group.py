@@ -42,16 +42,16 @@ OPEN_SECONDS: Final = 10.0
 HOLD_SECONDS: Final = 1.0
 """How long members wait until the delegate has all partitions. Others may be in the group."""
 REVOKE_SECONDS: Final = 40.0
-"""In which members have to give up what brokers want back. After a minute brokers drop the delegate."""
+"""How long members have to give up revoked partitions. After a minute brokers drop the delegate."""
 COMMIT_SECONDS: Final = 5.0
 RETURN_SECONDS: Final = 12.0
-"""How long members of another gateway wait until that has left the group: ten seconds if it died."""
+"""How long returning members wait for their former gateway to leave the group: ten seconds if it died."""
 GUEST_SECONDS: Final = 2.0
 """How long the delegate stays in the group after a commit by a client that is not a member."""
 
 
 class Delegate(Protocol):
-    """What is used of `millpond.gateways.GroupDelegate`."""
+    """The part of `millpond.gateways.GroupDelegate` that a group uses."""
 
     is_fenced: bool
 
@@ -84,7 +84,7 @@ class Delegate(Protocol):
 
 
 OpenDelegate = Callable[[Callable[[], None]], Awaitable[Delegate]]
-"""Joins the group. It is given what to call when something has changed."""
+"""Joins the brokers' group. Its argument is called whenever the delegate's state changes."""
 
 
 def code_of(error: MillpondError) -> Code:
@@ -99,40 +99,42 @@ def code_of(error: MillpondError) -> Code:
 
 
 class Group:
-    """See the module. `on_empty` is called when the last member has gone, and `close` may follow."""
+    """Coordinates one classic group, by connecting its state machine to its delegate. `on_empty` is called
+    when the last member has gone, and `close` may follow.
+    """
 
     def __init__(self, name: str, open_delegate: OpenDelegate, on_empty: Callable[[Group], None]) -> None:
         self.name: Final = name
         self.machine: Final = GroupMachine(lambda: uuid.uuid4().hex, protocol.is_same_subscription)
         self.delegate: Delegate | None = None
         self.is_closed = False
-        """It takes no more members. The next one of this name is another object."""
+        """Whether this object takes no more members. A later group of the same name is a new object."""
         self._open_delegate = open_delegate
         self._on_empty = on_empty
         self._opening = asyncio.Lock()
         self._loop: Final = asyncio.get_running_loop()
         self._moved = asyncio.Event()
-        """Set when the delegate has got or lost something, and replaced then."""
+        """Set, and then replaced, whenever the delegate gains or loses partitions."""
         self._timer: asyncio.TimerHandle | None = None
         self._users = 0
-        """Requests that need the delegate, or are about to. It stays for them."""
+        """How many requests need the delegate. It stays open for them."""
         self._generation = 0
-        """The last one that began."""
+        """The latest generation that has begun."""
         self._topics: frozenset[str] = frozenset()
-        """What the members subscribe to, all together."""
+        """The union of the members' subscriptions."""
         self._read: frozenset[TopicPartition] = frozenset()
-        """What members may be reading."""
+        """The partitions that members may be reading."""
         self._withheld: frozenset[TopicPartition] = frozenset()
-        """What the leader has assigned, and the delegate did not hold."""
+        """The partitions that the leader assigned but the delegate did not hold."""
         self._guests_until = 0.0
-        """Until when the delegate stays for those who commit without being members."""
+        """Until when the delegate stays for clients that commit without being members."""
         self._asked_back: frozenset[TopicPartition] = frozenset()
-        """What members have been told to give up."""
+        """The revoked partitions that members have been told to give up."""
 
     # --- members ----------------------------------------------------------------------------------------
 
     async def join(self, request: Join) -> Joined:
-        """A member joins. Answered once all have, or the others are late."""
+        """Handle JoinGroup. Returns once all members have joined, or the missing ones have timed out."""
         with self._in_use():
             if request.member_id or request.instance_id is not None or not request.knows_ids:
                 self.machine.keep(request.member_id, self._loop.time() + OPEN_SECONDS + HOLD_SECONDS)
@@ -144,7 +146,7 @@ class Group:
                 return Joined(Code.NOT_COORDINATOR, request.member_id)
             waiter = self._loop.create_future()
             if request.protocol_type == protocol.CONSUMER and request.protocols:
-                # First: who is alone is answered at once, unless there are partitions to wait for.
+                # Subscribe first, so that a sole member waits for the delegate's partitions.
                 self._subscribe(self._topics | protocol.subscription_of(request.protocols[0].metadata).topics)
             self.machine.join(waiter, request, self._loop.time())
             return cast(Joined, await self._answered(waiter))
@@ -159,7 +161,7 @@ class Group:
             self._look_for_end()
 
     async def sync(self, request: Sync) -> Synced:
-        """A member asks for its assignment. Answered once the leader has brought all."""
+        """Handle SyncGroup. Returns once the leader has sent the assignment."""
         waiter = self._loop.create_future()
         is_leader = request.member_id == self.machine.leader and self.machine.state is State.COMPLETING
         if self.machine.protocol_type == protocol.CONSUMER and is_leader and self.delegate is not None:
@@ -171,7 +173,7 @@ class Group:
         if is_leader and self.machine.state is State.STABLE:
             self._withheld = withheld
             self._read = self._read.union(*map(protocol.partitions_of, request.assignments.values()))
-            self._changed()  # something may have come since
+            self._changed()  # the delegate may have gained partitions since
             if withheld:  # of a topic that this gateway has yet to hear of
                 self._loop.call_later(HOLD_SECONDS, self._changed)
         return cast(Synced, await self._answered(waiter))
@@ -186,14 +188,14 @@ class Group:
             raise
 
     def heartbeat(self, member_id: str, instance_id: str | None, generation: int) -> Code:
-        """Whether a member goes on as it is."""
+        """Handle a member's heartbeat."""
         code = self.machine.heartbeat(member_id, instance_id, generation, self._loop.time())
         if code is Code.NONE and self.delegate is not None and not self.delegate.is_in_touch:
             return Code.COORDINATOR_NOT_AVAILABLE
         return code
 
     def leave(self, member_id: str, instance_id: str | None) -> Code:
-        """A member goes, or is sent away."""
+        """Remove a member, at its own request or an administrator's."""
         code = self.machine.leave(member_id, instance_id, self._loop.time())
         self._settle()
         self._look_for_end()
@@ -202,7 +204,7 @@ class Group:
     # --- offsets ----------------------------------------------------------------------------------------
 
     def expect(self, member_id: str, generation: int) -> bool:
-        """Whether a member that another gateway has had may come back, with what it reads."""
+        """Expect a member from another gateway. Returns whether it may rejoin and keep its partitions."""
         is_expected = self.machine.expect(member_id, generation, self._loop.time())
         self._settle()
         return is_expected
@@ -210,8 +212,8 @@ class Group:
     async def commit_returning(
         self, offsets: Mapping[TopicPartition, GroupOffset]
     ) -> Collection[TopicPartition]:
-        """Commit for a member that comes back: before it joins again, it stores how far it has got. Nothing
-        goes back, since nobody here knows whether the member was the last to read these partitions.
+        """Commit for a member from another gateway, before it rejoins. Offsets only move forward, since this
+        gateway does not know whether the member was the last to read these partitions.
         """
         with self._in_use():
             if (delegate := await self._hold(offsets, RETURN_SECONDS)) is None:
@@ -225,8 +227,8 @@ class Group:
     async def stage(
         self, offsets: Mapping[TopicPartition, GroupOffset], name: TransactionName
     ) -> Collection[TopicPartition]:
-        """As `commit`, in the transaction of this name. Check the member again after that: if it has lost its
-        place meanwhile, the transaction must not be committed, since the next one may not have waited for it.
+        """Like `commit`, but in a transaction. Check the member again afterwards: if it was removed
+        meanwhile, the transaction must not commit, since its successor may not have waited for it.
         """
         assert self.delegate is not None, "it was checked"
         is_staged = await self.delegate.commit_in_transaction(*name, offsets, timeout=COMMIT_SECONDS)
@@ -247,7 +249,9 @@ class Group:
             return () if is_staged else offsets.keys()
 
     async def _hold(self, partitions: Iterable[TopicPartition], seconds: float) -> Delegate | None:
-        """The delegate, once it has these, or could not get them in time."""
+        """Return the delegate once it holds these partitions, or the time is up. None: the group is
+        closed.
+        """
         await self._open()
         if (delegate := self.delegate) is None:
             return None
@@ -260,12 +264,12 @@ class Group:
         return delegate
 
     def check_commit(self, member_id: str, instance_id: str | None, generation: int) -> Code:
-        """Whether a member may commit. Commit without waiting for anything in between."""
+        """Check whether a member may commit. Await nothing between this check and `commit`."""
         code = self.machine.check_commit(member_id, instance_id, generation, self._loop.time())
         return Code.COORDINATOR_NOT_AVAILABLE if code is Code.NONE and self.delegate is None else code
 
     async def commit(self, offsets: Mapping[TopicPartition, GroupOffset]) -> Collection[TopicPartition]:
-        """Commit offsets, and return those that are not the group's to commit any more."""
+        """Commit offsets, and return the partitions that were refused because the delegate has lost them."""
         assert self.delegate is not None, "it was checked"
         return await self.delegate.commit(offsets, timeout=COMMIT_SECONDS)
 
@@ -283,7 +287,7 @@ class Group:
                     raise BrokerNotReady(reason=f"group {self.name!r} cannot be joined now") from error
 
     def _subscribe(self, topics: frozenset[str]) -> None:
-        """Let the delegate ask for these topics."""
+        """Subscribe the delegate to these topics, and delay the rebalance until it holds their partitions."""
         if self.delegate is None or topics == self._topics:
             return
         self._topics = topics
@@ -292,7 +296,7 @@ class Group:
             self.machine.hold(self._loop.time() + (RETURN_SECONDS if self.machine.goes_on else HOLD_SECONDS))
 
     def _changed(self) -> None:
-        """The delegate has got or lost something."""
+        """React to a change of the delegate: partitions gained or revoked, fencing, or a failure."""
         delegate, now = self.delegate, self._loop.time()
         self._moved.set()
         self._moved = asyncio.Event()
@@ -312,12 +316,12 @@ class Group:
             self.machine.hold(now)
             self.machine.tick(now)
         self._settle()
-        if delegate.failure is not None:  # the next one may have more luck
+        if delegate.failure is not None:  # end this delegate, so that a new one can try
             self._guests_until = 0.0
             self._look_for_end()
 
     def _give_up(self, delegate: Delegate, revoked: frozenset[TopicPartition], now: float) -> None:
-        """Members read on until they have joined again, and have said what they still read."""
+        """Release the revoked partitions that no member reads, and start a rebalance for the others."""
         delegate.release(revoked - self._read)
         wanted = revoked & self._read
         if not wanted:
@@ -331,7 +335,7 @@ class Group:
     # --- the machine ------------------------------------------------------------------------------------
 
     def _settle(self) -> None:
-        """Hand out the machine's answers, and call it again when it has something to do."""
+        """Send the state machine's answers, and set the timer for its next tick."""
         while answers := self.machine.take():
             for waiter, reply in answers:
                 future = cast("asyncio.Future[Joined | Synced]", waiter)
@@ -356,7 +360,7 @@ class Group:
         self._look_for_end()
 
     def _begun(self) -> None:
-        """All have joined again: what they read, they have said."""
+        """Begin a generation: take the subscriptions and owned partitions from the members' joins."""
         if self.machine.protocol_type == protocol.CONSUMER:
             members = self.machine.members.values()
             said = [protocol.subscription_of(member.metadata(self.machine.protocol)) for member in members]
@@ -373,7 +377,7 @@ class Group:
             self._on_empty(self)
 
     def dismiss(self, code: Code) -> None:
-        """Send members away, and take no more."""
+        """Remove all members, and accept no more."""
         self.is_closed = True
         self.machine.dismiss(code)
         self._settle()

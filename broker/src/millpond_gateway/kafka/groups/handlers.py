@@ -17,13 +17,13 @@ from millpond_gateway.kafka.protocol.messages import NO_TIME
 from millpond_gateway.kafka.transactions.shared import Shared
 
 GROUP, TRANSACTION = 0, 1
-"""What has a coordinator."""
+"""The key types of FindCoordinator."""
 MANY: Final = 4
 """The version of FindCoordinator that asks for several at once."""
 
 
 async def find_coordinator(call: Call) -> Any:
-    """Which gateway to ask about a group or a transactional id."""
+    """FindCoordinator: name the gateway for a group or a transactional id."""
     request, types = call.request, call.types
     kind = getattr(request, "key_type", 0)
     keys = request.coordinator_keys if call.version >= MANY else (request.key,)
@@ -50,14 +50,14 @@ async def find_coordinator(call: Call) -> Any:
 
 
 def _coordinator_of(call: Call, kind: int, key: str) -> Peer:
-    """Transactions go by their clients, whose batches all have to come to the same gateway."""
+    """Choose the coordinator. For transactions that goes by client id, as all batches must reach it too."""
     if kind == TRANSACTION:
         return call.gateway.part(Shared).coordinator_of(call.caller.client_id)
     return call.gateway.peers.owner_of("group", key)
 
 
 async def join_group(call: Call) -> Any:
-    """A member joins. It is answered once all have joined."""
+    """JoinGroup: it is answered once all members have joined."""
     request = call.request
     session_s = request.session_timeout.total_seconds()
     join = Join(
@@ -109,7 +109,7 @@ def _joined(call: Call, joined: Joined) -> Any:
 
 
 async def sync_group(call: Call) -> Any:
-    """A member asks for its assignment. It is answered once the leader has brought all."""
+    """SyncGroup: it is answered once the leader has sent the assignment."""
     return Later(_sync(call))
 
 
@@ -140,7 +140,7 @@ async def _sync(call: Call) -> Any:
 
 
 async def heartbeat(call: Call) -> Any:
-    """A member is alive, and asks whether it has to join again."""
+    """Heartbeat: renew a member's session, and tell it whether to join again."""
     request = call.request
     groups = groups_of(call)
     code = groups.refusal(request.group_id)
@@ -154,7 +154,7 @@ async def heartbeat(call: Call) -> Any:
 
 
 async def leave_group(call: Call) -> Any:
-    """Members leave, or an administrator sends them away."""
+    """LeaveGroup: members leave, or an administrator removes them."""
     request, types = call.request, call.types
     groups = groups_of(call)
     code = groups.refusal(request.group_id)

@@ -30,26 +30,26 @@ from millpond_gateway.kafka.groups.members import (
 )
 
 MEMBERS_MAX: Final = 1000
-"""In one group, as in groups of our own clients."""
+"""The limit of members in one group, as for the SDK's groups."""
 METADATA_BYTES_MAX: Final = 16 << 20
-"""Of what the members of one group tell their leader, which gets all of it in one answer."""
+"""The limit for the metadata of all members of a group, which their leader gets in one answer."""
 SESSION_SECONDS_MIN: Final = 6.0
 SESSION_SECONDS_MAX: Final = 30 * 60.0
-"""Both as a broker of Kafka has them."""
+"""The range of session timeouts, as on a Kafka broker."""
 REBALANCE_SECONDS_MAX: Final = 60 * 60.0
 """One member can hold up the others for at most this long."""
 HURRY_SECONDS: Final = 5.0
-"""How long it waits for members in any case."""
+"""The least time that a rebalance waits for members."""
 RETURN_SECONDS: Final = 4.0
-"""How long a group waits for members that it had at another gateway. Clients say every three seconds that
-they are there.
+"""How long a group waits for its members from another gateway. Clients send a heartbeat every three seconds.
 """
 GENERATION_MAX: Final = 1 << 30
-"""Up to which a group goes on from the generation that returning members name."""
+"""The highest generation that a group adopts from returning members."""
 GATHER_SECONDS: Final = 0.3
-"""After the last new member of a new group: those that start together are assigned together."""
+"""How long a new group waits after each new member, so that those that start together are assigned together.
+"""
 GATHER_SECONDS_MAX: Final = 3.0
-"""After the first one."""
+"""The limit of that wait, counted from the first member."""
 
 SameSubscription = Callable[[bytes, bytes], bool]
 
@@ -59,8 +59,8 @@ def _is_equal(one: bytes, other: bytes) -> bool:
 
 
 class GroupMachine:
-    """One group. `draw_id` gives random text; `same_subscription` says whether two of a member's messages to
-    the leader ask for the same topics.
+    """The state of one group. `draw_id` returns random text. `same_subscription` says whether two versions of
+    a member's metadata ask for the same topics.
     """
 
     def __init__(self, draw_id: Callable[[], str], same_subscription: SameSubscription = _is_equal) -> None:
@@ -70,17 +70,17 @@ class GroupMachine:
         self.protocol: str | None = None
         self.leader = ""
         self.members: dict[str, Member] = {}
-        """In the order in which they joined."""
+        """The members by id, in the order in which they joined."""
         self._draw_id = draw_id
         self._same_subscription = same_subscription
         self._static: dict[str, str] = {}
         """Member ids by instance id."""
         self._promised: dict[str, float] = {}
-        """Ids of members that were told to come again with them, and until when they may."""
+        """The ids of pending members, which are expected to join with them, each with its deadline."""
         self._supporting: Counter[str] = Counter()
         """How many members support each protocol."""
         self._size = 0
-        """Bytes of what the members tell their leader."""
+        """The size of all members' metadata."""
         self._answers: list[Answer] = []
         self._began_at = 0.0
         """When the members were last asked to join again."""
@@ -89,28 +89,28 @@ class GroupMachine:
         self._returns_until = 0.0
         self._waits_until = math.inf
         self._has_begun = False
-        """It has had a generation here."""
+        """Whether the group has completed a generation at this gateway."""
 
     def take(self) -> list[Answer]:
-        """Answers since the last call."""
+        """Return the answers that have accumulated since the last call."""
         answers, self._answers = self._answers, []
         return answers
 
     @property
     def has_promised(self) -> bool:
-        """Whether a member may come that was told its id."""
+        """Whether any pending member may still join."""
         return bool(self._promised)
 
     @property
     def goes_on(self) -> bool:
-        """Whether its first members come from another gateway."""
+        """Whether the group's first members come from another gateway."""
         return self._returns_until > 0.0 and not self._has_begun
 
     def expect(self, member_id: str, generation: int, now: float) -> bool:
-        """Let a member come back that another gateway has had. Returns whether it may.
+        """Expect a member from another gateway. Returns whether it may rejoin.
 
-        It may if nobody has been assigned anything here. Then all of them join again with what they read, and
-        none has lost it.
+        It may if nothing has been assigned here yet. Then all members rejoin with the partitions that they
+        own, and none loses any.
         """
         if member_id in self._promised:  # it may wait until brokers have given up on the other gateway
             self.keep(member_id, now + SESSION_SECONDS_MIN)
@@ -125,14 +125,14 @@ class GroupMachine:
         return True
 
     def keep(self, member_id: str, until: float) -> None:
-        """A member that was told its id comes with it, but cannot join yet."""
+        """Extend the deadline of a pending member that has arrived but cannot join yet."""
         if member_id in self._promised:
             self._promised[member_id] = max(self._promised[member_id], until)
 
     # --- joining ----------------------------------------------------------------------------------------
 
     def join(self, waiter: object, request: Join, now: float) -> None:
-        """A member joins. It is answered once all have."""
+        """Handle JoinGroup. It is answered once all members have joined."""
         code = self._refusal(request)
         if code is Code.NONE and request.instance_id is not None and not request.member_id:
             known = self._static.get(request.instance_id)
@@ -158,7 +158,7 @@ class GroupMachine:
         self._add(member_id, waiter, request, now)
 
     def _refusal(self, request: Join) -> Code:
-        """Why nobody could join like this."""
+        """Check a join's session timeout, protocols and size."""
         if not SESSION_SECONDS_MIN <= request.session_s <= SESSION_SECONDS_MAX:
             return Code.INVALID_SESSION_TIMEOUT
         if not request.protocol_type or not request.protocols:
@@ -180,7 +180,7 @@ class GroupMachine:
         return Code.NONE
 
     def _refusal_of(self, member_id: str, instance_id: str | None) -> Code:
-        """Why this is not a member."""
+        """Check that these ids belong to a current member."""
         if instance_id is not None:
             known = self._static.get(instance_id)
             if known is None:
@@ -216,7 +216,7 @@ class GroupMachine:
         if is_same and (
             self.state is State.COMPLETING or (self.state is State.STABLE and member.id != self.leader)
         ):
-            # The answer was lost, or the member follows: nothing has changed.
+            # The answer was lost, or a follower rejoins unchanged: no rebalance is needed.
             member.expires_at = now + member.session_s
             self._answers.append(Answer(waiter, self._joined(member)))
             return
@@ -224,7 +224,7 @@ class GroupMachine:
         self._complete(now)
 
     def _replace_static(self, member: Member, waiter: object, request: Join, now: float) -> None:
-        """A static member has started again: it gets a new id, and the one that it had is fenced."""
+        """Give a restarted static member a new id, and fence its old one."""
         self._answer_waiters(member, Code.FENCED_INSTANCE_ID)
         before, member.id = member.id, f"{request.instance_id or ''}-{self._draw_id()}"
         self.members = {each.id: each for each in self.members.values()}
@@ -243,7 +243,7 @@ class GroupMachine:
             joined = self._joined(member)
             if was_leader and request.can_skip:
                 joined = joined._replace(skips_assignment=True)
-            elif was_leader:  # it must not assign: nobody would ask for that
+            elif was_leader:  # name another leader, so that the member does not assign
                 joined = joined._replace(leader=before, members=())
             self._answers.append(Answer(waiter, joined))
             return
@@ -265,7 +265,7 @@ class GroupMachine:
         member.protocols = protocols
 
     def _await(self, member: Member, waiter: object, request: Join, now: float) -> None:
-        """The member has joined. Everybody else has to, too."""
+        """Record a member's join, and start a rebalance unless one is in progress."""
         self._answer_waiters(member, Code.REBALANCE_IN_PROGRESS)  # it has asked again
         self._set(member, request)
         member.joining = waiter
@@ -274,7 +274,7 @@ class GroupMachine:
             self.rebalance(now)
 
     def rebalance(self, now: float) -> None:
-        """All members have to join again."""
+        """Start a rebalance, in which all members have to join again."""
         if self.state is State.PREPARING or not self.members:
             return
         self.state, self._began_at = State.PREPARING, now
@@ -284,11 +284,11 @@ class GroupMachine:
                 member.syncing, member.expires_at = None, now + member.session_s
 
     def hold(self, until: float) -> None:
-        """Answer nobody before that time, although all have joined."""
+        """Answer no join before this time, even if all members have joined."""
         self._held_until = until
 
     def wait(self, until: float) -> None:
-        """Wait for nobody beyond that time, whatever members ask for; `math.inf`: as long as they ask for."""
+        """Limit how long a rebalance waits for members. With `math.inf`, their own timeouts apply."""
         self._waits_until = until
 
     @property
@@ -299,11 +299,11 @@ class GroupMachine:
 
     @property
     def _ready_at(self) -> float:
-        """Before this nobody is answered, even if all have joined."""
+        """The earliest time at which joins are answered."""
         return max(self._gathers_until, self._held_until, self._returns_until)
 
     def _complete(self, now: float) -> None:
-        """Begin the next generation if all have joined, or those who have not are late."""
+        """Begin the next generation if all members have joined, or the missing ones have timed out."""
         if self.state is not State.PREPARING or now < self._ready_at:
             return
         missing = [member for member in self.members.values() if member.joining is None]
@@ -356,7 +356,7 @@ class GroupMachine:
     # --- the assignment ---------------------------------------------------------------------------------
 
     def sync(self, waiter: object, request: Sync, now: float) -> None:
-        """A member asks for its assignment. It is answered once the leader has brought that."""
+        """Handle SyncGroup. It is answered once the leader has sent the assignment."""
         code = self._refusal_of(request.member_id, request.instance_id)
         if code is Code.NONE and request.generation != self.generation:
             code = Code.ILLEGAL_GENERATION
@@ -388,10 +388,10 @@ class GroupMachine:
                 self._answers.append(Answer(member.syncing, reply))
                 member.syncing, member.expires_at = None, now + member.session_s
 
-    # --- members that are there, and that go --------------------------------------------------------------
+    # --- heartbeats and leaving ---------------------------------------------------------------------------
 
     def heartbeat(self, member_id: str, instance_id: str | None, generation: int, now: float) -> Code:
-        """Whether the member goes on as it is."""
+        """Renew a member's session, and return whether it has to join again."""
         if member_id in self._promised:
             return Code.REBALANCE_IN_PROGRESS
         code = self._refusal_of(member_id, instance_id)
@@ -405,7 +405,7 @@ class GroupMachine:
         return code
 
     def check_commit(self, member_id: str, instance_id: str | None, generation: int, now: float) -> Code:
-        """Whether the member may commit offsets. It may while the others wait for it to join again."""
+        """Check whether a member may commit offsets. It may while a rebalance waits for it to rejoin."""
         if member_id in self._promised:
             return Code.UNKNOWN_MEMBER_ID
         code = self.heartbeat(member_id, instance_id, generation, now)
@@ -414,7 +414,7 @@ class GroupMachine:
         return Code.REBALANCE_IN_PROGRESS if code is Code.NONE and self.state is State.COMPLETING else code
 
     def leave(self, member_id: str, instance_id: str | None, now: float) -> Code:
-        """A member goes. With the id of its instance, an administrator can send it away."""
+        """Remove a member. An administrator can remove a static one by its instance id."""
         if instance_id is None and self._promised.pop(member_id, None) is not None:
             self._complete(now)
             return Code.NONE
@@ -426,7 +426,7 @@ class GroupMachine:
         return code
 
     def lost(self, waiter: object, now: float) -> None:
-        """Nobody waits for this answer any more: the connection is gone."""
+        """Forget a waiter whose connection has ended."""
         for member in self.members.values():
             if member.joining == waiter:
                 member.joining = None
@@ -437,7 +437,7 @@ class GroupMachine:
             member.expires_at = now + member.session_s
 
     def dismiss(self, code: Code) -> None:
-        """Nobody is a member any more. Those who wait are told why."""
+        """Remove all members, and answer those that wait with this code."""
         for member in list(self.members.values()):
             self._answer_waiters(member, code)
             self._drop(member)
@@ -446,7 +446,7 @@ class GroupMachine:
         self._emptied()
 
     def tick(self, now: float) -> None:
-        """Time has passed."""
+        """Expire members, and complete a rebalance that is due."""
         self._promised = {member_id: until for member_id, until in self._promised.items() if until > now}
         dead = [
             member for member in self.members.values() if not member.is_waiting and member.expires_at <= now

@@ -1,4 +1,4 @@
-"""What the members of a Kafka group say, what they are answered, and what is kept of each of them."""
+"""The requests and answers of Kafka's classic group protocol, and the state of a member."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Code(IntEnum):
 
 
 class State(StrEnum):
-    """As Kafka's tools show them."""
+    """The states of a group, as Kafka's tools show them."""
 
     EMPTY = "Empty"
     PREPARING = "PreparingRebalance"
@@ -47,31 +47,31 @@ class State(StrEnum):
 
 
 class Protocol(NamedTuple):
-    """A way to assign that a member supports, and what it tells the leader for it."""
+    """An assignment protocol that a member supports, with the member's metadata for the leader."""
 
     name: str
     metadata: bytes
 
 
 class Join(NamedTuple):
-    """A member joins, or joins again."""
+    """A JoinGroup request."""
 
     member_id: str
-    """Empty: it has none yet."""
+    """Empty if the member has no id yet."""
     instance_id: str | None
-    """Of a static member, which keeps its partitions over a restart."""
+    """The id of a static member, which keeps its partitions over a restart."""
     client_id: str
     host: str
     session_s: float
     rebalance_s: float
-    """How long the others wait until it has joined again."""
+    """How long a rebalance waits for this member to rejoin."""
     protocol_type: str
     protocols: tuple[Protocol, ...]
-    """The one that it likes best comes first."""
+    """The supported protocols, in order of preference."""
     knows_ids: bool = True
-    """It can be told to come again with an id that it is given."""
+    """Whether the client understands MEMBER_ID_REQUIRED."""
     can_skip: bool = False
-    """It can lead a group without being asked for an assignment."""
+    """Whether the client, as leader, can be told to skip the assignment."""
 
 
 class MemberRow(NamedTuple):
@@ -92,12 +92,12 @@ class Joined(NamedTuple):
     protocol: str | None = None
     leader: str = ""
     members: tuple[MemberRow, ...] = ()
-    """For the leader, which assigns the partitions."""
+    """All members. Only the leader gets them, to assign the partitions."""
     skips_assignment: bool = False
 
 
 class Sync(NamedTuple):
-    """A member asks for its assignment. The leader brings those of all."""
+    """A SyncGroup request. The leader's has the assignments of all members."""
 
     member_id: str
     instance_id: str | None
@@ -117,7 +117,7 @@ class Synced(NamedTuple):
 
 
 class Answer(NamedTuple):
-    """`waiter` is what came with the request."""
+    """A reply, and the waiter that came with its request."""
 
     waiter: object
     reply: Joined | Synced
@@ -135,16 +135,16 @@ class Member:
     rebalance_s: float
     protocols: tuple[Protocol, ...]
     expires_at: float
-    """It is dead then, unless it waits for an answer."""
+    """When the member's session ends, unless it is waiting for an answer."""
     assignment: bytes = b""
     joining: object | None = None
-    """It has joined, and waits for the others."""
+    """The waiter of the member's unanswered join."""
     syncing: object | None = None
-    """It waits for its assignment."""
+    """The waiter of the member's unanswered sync."""
     has_synced: bool = False
-    """It has asked for its assignment in this generation."""
+    """Whether the member has asked for its assignment in this generation."""
     has_joined: bool = False
-    """It has joined this generation. Static members may be away for a while."""
+    """Whether the member joined this generation. Static members may be away for a while."""
 
     @property
     def is_waiting(self) -> bool:
@@ -152,10 +152,10 @@ class Member:
         return self.joining is not None or self.syncing is not None
 
     def metadata(self, protocol: str | None) -> bytes:
-        """What it tells the leader for a protocol."""
+        """Return the member's metadata for a protocol."""
         return next((each.metadata for each in self.protocols if each.name == protocol), b"")
 
 
 def size_of(protocols: tuple[Protocol, ...]) -> int:
-    """The bytes that a member takes, about."""
+    """Return the approximate size of a member's protocols."""
     return sum(len(each.name) + len(each.metadata) for each in protocols)

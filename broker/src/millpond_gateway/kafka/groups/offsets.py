@@ -30,7 +30,7 @@ from millpond_gateway.kafka.protocol.errors import NONE, code_of
 from millpond_gateway.kafka.protocol.messages import NO_TIME
 
 NOTE_CHARACTERS_MAX: Final = 256
-"""Of what a client keeps beside an offset."""
+"""The limit for the metadata that a client commits with an offset."""
 FETCH_SECONDS: Final = 5.0
 STABLE_SECONDS: Final = 2.0
 """How long to wait for a transaction that commits the offsets which are asked for."""
@@ -43,10 +43,10 @@ NONE_AT_ALL: Final = -1
 have a group read what comes next.
 """
 NO_OFFSET: Final = GroupOffset(NONE_AT_ALL)
-"""For partitions in which a group has committed nothing."""
+"""The answer for partitions in which a group has committed nothing."""
 FORGOTTEN: Final = "kafka: no offset"
-"""The note beside an offset that clients of Kafka are not told any more. Brokers cannot forget that of a
-single partition, and our own clients go on there: nobody skips what he has not asked to skip.
+"""The note that hides an offset from Kafka clients. Brokers cannot delete the offset of a single partition.
+The SDK's clients still resume there, so that they skip nothing that they did not ask to skip.
 """
 
 Codes = Mapping[TopicPartition, ErrorCode]
@@ -56,21 +56,22 @@ class Commits(NamedTuple):
     """What a client wants to commit."""
 
     offsets: dict[TopicPartition, GroupOffset]
-    """Those that can be."""
+    """The offsets that are valid."""
     codes: dict[TopicPartition, ErrorCode]
-    """For each partition, what is wrong with the others."""
+    """The error code of each partition; NONE for the valid ones."""
     from_beginning: list[TopicPartition]
-    """Those among the others that name `BEGINNING`. Who can ask where that is may add them."""
+    """The partitions whose offset is `BEGINNING`. A caller that can resolve that may add them to `offsets`.
+    """
     forgotten: list[TopicPartition]
-    """The same for `NONE_AT_ALL`."""
+    """The partitions whose offset is `NONE_AT_ALL`."""
 
     def all_with(self, code: ErrorCode) -> Codes:
-        """The same answer for all that could be committed."""
+        """Return the codes of all partitions, with `code` for the valid ones."""
         return self.codes | dict.fromkeys(self.offsets, code)
 
 
 def commits_of(client: millpond.Client, topics: Iterable[Any]) -> Commits:
-    """Read them from a request."""
+    """Read and validate the offsets of a request."""
     known, found = view_of(client).topics, Commits({}, {}, [], [])
     for topic in topics:
         count = len(known[topic.name].partitions) if topic.name in known else 0
@@ -134,7 +135,7 @@ async def _commit(call: Call) -> Any:
 
 
 async def _find_beginnings(client: millpond.Client, commits: Commits) -> None:
-    """Put the offsets at which logs begin in place of their name."""
+    """Replace `BEGINNING` with the offset at which each log starts."""
     topics = view_of(client).topics
     questions = [
         Question(topics[key.topic], key.partition, None, is_uncommitted=True)
@@ -172,7 +173,7 @@ async def _commit_all(call: Call, client: millpond.Client, commits: Commits) -> 
             fenced = await member.commit(commits.offsets)
             return commits.codes | dict.fromkeys(fenced, ErrorCode.unknown_member_id)
         if generation >= 0 and groups.takes_over and is_served(request.member_id):
-            return commits.all_with(ErrorCode.coordinator_load_in_progress)  # it says next what it reads
+            return commits.all_with(ErrorCode.coordinator_load_in_progress)  # until its next heartbeat
         if (returning := groups.returning(request.group_id, request.member_id, generation)) is not None:
             fenced = await returning.commit_returning(commits.offsets)
             return commits.codes | dict.fromkeys(fenced, ErrorCode.rebalance_in_progress)
@@ -199,7 +200,7 @@ async def _commit_alone(call: Call, client: millpond.Client, group: Group | None
         await set_offsets(client, name, commits.offsets, timeout=COMMIT_SECONDS)
     except GroupNotEmpty:
         return commits.all_with(ErrorCode.unknown_member_id)
-    except Forbidden:  # that takes the right to administer the group; who may only read does it as a member
+    except Forbidden:  # that needs the right to administer the group; a reader commits as a member
         if (group := groups_of(call).get(name)) is None:
             raise
         fenced = await group.commit_as_guest(commits.offsets)
@@ -218,7 +219,7 @@ class _Found(NamedTuple):
 
 
 async def offset_fetch(call: Call) -> Any:
-    """Where groups go on."""
+    """OffsetFetch: return the committed offsets of groups."""
     return Later(_fetch(call))
 
 
@@ -292,6 +293,6 @@ async def _offsets_of(call: Call, name: str, topics: Iterable[Any] | None) -> _F
 async def _stable(
     client: millpond.Client, name: str, keys: Iterable[TopicPartition]
 ) -> dict[TopicPartition, GroupOffset]:
-    """Ask as a member of the group, who is told nothing while a transaction commits these offsets."""
+    """Fetch offsets as a member of the group, which waits while a transaction is committing them."""
     async with group_delegate(client, name, on_change=lambda: None) as delegate:
         return await delegate.committed(keys, timeout=STABLE_SECONDS)

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 CHARACTERS_MAX: Final = 1024
 PATTERN_BYTES_MAX: Final = 1 << 20
-"""What one may take in memory."""
+"""The memory that one compiled pattern may take."""
 
 
 @lru_cache(maxsize=1000)
@@ -30,6 +30,6 @@ def is_pattern(pattern: str) -> bool:
 
 
 def matching(pattern: str, names: Iterable[str]) -> frozenset[str]:
-    """The names that it matches as a whole."""
+    """Return the names that a pattern matches in full."""
     compiled = _compiled(pattern)
     return frozenset(name for name in names if compiled is not None and compiled.fullmatch(name))

@@ -27,11 +27,11 @@ class Subscription(NamedTuple):
 
     topics: frozenset[str] = frozenset()
     owned: frozenset[TopicPartition] = frozenset()
-    """What it reads while the group is rebalanced. Most consumers read nothing then."""
+    """The partitions that the consumer keeps reading during a rebalance. Most consumers keep none."""
 
 
 class _Reader:
-    """Raises ValueError for what ends too early."""
+    """Reads Kafka's primitive types. Raises ValueError if the data ends too early."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data
@@ -58,7 +58,7 @@ class _Reader:
         return None if size < 0 else self._take(size)
 
     def array(self, read: Callable[[], T]) -> list[T]:
-        return [read() for _ in range(self.int32())]  # of sizes that lie, only what is there is read
+        return [read() for _ in range(self.int32())]  # a false count fails at the end of the data
 
     def partitions(self) -> list[TopicPartition]:
         topics = self.array(lambda: (self.text(), self.array(self.int32)))
@@ -66,7 +66,7 @@ class _Reader:
 
 
 def subscription_of(metadata: bytes) -> Subscription:
-    """What a consumer has said to the leader. Nothing, if it cannot be read."""
+    """Decode a consumer's subscription. Returns an empty one if that fails."""
     try:
         reader = _Reader(metadata)
         version = reader.int16()
@@ -78,12 +78,12 @@ def subscription_of(metadata: bytes) -> Subscription:
 
 
 def is_same_subscription(one: bytes, other: bytes) -> bool:
-    """Whether two such messages ask for the same topics."""
+    """Whether two encoded subscriptions ask for the same topics."""
     return one == other or subscription_of(one).topics == subscription_of(other).topics
 
 
 def partitions_of(assignment: bytes) -> frozenset[TopicPartition]:
-    """What a consumer was assigned. Nothing, if it cannot be read."""
+    """Decode a consumer's assignment. Returns no partitions if that fails."""
     try:
         reader = _Reader(assignment)
         reader.int16()
@@ -128,7 +128,7 @@ def _topic(name: str, numbers: Collection[int]) -> bytes:
 def restrict_all(
     assignments: Mapping[str, bytes], allowed: Collection[TopicPartition]
 ) -> tuple[dict[str, bytes], frozenset[TopicPartition]]:
-    """Assignments of several members without what is not `allowed`, and which partitions that were."""
+    """Remove the partitions that are not `allowed` from all assignments, and return those partitions too."""
     withheld = {
         partition
         for assignment in assignments.values()

@@ -25,26 +25,26 @@ from millpond_gateway.kafka.groups.patterns import is_pattern
 SESSION_SECONDS: Final = 45.0
 """A member that is silent for this long is considered gone, as in Kafka."""
 LOST_SECONDS: Final = 6.0
-"""The same once its connection is gone. Clients that are alive come back sooner."""
+"""The same limit once a member's connection is lost. Live clients reconnect sooner."""
 BEAT_SECONDS: Final = 3.0
-"""How often members say that they are there."""
+"""The interval of members' heartbeats."""
 MOVING_BEAT_SECONDS: Final = 0.5
-"""The same while partitions move."""
+"""The interval of heartbeats while partitions are moving."""
 MOVING_SECONDS: Final = 5.0
 """How long after a change more changes may follow."""
 FIRST_SECONDS: Final = 0.3
 """How long a new member waits for its first partitions. It may get none."""
 START_SECONDS: Final = 5.0
-"""How long a member of another gateway waits until this one knows what it has."""
+"""How long a member from another gateway waits for its delegate to learn its partitions."""
 PAUSE_SECONDS: Final = 2.0
-"""A longer time between two looks was a pause of this gateway, in which it heard nobody."""
+"""A longer gap between two checks means that this gateway was paused, and could hear nobody."""
 MEMBERS_MAX: Final = 1000
-"""In one group, as brokers have it."""
+"""The limit of members in one group, as on brokers."""
 LEAVES: Final = -1
 LEAVES_FOR_A_WHILE: Final = -2
-"""What members say in place of an epoch. After the second, a static one comes back."""
+"""The epochs with which members leave. A static member uses the second if it will return."""
 ASSIGNORS: Final[Mapping[str | None, str]] = {None: "balanced", "uniform": "balanced", "range": "range"}
-"""What Kafka's are called here."""
+"""The cluster's assignor for each of Kafka's."""
 
 
 _ID: Final = re.compile(r"[\w+/-]{22}(==)?|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.ASCII)
@@ -52,49 +52,49 @@ _ID: Final = re.compile(r"[\w+/-]{22}(==)?|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]
 
 
 def is_served(member_id: str) -> bool:
-    """Whether this is the id of such a member. They draw it themselves, and gateways draw longer ones."""
+    """Whether this is the id of a KIP-848 member. Those choose their own, and gateways assign longer ones."""
     return _ID.fullmatch(member_id) is not None
 
 
 class Beat(NamedTuple):
-    """What a member says. None: the same as before."""
+    """A member's heartbeat. A field that is None is unchanged."""
 
     member_id: str
     epoch: int
     """0 to join."""
     instance_id: str | None = None
-    """Of a static member, which keeps its partitions over a restart."""
+    """The id of a static member, which keeps its partitions over a restart."""
     topics: frozenset[str] | None = None
     pattern: str | None = None
-    """For the names of more topics."""
+    """A regular expression for further topics."""
     owned: frozenset[TopicPartition] | None = None
-    """What it reads."""
+    """The partitions that the member is reading."""
     rebalance_s: float | None = None
-    """How long it may take to give up partitions."""
+    """How long the member may take to give up partitions."""
     assignor: str | None = None
     client_id: str = ""
     host: str = ""
 
     @property
     def is_full(self) -> bool:
-        """Whether it says everything, as after an answer that was lost."""
+        """Whether the heartbeat has all fields, as it does after a lost answer."""
         return (self.topics is not None or self.pattern is not None) and self.owned is not None
 
 
 class Told(NamedTuple):
-    """What it is answered."""
+    """The answer to a heartbeat."""
 
     code: Code
     member_id: str
     epoch: int = 0
     beat_s: float = BEAT_SECONDS
-    """When to say something again."""
+    """The time until the next heartbeat."""
     partitions: frozenset[TopicPartition] | None = None
-    """What it may read. None: the same as before."""
+    """The member's assignment, or None if it is unchanged."""
 
 
 class OwnDelegate(Delegate, Protocol):
-    """What is used of `millpond.gateways.GroupDelegate`."""
+    """The part of `millpond.gateways.GroupDelegate` that a member uses."""
 
     @property
     def member_id(self) -> str: ...
@@ -113,24 +113,26 @@ class Opening(NamedTuple):
     assignor: str
     on_change: Callable[[], None]
     is_returning: bool
-    """It goes on for one that had this id."""
+    """Whether the delegate resumes the membership of an earlier one with this id."""
 
 
 class Delegates(Protocol):
-    """Where members get them."""
+    """Opens and closes the delegates of one group's members."""
 
     async def open(self, opening: Opening) -> OwnDelegate:
         """Join the group."""
 
     def end(self, member_id: str, delegate: OwnDelegate, *, returns: bool) -> None:
-        """Leave it, in the background. `returns`: another gateway goes on, and it keeps its partitions."""
+        """Leave the group in the background. With `returns`, the member keeps its partitions for another
+        gateway.
+        """
 
     def matching(self, pattern: str) -> frozenset[str]:
         """The topics that a pattern matches now."""
 
     @property
     def takes_over(self) -> bool:
-        """Whether members may come that another gateway has had."""
+        """Whether members of another gateway may still arrive."""
 
 
 class ServedMember:
@@ -144,41 +146,41 @@ class ServedMember:
         self.names: frozenset[str] = frozenset()
         self.pattern = ""
         self.topics: frozenset[str] = frozenset()
-        """Those names, and what the pattern matches."""
+        """The topics in `names`, and those that `pattern` matches."""
         self.assignor = "uniform"
         self.rebalance_s = REVOKE_SECONDS
         self.delegate: OwnDelegate | None = None
         self.opening: Final = asyncio.Lock()
         self.moved = asyncio.Event()
-        """Set when the delegate may have got or lost something, and replaced then."""
+        """Set, and then replaced, whenever the delegate may have gained or lost partitions."""
         self.expires_at = 0.0
         self.is_away = False
-        """A static member that comes back."""
+        """Whether this is a static member that has left and will return."""
         self.is_returning = False
-        """Another gateway has had it, and this one has told it nothing yet."""
+        """Whether the member comes from another gateway, and has had no answer from this one yet."""
         self.first_epoch = 0
-        """The epoch with which it joined."""
+        """The epoch with which the member joined."""
         self.heard_epoch = 0
-        """The latest one that it has named."""
+        """The latest epoch that the member has sent."""
         self.epoch = 0
-        """The latest one that it was told."""
+        """The latest epoch that was sent to the member."""
         self.told: frozenset[TopicPartition] = frozenset()
-        """What it was assigned last."""
+        """The latest assignment that was sent to the member."""
         self.reads: frozenset[TopicPartition] = frozenset()
-        """What it may be reading."""
+        """The partitions that the member may be reading."""
         self.seen: tuple[frozenset[TopicPartition], ...] = ()
-        """What the delegate had when it was last looked at."""
+        """The delegate's held and revoked partitions at the last check."""
         self.revoked_at: float | None = None
-        """Since when brokers wait for something that it reads."""
+        """Since when brokers have been waiting for the member to give up a partition."""
 
     def check(self, epoch: int) -> Code:
-        """Whether it may commit with this epoch. Which partitions are its own, brokers know."""
+        """Check whether the member may commit with this epoch. Brokers check the partitions."""
         if epoch < self.first_epoch:
             return Code.STALE_MEMBER_EPOCH
         return Code.NONE if epoch <= self.epoch else Code.FENCED_MEMBER_EPOCH
 
     async def commit(self, offsets: Mapping[TopicPartition, GroupOffset]) -> Collection[TopicPartition]:
-        """Commit offsets, and return those of partitions that it does not have any more."""
+        """Commit offsets, and return the partitions that were refused because the member has lost them."""
         if self.delegate is None:
             return offsets.keys()
         return await self.delegate.commit(offsets, timeout=COMMIT_SECONDS)
@@ -186,15 +188,15 @@ class ServedMember:
     async def stage(
         self, offsets: Mapping[TopicPartition, GroupOffset], name: TransactionName
     ) -> Collection[TopicPartition]:
-        """The same in the transaction of this name: all or none."""
+        """Like `commit`, but in a transaction, and for all partitions or none."""
         if self.delegate is None:
             return offsets.keys()
         is_staged = await self.delegate.commit_in_transaction(*name, offsets, timeout=COMMIT_SECONDS)
         return () if is_staged else offsets.keys()
 
     async def until(self, holds: Callable[[OwnDelegate], bool], seconds: float) -> bool:
-        """Wait for its delegate. Returns whether it was in time; if the delegate is gone, nothing is waited
-        for.
+        """Wait until a condition holds for the delegate, or the delegate is gone. Returns False at the
+        timeout.
         """
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
@@ -204,13 +206,13 @@ class ServedMember:
         return False
 
     def give_up(self) -> None:
-        """Let go of what brokers want back, and the client does not read."""
+        """Release the revoked partitions that the client is not reading."""
         if self.delegate is not None and (free := self.delegate.revoked - self.reads):
             self.delegate.release(free)
 
 
 class ServedGroup:
-    """See the module."""
+    """One KIP-848 group at this gateway. It relays between each member's heartbeats and its delegate."""
 
     def __init__(self, delegates: Delegates) -> None:
         self.members: dict[str, ServedMember] = {}
@@ -222,19 +224,19 @@ class ServedGroup:
 
     @property
     def any_delegate(self) -> OwnDelegate | None:
-        """One of those that its members have."""
+        """The delegate of any member, or None."""
         return next((each.delegate for each in self.members.values() if each.delegate is not None), None)
 
     @property
     def state(self) -> State:
-        """As Kafka's tools show it."""
+        """The group's state, as Kafka's tools show it."""
         is_stable = all(member.revoked_at is None for member in self.members.values())
         return State.STABLE if is_stable else State.RECONCILING
 
     # --- heartbeats -------------------------------------------------------------------------------------
 
     async def beat(self, said: Beat) -> Told:
-        """A member joins, leaves, or says that it is there, and is told what it reads."""
+        """Handle a heartbeat, with which a member joins, stays or leaves, and answer with its assignment."""
         if said.epoch < 0:
             return self._leave(said)
         known = self.members.get(said.member_id)
@@ -246,7 +248,7 @@ class ServedGroup:
         if known is None or known.delegate is None or known.is_returning:
             return await self._return(said)
         if not known.delegate.is_in_touch:
-            known.expires_at = self._loop.time() + SESSION_SECONDS  # it is there, whatever the cluster does
+            known.expires_at = self._loop.time() + SESSION_SECONDS  # the member itself is alive
             return Told(Code.COORDINATOR_NOT_AVAILABLE, said.member_id)
         self._hear(known, said)
         return self._answer(known, is_full=said.is_full)
@@ -287,8 +289,8 @@ class ServedGroup:
         return self._answer(member, is_full=True)
 
     async def _return(self, said: Beat) -> Told:
-        """Another gateway has had this member. It goes on if brokers still know it."""
-        if not said.is_full:  # after the first of these, a client looks for its coordinator, and says all
+        """Resume a member from another gateway, if brokers still know it."""
+        if not said.is_full:  # the client then looks up its coordinator, and sends a full heartbeat
             code = Code.UNKNOWN_MEMBER_ID
             return Told(
                 Code.COORDINATOR_NOT_AVAILABLE if self._delegates.takes_over else code, said.member_id
@@ -330,7 +332,7 @@ class ServedGroup:
                 self._delegates.end(member.id, delegate, returns=False)
                 return Code.UNKNOWN_MEMBER_ID
             member.delegate = delegate
-            if member.topics != opening.topics:  # it wants others since
+            if member.topics != opening.topics:  # its subscription changed meanwhile
                 delegate.subscribe(member.topics)
             self._changed(member)
             return Code.NONE
@@ -341,13 +343,13 @@ class ServedGroup:
         except InvalidRequest as refusal:
             if opening.is_returning:
                 raise
-            try:  # brokers may have it still, from before it lost touch
+            try:  # brokers may still know the member from before it lost touch
                 return await self._delegates.open(opening._replace(is_returning=True))
             except UnknownMember:
                 raise refusal from None
 
     def _hear(self, member: ServedMember, said: Beat) -> None:
-        """Take in what a member says."""
+        """Apply the fields of a heartbeat to its member."""
         member.expires_at = self._loop.time() + SESSION_SECONDS
         member.heard_epoch = said.epoch
         if said.rebalance_s is not None:
@@ -358,7 +360,7 @@ class ServedGroup:
         member.pattern = member.pattern if said.pattern is None else said.pattern
         self._subscribe(member)
         if said.owned is not None:
-            # It may not have begun yet with what it was told last.
+            # The member may not have started on its latest assignment yet.
             member.reads = said.owned | member.told if said.epoch else frozenset()
             self._changed(member)
 
@@ -390,7 +392,7 @@ class ServedGroup:
     # --- partitions -------------------------------------------------------------------------------------
 
     def _changed(self, member: ServedMember) -> None:
-        """The delegate may have got or lost something, or the member reads something else."""
+        """React to a change in the partitions of a member or of its delegate."""
         delegate = member.delegate
         if delegate is None:
             return
@@ -425,12 +427,12 @@ class ServedGroup:
         return Told(Code.NONE, said.member_id, said.epoch)
 
     def lost(self, member: ServedMember) -> None:
-        """The connection is gone on which the member was heard last."""
+        """Shorten a member's session, because the connection of its latest heartbeat has ended."""
         if not member.is_away:
             member.expires_at = min(member.expires_at, self._loop.time() + LOST_SECONDS)
 
     def look(self) -> None:
-        """Send away who is silent, or reads on what others wait for. Call it several times a second."""
+        """Drop members that are silent, or late in giving up partitions. Call it several times a second."""
         now = self._loop.time()
         pause, self._looked_at = now - self._looked_at, now
         for member in list(self.members.values()):
@@ -459,7 +461,7 @@ class ServedGroup:
             self._delegates.end(member.id, delegate, returns=returns and delegate.member_id == member.id)
 
     def hand_over(self) -> None:
-        """Another gateway goes on with the members."""
+        """Drop all members, but leave them their partitions for the gateway that takes over."""
         for member in list(self.members.values()):
             self._drop(member, returns=True)
 

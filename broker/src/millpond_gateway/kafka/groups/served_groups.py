@@ -1,4 +1,4 @@
-"""The groups of one gateway whose members are served with their assignment. See `served`."""
+"""The KIP-848 groups of one gateway, and the delegates of their members. `served` has the protocol."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from millpond_gateway.shared.tasks import Background
 RETURN_SECONDS: Final = 30.0
 """How long members whose gateway has died keep their partitions while they look for another one."""
 MEMBERS_MAX: Final = 5000
-"""In all groups of one gateway. Each is a stream to a broker."""
+"""The limit of members in all groups of one credential. Each has a stream to a broker."""
 
 
 class ServedGroups:
-    """Those of the clients of one credential. `takes_over`: whether another gateway may have had some."""
+    """The KIP-848 groups of one credential. `takes_over`: whether members of another gateway may arrive."""
 
     def __init__(self, cluster: Cluster, background: Background, takes_over: Callable[[], bool]) -> None:
         self._cluster = cluster
@@ -32,11 +32,11 @@ class ServedGroups:
         self._takes_over = takes_over
         self._groups: dict[str, ServedGroup] = {}
         self._leaving: dict[tuple[str, str], asyncio.Task[None]] = {}
-        """By group and member."""
+        """The tasks in which delegates are leaving, by group and member."""
         self._client: millpond.Client | None = None
         self._matched_in: Mapping[str, TopicView] = {}
         self._matches: dict[str, frozenset[str]] = {}
-        """The topics for each pattern, among those."""
+        """The topics in `_matched_in` that each pattern matches."""
 
     @property
     def active(self) -> Mapping[str, ServedGroup]:
@@ -44,12 +44,14 @@ class ServedGroups:
         return {name: group for name, group in self._groups.items() if group.members}
 
     def find(self, name: str, member_id: str) -> ServedMember | None:
-        """A member."""
+        """Return a member, or None."""
         group = self._groups.get(name)
         return None if group is None else group.members.get(member_id)
 
     def get(self, name: str, member_id: str, client: millpond.Client) -> ServedGroup | None:
-        """The group of a member, made if need be; None if that is new, and there are too many."""
+        """Return a member's group, and create it if necessary. Returns None if a new member exceeds the
+        limit.
+        """
         self._client = client
         is_new = self.find(name, member_id) is None
         if is_new and sum(len(each.members) for each in self._groups.values()) >= MEMBERS_MAX:
@@ -65,7 +67,7 @@ class ServedGroups:
             await asyncio.wait(leaving)
 
     def look(self, refusal: Callable[[str], Code]) -> None:
-        """Send away members that are gone, and all of groups that belong to other gateways by now."""
+        """Drop members that have timed out, and hand over the groups that have moved to other gateways."""
         for name, group in list(self._groups.items()):
             if refusal(name) is Code.NONE:
                 group.look()
@@ -91,7 +93,7 @@ class ServedGroups:
 
     @property
     def takes_over(self) -> bool:
-        """Whether members may come that another gateway has had."""
+        """Whether members of another gateway may still arrive."""
         return self._takes_over()
 
     async def open_delegate(self, name: str, opening: Opening) -> OwnDelegate:
@@ -116,7 +118,7 @@ class ServedGroups:
             raise BrokerNotReady(reason=f"group {name!r} cannot be joined now") from error
 
     def end_delegate(self, name: str, member_id: str, delegate: OwnDelegate, *, returns: bool) -> None:
-        """Leave a group, or let another gateway go on."""
+        """Close a member's delegate in the background. With `returns`, its partitions are kept for it."""
         key = name, member_id
         before = self._leaving.get(key)
 
@@ -134,7 +136,7 @@ class ServedGroups:
 
 
 class _Delegates:
-    """Those of one group."""
+    """Implements `Delegates` for one group."""
 
     def __init__(self, groups: ServedGroups, name: str) -> None:
         self._groups = groups

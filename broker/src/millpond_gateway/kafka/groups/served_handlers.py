@@ -20,11 +20,11 @@ from millpond_gateway.kafka.protocol.errors import NONE
 from millpond_gateway.kafka.protocol.messages import NO_TIME
 
 CONSUMER_MEMBER: Final = 1
-"""How Kafka calls a member that is served with its assignment."""
+"""Kafka's member type for KIP-848."""
 
 
 class _Heard:
-    """A part of each client: the members that it speaks for, in most cases one."""
+    """The members whose heartbeats arrive on one connection, usually one. They are told when it ends."""
 
     def __init__(self, caller: Caller) -> None:
         self.members: dict[ServedMember, ServedGroup] = {}
@@ -36,7 +36,7 @@ class _Heard:
 
 
 async def consumer_group_heartbeat(call: Call) -> Any:
-    """A member joins, leaves, or says that it is there, and is told what it reads."""
+    """ConsumerGroupHeartbeat: a member joins, stays or leaves, and gets its assignment."""
     return Later(_beat(call))
 
 
@@ -125,7 +125,7 @@ def _by_topic(partitions: Iterable[TopicPartition]) -> dict[str, list[int]]:
 
 
 async def consumer_group_describe(call: Call) -> Any:
-    """Groups of such members. About others, tools ask in the older way."""
+    """ConsumerGroupDescribe: describe KIP-848 groups. For other groups, tools fall back to DescribeGroups."""
     topics = view_of(await call.caller.cluster.client()).topics
     ids = {name: topic_uuid(topic) for name, topic in topics.items()}
     return call.types.ConsumerGroupDescribeResponse(

@@ -12,7 +12,7 @@ import lz4.frame
 import zstandard
 
 GZIP, SNAPPY, LZ4, ZSTD = 1, 2, 3, 4
-"""Kafka's numbers."""
+"""Kafka's numbers for the codecs."""
 _GZIP_WBITS: Final = 31
 _XERIAL: Final = b"\x82SNAPPY\x00"
 """What Java's library puts before snappy, in blocks with their sizes. Others write plain snappy."""
@@ -20,7 +20,7 @@ _XERIAL_HEAD_BYTES: Final = 16
 
 
 class Damaged(Exception):
-    """The bytes are not what they claim to be, or are too many."""
+    """The compressed data is invalid, or unpacks to more than the limit."""
 
 
 def unpack(codec: int, block: bytes, bytes_max: int) -> bytes:

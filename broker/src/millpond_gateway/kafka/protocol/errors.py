@@ -1,4 +1,4 @@
-"""What Kafka calls the errors of a cluster."""
+"""Translates the cluster's errors into Kafka's error codes."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ _FORBIDDEN: Final = MappingProxyType(
 
 
 def code_of(error: MillpondError) -> ErrorCode:
-    """Kafka's error for one of ours. Clients repeat what may work the next time."""
+    """Return Kafka's code for an error. A retriable error without a code of its own becomes a timeout."""
     if isinstance(error, Forbidden):
         kind = error.resource.partition(":")[0]
         return _FORBIDDEN.get(kind, ErrorCode.cluster_authorization_failed)

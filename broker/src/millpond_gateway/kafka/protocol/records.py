@@ -31,18 +31,18 @@ from millpond_gateway.kafka.protocol.compression import GZIP, LZ4, SNAPPY, ZSTD,
 
 HEADER: Final = struct.Struct(">qiibIhiqqqhii")
 LENGTH_END: Final = 12
-"""What the length does not include: the offset before it, and itself."""
+"""The bytes that a batch's length does not include: the base offset, and the length itself."""
 CRC_END: Final = 21
-"""Where the checked part begins."""
+"""Where the bytes that the CRC covers begin."""
 MAGIC: Final = 2
 CODECS: Final = 0b111
 LOG_APPEND_TIME, TRANSACTIONAL, CONTROL = 1 << 3, 1 << 4, 1 << 5
 BODY_BYTES_MAX: Final = 48 << 20
 """The largest batch, unpacked. Its columns have to fit into what our decoders accept."""
 RECORDS_MAX: Final = 1 << 18
-"""In a batch. Each takes some hundred bytes while it is converted, however small it is."""
+"""The limit of records in a batch. Each takes some hundred bytes while it is converted, however small."""
 RECORD_BYTES_MIN: Final = 7
-"""Of a record without key and value."""
+"""The size of a record without key and value."""
 NULL_HEADERS: Final = "kafka-null-headers"
 """Our headers have no null values. This one tells which of the others were null, as `0,2`."""
 _CODECS: Final = {0: Codec.NONE, GZIP: Codec.GZIP, SNAPPY: Codec.LZ4, LZ4: Codec.LZ4, ZSTD: Codec.ZSTD}
@@ -68,7 +68,7 @@ class Header(NamedTuple):
 
     @property
     def is_transactional(self) -> bool:
-        """Whether it belongs to a transaction."""
+        """Whether the batch belongs to a transaction."""
         return bool(self.attributes & TRANSACTIONAL)
 
 
@@ -203,8 +203,8 @@ def _body(decoded: DecodedBatch, base_offset: int) -> bytes:
 
 
 def _sealed(batch: Batch, attributes: int, body: bytes, first: int, latest: int) -> bytes:
-    """A batch in Kafka's format. It does not say whose it is: only transactions would need that, and brokers
-    have left out already what does not count.
+    """Return a batch in Kafka's format, without a producer id. Only filtering transactions would need one,
+    and brokers have already removed aborted records.
     """
     ours = batch.header
     header = Header(

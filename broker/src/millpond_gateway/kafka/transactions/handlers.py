@@ -1,4 +1,4 @@
-"""Requests of producers that want a name, and of those that write in transactions."""
+"""Requests for producer ids, and those of transactional producers."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from millpond_gateway.kafka.gateway import Gateway
 
 PRODUCER_ID_BITS: Final = 62
-"""Of names that producers draw. Those with more belong to idempotency keys."""
+"""The size of random producer ids. Larger ids belong to idempotency keys."""
 EPOCH_MAX: Final = (1 << 15) - 1
 ABORTABLE_SINCE: Final = 11
 """The version of Produce from which on a client can be told to abort."""
@@ -47,7 +47,7 @@ _FENCED_SINCE: Final[Mapping[int, int]] = {22: 4, 24: 2, 25: 2, 26: 2, 28: 99}
 
 
 class _Registry:
-    """A part of the gateway: the producers of each credential."""
+    """Keeps the transactional producers of each credential. It is a part of the gateway."""
 
     def __init__(self, _gateway: Gateway) -> None:
         self._by_cluster: WeakKeyDictionary[Cluster, TransactionalProducers] = WeakKeyDictionary()
@@ -92,7 +92,9 @@ async def _producer(
 def name_of_batch(
     call: Call, client: millpond.Client, partition: TopicPartition, identity: Identity, sequence: int
 ) -> BatchName:
-    """What a batch of a transaction in a Produce request has in its header in our logs. Raises Refused."""
+    """Return the producer id, epoch and sequence with which a transactional batch is stored. Raises
+    Refused.
+    """
     producers = call.gateway.part(_Registry).of(call.caller.cluster, client)
     try:
         producer = producers.find(call.request.transactional_id or "", identity)
@@ -116,7 +118,7 @@ def _code(call: Call, key: int, refused: Refused) -> ErrorCode:
 
 
 async def init_producer_id(call: Call) -> Any:
-    """A producer asks for its name. With a transactional id, it takes that from the one before."""
+    """InitProducerId: assign a producer id. With a transactional id, this fences the previous producer."""
     return Later(_init(call))
 
 
@@ -146,14 +148,14 @@ async def _init(call: Call) -> Any:
 
 
 def _drawn(before: Identity) -> Identity:
-    """A name for a producer without transactions. One that has a name goes on with its next epoch."""
+    """Return the identity of a producer without transactions: a random id, or its id with the next epoch."""
     if before.producer_id >= 0 and 0 <= before.epoch < EPOCH_MAX:
         return Identity(before.producer_id, before.epoch + 1)
     return Identity(random.getrandbits(PRODUCER_ID_BITS), 0)
 
 
 async def add_partitions(call: Call) -> Any:
-    """The producer is going to write to these partitions."""
+    """AddPartitionsToTxn: register the partitions that the producer is going to write to."""
     request, types = call.request, call.types
     topics = request.v3_and_below_topics
     wanted = [TopicPartition(topic.name, number) for topic in topics for number in topic.partitions]
@@ -203,7 +205,7 @@ async def add_partitions(call: Call) -> Any:
 
 
 async def add_offsets(call: Call) -> Any:
-    """The producer is going to commit offsets of a group."""
+    """AddOffsetsToTxn: register a group whose offsets the producer is going to commit."""
     request, code = call.request, NONE
     try:
         producer = await _producer(
@@ -220,7 +222,7 @@ async def add_offsets(call: Call) -> Any:
 
 
 async def end_transaction(call: Call) -> Any:
-    """Commit or abort."""
+    """EndTxn: commit or abort."""
     return Later(_end(call))
 
 
@@ -240,7 +242,7 @@ async def _end(call: Call) -> Any:
 
 
 async def _abort(call: Call) -> None:
-    """Another gateway may have had the transaction, whose client was told that it cannot be committed."""
+    """Abort a transaction, including one that was begun at another gateway and cannot be committed here."""
     request = call.request
     producers = await _producers_of(call)
     identity = Identity(request.producer_id, request.producer_epoch)
@@ -253,7 +255,7 @@ async def _abort(call: Call) -> None:
 
 
 async def commit_offsets(call: Call) -> Any:
-    """Make offsets of a group part of the transaction."""
+    """TxnOffsetCommit: make a group's offsets part of the transaction."""
     return Later(_commit_offsets(call))
 
 
@@ -273,7 +275,7 @@ async def _commit_offsets(call: Call) -> Any:
 
 
 def code_for_offsets(error: MillpondError) -> ErrorCode:
-    """Why offsets are not part of a transaction, by a code after which all clients try again or abort."""
+    """Return the code for offsets that were not staged, such that every client retries or aborts."""
     if isinstance(error, TransactionAborted):
         return ErrorCode.illegal_generation
     return ErrorCode.coordinator_not_available if error.retriable else code_of(error)
@@ -294,7 +296,7 @@ async def _stage(call: Call, commits: Commits) -> Codes:
             fenced = await served.stage(commits.offsets, name) if commits.offsets else ()
             return commits.codes | dict.fromkeys(fenced, ErrorCode.illegal_generation)
         return commits.all_with(ErrorCode.illegal_generation)
-    if generation >= 0 and groups.takes_over and is_served(member[0]):  # it says next what it reads
+    if generation >= 0 and groups.takes_over and is_served(member[0]):  # until its next heartbeat
         return commits.all_with(ErrorCode.coordinator_load_in_progress)
     if not groups.is_nobody(request.group_id, member[0], generation):
         code = GroupCode.UNKNOWN_MEMBER_ID if group is None else group.check_commit(*member, generation)
@@ -319,7 +321,7 @@ async def _stage(call: Call, commits: Commits) -> Codes:
 
 
 async def _name_for_offsets(call: Call) -> TransactionName:
-    """What the transaction is called, which another gateway may have. Raises Refused."""
+    """Return the brokers' name for the transaction, which may be open at another gateway. Raises Refused."""
     request = call.request
     identity = Identity(request.producer_id, request.producer_epoch)
     try:

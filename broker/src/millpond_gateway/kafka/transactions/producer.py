@@ -26,9 +26,9 @@ from millpond.errors import (
 from millpond.gateways import TransactionName
 
 SEQUENCES: Final = 1 << 31
-"""Sequence numbers go on with 0 after that many."""
+"""Sequence numbers wrap to 0 at this value."""
 END_SECONDS: Final = 20.0
-"""What ending a transaction may take. Clients ask again."""
+"""How long ending a transaction may take. Clients retry after that."""
 
 
 class Code(IntEnum):
@@ -51,7 +51,7 @@ class Code(IntEnum):
 
 
 class Refused(Exception):
-    """A request cannot be carried out, for this reason."""
+    """A transactional request is refused with this code."""
 
     def __init__(self, code: Code) -> None:
         super().__init__(code.name)
@@ -59,14 +59,14 @@ class Refused(Exception):
 
 
 class Identity(NamedTuple):
-    """What a client of Kafka calls itself."""
+    """The producer id and epoch that a Kafka client uses."""
 
     producer_id: int
     epoch: int
 
 
 class BatchName(NamedTuple):
-    """What a batch has in its header in our logs."""
+    """The producer id, epoch and sequence with which a batch is stored."""
 
     producer_id: int
     epoch: int
@@ -74,7 +74,7 @@ class BatchName(NamedTuple):
 
 
 class Delegate(Protocol):
-    """What is used of `millpond.gateways.TransactionDelegate`."""
+    """The part of `millpond.gateways.TransactionDelegate` that a producer uses."""
 
     @property
     def name(self) -> TransactionName | None: ...
@@ -102,14 +102,15 @@ def code_of(error: MillpondError) -> Code:
 
 
 class TransactionalProducer:
-    """See the module. It has one transaction at a time, and ends one before it begins the next."""
+    """Maps one Kafka producer's transactions to the brokers' own, one transaction at a time."""
 
     def __init__(self, delegate: Delegate, identity: Identity) -> None:
-        """`delegate`: it has just taken the transactional id."""
+        """`delegate` has just taken the transactional id."""
         self.identity: Final = identity
         self._delegate = delegate
         self._partitions: dict[TopicPartition, int | None] = {}
-        """Those of the open transaction, each with the client's number of the first batch."""
+        """The partitions of the open transaction, each with the client's sequence number of its first batch.
+        """
         self._groups: dict[str, None] = {}
         self._ending = asyncio.Lock()
         self._ended_with: bool | None = None
@@ -121,7 +122,7 @@ class TransactionalProducer:
         return bool(self._partitions or self._groups)
 
     def check(self, identity: Identity) -> None:
-        """Raise Refused unless this producer has that name."""
+        """Raise Refused unless this is the producer's current identity."""
         mine = self.identity
         if identity.producer_id == mine.producer_id and identity.epoch < mine.epoch:
             raise Refused(Code.PRODUCER_FENCED)
@@ -129,7 +130,7 @@ class TransactionalProducer:
             raise Refused(Code.UNKNOWN_PRODUCER_ID)
 
     async def begin(self) -> TransactionName:
-        """The name of the open transaction, or of the next one. Raises Refused."""
+        """Return the brokers' name for the open transaction, or for the next one. Raises Refused."""
         if self._ending.locked():
             raise Refused(Code.CONCURRENT_TRANSACTIONS)
         if self._delegate.name is None:  # the one before has ended without an answer
@@ -146,19 +147,19 @@ class TransactionalProducer:
                 raise Refused(code_of(error)) from error
 
     async def add_partitions(self, partitions: Iterable[TopicPartition]) -> None:
-        """The client is going to write to these. Raises Refused."""
+        """Add partitions to the transaction. Raises Refused."""
         await self.begin()
         for partition in partitions:
             self._partitions.setdefault(partition, None)
             self._delegate.add_topics([partition.topic])
 
     async def add_group(self, group: str) -> None:
-        """The client is going to commit offsets of this group. Raises Refused."""
+        """Add a group to the transaction. Raises Refused."""
         await self.begin()
         self._groups[group] = None
 
     def name_of(self, partition: TopicPartition, sequence: int) -> BatchName:
-        """What a batch is called that the client has numbered so. Raises Refused."""
+        """Translate the client's sequence number into the header of a stored batch. Raises Refused."""
         name = self._delegate.name
         if name is None or partition not in self._partitions or self._ending.locked():
             raise Refused(Code.INVALID_TXN_STATE)
@@ -175,7 +176,7 @@ class TransactionalProducer:
         return name
 
     async def end(self, *, commit: bool) -> None:
-        """Commit or abort what is open. Raises Refused."""
+        """Commit or abort the open transaction. Raises Refused."""
         if self._ending.locked():
             raise Refused(Code.CONCURRENT_TRANSACTIONS)
         if not self.is_open:

@@ -17,29 +17,29 @@ from millpond_gateway.kafka.transactions.producer import (
 )
 
 PRODUCERS_MAX: Final = 10_000
-"""With more, the one is forgotten that has used its id least lately, and has no transaction open."""
+"""Beyond this, the least recently used producer without an open transaction is forgotten."""
 TIMEOUT_MS_MIN: Final = 1000
-"""The shortest time that brokers know. Less is taken for this."""
+"""The shortest transaction timeout that brokers accept. Shorter ones are raised to it."""
 ADOPTED_TIMEOUT_MS: Final = 60_000
-"""For a producer that has told another gateway how long its transactions may take: Kafka's default."""
+"""The timeout for a producer that was initialised at another gateway. It is Kafka's default."""
 TIMEOUT_MS_MAX: Final = 15 * 60_000
-"""Also that of a broker of Kafka."""
+"""The longest transaction timeout, as on a Kafka broker."""
 
 
 class TransactionalProducers:
-    """Those of the clients of one credential. `delegate` makes one for an id, a time-out in ms, and the name
-    that the producer has got from another gateway, if it has.
+    """The transactional producers of one credential. `delegate` creates a delegate from a transactional id, a
+    timeout in ms, and the name that another gateway gave the producer, if any.
     """
 
     def __init__(self, delegate: Callable[[str, int, TransactionName | None], TransactionDelegate]) -> None:
         self._new_delegate = delegate
         self._producers: dict[str, TransactionalProducer] = {}
-        """Those that were used last come last."""
+        """The producers by transactional id, least recently used first."""
         self._taking: set[str] = set()
 
     async def take(self, transactional_id: str, timeout_ms: int, before: Identity | None) -> Identity:
-        """Take an id from the producer that has it. `before`: what the caller was called until now, if it
-        must not take the id from another one. Raises Refused.
+        """Take a transactional id, and fence its previous producer. With `before`, the caller's identity so
+        far, this fails if another producer has taken the id since. Raises Refused.
         """
         if not transactional_id:
             raise Refused(Code.INVALID_REQUEST)
@@ -65,8 +65,8 @@ class TransactionalProducers:
         return identity
 
     async def adopt(self, transactional_id: str, identity: Identity) -> TransactionalProducer:
-        """The producer of that name, also if another gateway has had it: what it had open is aborted then.
-        Raises Refused.
+        """Return the producer with this identity. One from another gateway has its open transaction
+        aborted.
         """
         known = self._producers.get(transactional_id)
         if known is not None and known.identity == identity:
@@ -81,7 +81,7 @@ class TransactionalProducers:
         return producer
 
     def find(self, transactional_id: str, identity: Identity) -> TransactionalProducer:
-        """The producer of that name. Raises Refused."""
+        """Return the producer with this identity. Raises Refused."""
         producer = self._producers.get(transactional_id)
         if producer is None:
             raise Refused(Code.UNKNOWN_PRODUCER_ID)

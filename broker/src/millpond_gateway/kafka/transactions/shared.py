@@ -32,15 +32,15 @@ MEET_SECONDS: Final = 10.0
 """A gateway that hears from no other gateway for this long assumes that it is the only one."""
 AGAIN_SECONDS: Final = 5.0
 POLL_SECONDS: Final = 1.0
-"""How often to look whether the topic has to be opened again."""
+"""How often to check whether the topic has to be reopened."""
 RENEW_SECONDS: Final = 24 * 3600.0
-"""How often it is stored again that a client writes in transactions."""
+"""How often a transactional client's entry is renewed."""
 FORGET_SECONDS: Final = 7 * RENEW_SECONDS
 """A client or transactional id is forgotten after this long without a sign of life."""
 
 
 class Shared:
-    """A part of the gateway."""
+    """The directory of transactional clients and open transactions that all gateways share."""
 
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
@@ -48,10 +48,10 @@ class Shared:
         self._table: Any = None
         self._opened: asyncio.Future[Any] | None = None
         self._again_at = 0.0
-        """Before this the topic is not opened again without need."""
+        """After a failure, the topic is not reopened before this time unless a request needs it."""
         self._telling: set[str] = set()
         self._has_failed = asyncio.Event()
-        """The table is opened again: its topic may have been deleted."""
+        """Set to reopen the table, whose topic may have been deleted."""
 
     @property
     def _is_alone(self) -> bool:
@@ -59,7 +59,7 @@ class Shared:
 
     @property
     def is_undecided(self) -> bool:
-        """Whether another gateway may have what this one does not know, because it has just begun."""
+        """Whether this gateway has only just started, and may not know the other gateways yet."""
         if self._gateway.peers.has_met:
             return False
         return asyncio.get_running_loop().time() < self._since + MEET_SECONDS
@@ -71,7 +71,7 @@ class Shared:
         return self._gateway.peers.owner_of("client", client_id)
 
     async def seen(self, client_id: str) -> None:
-        """A client is going to write in transactions. All gateways will send it to the same one."""
+        """Record that a client uses transactions, so that all gateways send it to the same one."""
         if self._is_alone:
             return
         table = await self._open()
@@ -80,7 +80,7 @@ class Shared:
             await self._set(table, key, {"at": time.time()})
 
     def tell(self, client_id: str) -> None:
-        """See to it that all gateways know of a client that has come to the wrong one."""
+        """Call `seen` in the background, for a client that has come to the wrong gateway."""
 
         async def tell() -> None:
             try:
@@ -93,7 +93,7 @@ class Shared:
             self._gateway.background.start(tell(), "kafka-transactions")
 
     def gateway_for(self, client_id: str) -> Peer | None:
-        """The one to which a client has to write. None: to whichever has the partition."""
+        """Return the gateway to which a transactional client has to write, or None for other clients."""
         if self._is_alone:
             return None
         if self._table is None:
@@ -106,7 +106,7 @@ class Shared:
     # --- transactions -----------------------------------------------------------------------------------
 
     async def publish(self, transactional_id: str, identity: Identity, name: TransactionName) -> None:
-        """Other gateways may get offsets of this transaction. Raises Refused."""
+        """Publish a transaction's name for gateways that receive its offsets. Raises Refused."""
         if self._is_alone:
             return
         value = {"at": time.time(), "identity": identity, "name": name}
@@ -116,7 +116,7 @@ class Shared:
             raise Refused(Code.COORDINATOR_NOT_AVAILABLE) from error
 
     async def find(self, transactional_id: str, identity: Identity) -> TransactionName:
-        """What the transaction of a producer is called that another gateway has. Raises Refused."""
+        """Return the name of a transaction that is open at another gateway. Raises Refused."""
         try:
             table = await self._open()
             await read_to_end(table, timeout=ASK_SECONDS)
@@ -170,7 +170,7 @@ class Shared:
             self._again_at = asyncio.get_running_loop().time() + AGAIN_SECONDS
             if not opened.done():
                 opened.set_exception(error)
-                opened.exception()  # nobody may wait for it
+                opened.exception()  # marks it as retrieved, in case nobody awaits it
         finally:
             opened.cancel()
             self._table = self._opened = None

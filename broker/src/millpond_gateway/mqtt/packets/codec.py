@@ -69,7 +69,7 @@ _CONNECT_CODES: Final = MappingProxyType(
         ReasonCode.NOT_AUTHORIZED: 5,
     }
 )
-"""What version 3.1.1 knows. Any other failure is an unavailable server."""
+"""The return codes of version 3.1.1. Any other failure becomes "server unavailable"."""
 
 
 class UnsupportedVersion(Malformed):
@@ -324,7 +324,7 @@ _ACKNOWLEDGEMENTS: Final[Mapping[Kind, type[Puback | Pubrec | Pubrel | Pubcomp]]
 _PLAIN: Final = MappingProxyType(
     {kind << 4 | _FLAGS.get(kind, 0): found for kind, found in _ACKNOWLEDGEMENTS.items()}
 )
-"""By their first byte those that may have nothing but a packet id, as nearly all have."""
+"""The packets that may consist of only a packet id, as nearly all acknowledgements do, by first byte."""
 _READERS: Final[Mapping[Kind, Callable[[Body, Version], Packet]]] = MappingProxyType(
     {
         Kind.CONNECT: _read_connect,

@@ -236,7 +236,7 @@ def read_properties(body: Body, kind: Kind) -> Properties:
 
 
 def write_properties(properties: Properties) -> bytes:
-    """Write them. [MQTT-2.2.2-1] Without any, that is a length of zero."""
+    """Encode properties. [MQTT-2.2.2-1] Without any, that is a length of zero."""
     if properties is NO_PROPERTIES:
         return b"\0"
     data = bytearray()

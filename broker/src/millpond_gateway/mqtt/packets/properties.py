@@ -8,8 +8,8 @@ from typing import Final
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class Properties:
-    """None, or an empty tuple, stands for a property that was not sent. Which packets may have which one is
-    checked by the codec.
+    """The properties of one packet. None, or an empty tuple, stands for one that was not sent. The codec
+    checks which packets may have which.
     """
 
     payload_format: int | None = None
@@ -44,7 +44,7 @@ class Properties:
     shared_subscription_available: int | None = None
 
     def __repr__(self) -> str:
-        """Only what was sent."""
+        """Show only the properties that were sent."""
         values = ((each.name, getattr(self, each.name)) for each in fields(self))
         shown = ", ".join(f"{name}={value!r}" for name, value in values if value not in (None, ()))
         return f"Properties({shown})"

@@ -18,7 +18,7 @@ class Version(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Publish:
-    """A message, either way."""
+    """A message from a client, or to one."""
 
     topic: str
     """Empty if a topic alias stands for it. What the session hands on always has a topic."""

@@ -30,7 +30,7 @@ _REFUSALS: Final = (InvalidRecord, InvalidRequest, *(each for classes, _ in _REA
 
 
 def answer_of(error: MillpondError) -> Answer:
-    """What a client is told. Raises Unavailable for what may work when it is sent again."""
+    """Return the answer for an error. Raises Unavailable if a retry may succeed."""
     for classes, reason in _REASONS:
         if isinstance(error, classes):
             return Answer(reason, str(error))
@@ -45,7 +45,7 @@ def is_final(error: MillpondError) -> bool:
 
 
 def answer_to_job(error: MillpondError, *, is_v5: bool) -> Answer:
-    """What a client is told of a job that was not stored. Raises Unavailable if it has to send the job again.
+    """Return the answer for a job that was not stored. Raises Unavailable if the client has to resend it.
 
     Version 3.1.1 has no reason codes. Its clients take every acknowledgement for a success, so they get one
     only for a job that would keep them from sending anything else.
@@ -56,5 +56,5 @@ def answer_to_job(error: MillpondError, *, is_v5: bool) -> Answer:
 
 
 def refused(text: str) -> Answer:
-    """A request that makes no sense."""
+    """Return the answer to an invalid request."""
     return Answer(ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR, text)

@@ -21,31 +21,33 @@ from millpond_gateway.shared.cluster import Cluster
 
 TOPIC: Final = "mqtt.queues"
 FIRST_USE: Final = "+"
-"""What the keys of queues begin with that nobody has created by name. No topic's name does."""
+"""The key prefix for queues that were created on first use. No topic's name begins with it."""
 AGAIN_SECONDS: Final = 1.0
 READ_SECONDS: Final = 10.0
 """How long a request waits until the topic has been read."""
 KNOWN_MAX: Final = 1000
-"""Topics whose bindings are remembered, so that they are not compared with each filter again."""
+"""The size of the cache of each MQTT topic's bindings."""
 
 _log: Final = logging.getLogger("millpond")
 
 
 class Catalog:
-    """Run it in a task. Until the catalog has been read, any topic might be bound, so callers wait."""
+    """The settings and bindings of queues. Until `run` has read them any topic might be bound, so callers
+    wait.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._table: millpond.Table[str, Stored] | None = None
-        """None also if the clients that the gateway serves here have no right to it."""
+        """None until the table is read, and for good if this credential may not read it."""
         self._read = asyncio.Event()
         self._bound: tuple[tuple[str, str], ...] = ()
         """Filters, and the topics that store what matches them."""
         self._known: dict[str, tuple[str, ...]] = {}
-        """What binds a topic, for those that were asked about."""
+        """A cache from MQTT topics to the topics of the queues that bind them."""
 
     async def run(self) -> None:
-        """Open the topic as soon as the cluster is there."""
+        """Open the table, and retry until the cluster answers."""
         while not self._read.is_set():
             try:
                 self._table = await self._open()
@@ -77,7 +79,7 @@ class Catalog:
         raise AssertionError("the second attempt has an end of its own")
 
     async def close(self) -> None:
-        """Follow it no more."""
+        """Close the table."""
         if self._table is not None:
             await self._table.close()
 
@@ -102,7 +104,7 @@ class Catalog:
     # --- queues ---------------------------------------------------------------------------------------
 
     async def settings_of(self, topic: str) -> Settings | None:
-        """The settings with which groups begin on a topic. None: it was not made over MQTT."""
+        """Return the settings of a topic's queue, or None if the queue was not created over MQTT."""
         await self._until_read()
         if self._table is None:
             return None
@@ -117,7 +119,7 @@ class Catalog:
             await self._table.set(FIRST_USE + topic, Stored())
 
     async def store(self, topic: str, settings: Settings) -> None:
-        """Remember a queue. It is durable when this returns, and this gateway follows its bindings."""
+        """Store a queue's settings. On return they are durable, and this gateway applies their bindings."""
         await self._until_read()
         if self._table is not None:
             await self._table.set(topic, Stored(**msgspec.structs.asdict(settings)))
@@ -135,7 +137,7 @@ class Catalog:
         return bool(self._bound) or not self._read.is_set()
 
     async def binding(self, topic: str) -> tuple[str, ...]:
-        """The topics that store what is published to an ordinary one."""
+        """Return the topics of the queues that bind an ordinary MQTT topic."""
         await self._until_read()
         found = self._known.get(topic)
         if found is None:

@@ -18,7 +18,7 @@ Order = Literal["none", "key", "strict"]
 
 
 class _Making:
-    """Queues of one name that are being made: one at a time."""
+    """The lock for creating one queue, and how often that has been done."""
 
     def __init__(self) -> None:
         self.lock: Final = asyncio.Lock()
@@ -26,7 +26,7 @@ class _Making:
 
 
 class Maker:
-    """See the module."""
+    """Creates queues and their groups, and changes their settings."""
 
     def __init__(self, cluster: Cluster, catalog: Catalog) -> None:
         self._cluster = cluster
@@ -34,8 +34,8 @@ class Maker:
         self._making: WeakValueDictionary[str, _Making] = WeakValueDictionary()
 
     async def make(self, topic: str) -> None:
-        """Make a queue, with the default settings if it has never been there. Of many who need it at once,
-        one does.
+        """Create a queue with its stored settings, or the default ones. Concurrent callers share one
+        attempt.
         """
         making = self._making.setdefault(topic, _Making())
         count = making.count
@@ -54,7 +54,7 @@ class Maker:
             await admin.alter_topic(topic, partitions=settings.partitions, config=config)
 
     async def group(self, topic: str, group: str) -> Order:
-        """See to it that a group of workers is there, and return its order. Raises UnknownTopic."""
+        """Create a group of workers if it is missing, and return its order. Raises UnknownTopic."""
         admin = (await self._cluster.client()).admin
         for found in await admin.list_queues(topic):
             if found.group == group:
@@ -81,7 +81,7 @@ class Maker:
             try:
                 await self.configure(topic, changes)
             except UnknownTopic:
-                # It binds nothing before it is there: otherwise one that cannot be made would, too.
+                # Bindings are stored last, so that a queue that cannot be created binds nothing.
                 await self._catalog.store(topic, changed(settings, {"binds": ()}))
                 await self._create(topic, settings)
                 if settings.binds:
@@ -93,7 +93,7 @@ class Maker:
         admin = (await self._cluster.client()).admin
         groups = [found.group for found in await admin.list_queues(topic)]
         before = await self._catalog.settings_of(topic)
-        if before is None:  # another kind of program has made it
+        if before is None:  # the queue was not created over MQTT
             partitions = len((await admin.describe_topic(topic)).partitions)
             settings = changed(msgspec.structs.replace(DEFAULTS, partitions=partitions), changes)
         else:

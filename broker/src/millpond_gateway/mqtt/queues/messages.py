@@ -24,9 +24,9 @@ GROUP_ID: Final = "group-id"
 QUEUE: Final = "queue"
 OFFSET: Final = "offset"
 SOURCE: Final = "source-topic"
-"""Where a message was published that a queue has bound."""
+"""The header with the MQTT topic of a message that a queue has received through a binding."""
 TOLD: Final = (MESSAGE_ID, ATTEMPT, GROUP_ID, QUEUE, OFFSET, PARTITION_KEY)
-"""User properties of a delivery. A message that is sent on with all that it came with loses its old ones."""
+"""The user properties that each delivery gets. A forwarded message loses its old values of them."""
 
 CONTENT_TYPE: Final = "content-type"
 RESPONSE_TOPIC: Final = "mqtt-response-topic"
@@ -40,7 +40,7 @@ SECONDS_MAX: Final = 366 * 86_400.0
 
 
 class BadProperty(ValueError):
-    """A user property has a value that it cannot have."""
+    """A user property has an invalid value."""
 
 
 class Wanted(NamedTuple):
@@ -73,13 +73,13 @@ def wanted_of(properties: Properties) -> Wanted:
 
 
 def expiry_of(properties: Properties) -> float | None:
-    """MQTT's own expiry interval, which may be 0. The cluster's may not."""
+    """Return the Message Expiry Interval as a TTL. MQTT allows 0, and the cluster does not."""
     seconds = properties.message_expiry_s
     return None if seconds is None else max(0.001, seconds)
 
 
 def seconds_of(name: str, text: str) -> float:
-    """A number of seconds. Raises BadProperty."""
+    """Parse a number of seconds. Raises BadProperty."""
     try:
         seconds = float(text)
     except ValueError:
@@ -90,7 +90,9 @@ def seconds_of(name: str, text: str) -> float:
 
 
 def headers_of(properties: Properties, leave_out: Container[str] = REQUESTS) -> list[tuple[str, bytes]]:
-    """The headers of a record: user properties by their names, and what else tells of the payload."""
+    """Return a record's headers: the user properties by name, and the properties that describe the
+    payload.
+    """
     headers = [(name, value.encode()) for name, value in properties.user_properties if name not in leave_out]
     if properties.content_type is not None:
         headers.append((CONTENT_TYPE, properties.content_type.encode()))
@@ -104,7 +106,7 @@ def headers_of(properties: Properties, leave_out: Container[str] = REQUESTS) -> 
 
 
 def expiring(headers: list[tuple[str, bytes]], seconds: float) -> list[tuple[str, bytes]]:
-    """Let a message expire this many seconds from now."""
+    """Add the header that makes a message expire this many seconds from now."""
     return [*headers, (EXPIRES, str(math.ceil(1000 * (time.time() + seconds))).encode())]
 
 
@@ -115,7 +117,7 @@ def properties_of(
     subscription_ids: tuple[int, ...],
     expires_in: float | None,
 ) -> Properties:
-    """What a client of version 5 is told with a message."""
+    """Return the properties of a delivery to a client of version 5."""
     told = [
         (MESSAGE_ID, message.id),
         (ATTEMPT, str(message.attempt)),
@@ -133,7 +135,7 @@ def properties_of(
             told.append((text_of(name.encode()) or "", text))
     response_topic = text_of(known.get(RESPONSE_TOPIC, b"")) or None
     if response_topic is not None and ("+" in response_topic or "#" in response_topic):
-        response_topic = None  # another kind of program has set it
+        response_topic = None  # a producer outside MQTT set an invalid one
     correlation = known.get(CORRELATION_DATA)
     if correlation is not None and len(correlation) > STRING_BYTES_MAX:
         correlation = None
@@ -149,7 +151,7 @@ def properties_of(
 
 
 def text_of(data: bytes) -> str | None:
-    """Bytes as a string that MQTT allows. None: they are too long for one."""
+    """Convert bytes to a valid MQTT string, or return None if they are too long for one."""
     if len(data) > STRING_BYTES_MAX // 3:  # what is not UTF-8 grows to three bytes each
         try:
             text = data.decode()

@@ -20,11 +20,11 @@ DEAD: Final = "dlq/"
 """`$queue/dlq/NAME` has the dead letters of a queue."""
 
 TOPIC_CHARACTERS_MAX: Final = 249 - len(".background.dlq")
-"""Names of topics have up to 249, and a queue may need companions with such endings."""
+"""Topic names have up to 249 characters, and a queue may need companion topics with such a suffix."""
 KNOWN_MAX: Final = 1000
-"""Names that are remembered, since messages come with the same ones again."""
+"""The size of the caches of parsed names."""
 GROUP_CHARACTERS_MAX: Final = 200
-"""Groups of dead letters are called after the others, and both have to fit."""
+"""The limit leaves room for the suffix of a group's name for dead letters."""
 
 _SPECIAL: Final = re.compile(
     r"""
@@ -43,7 +43,7 @@ _REPLACED: Final = re.compile(r"--|-\.([0-9a-f.]+)-")
 
 
 class BadName(ValueError):
-    """A topic or filter means nothing here, and this says why."""
+    """A topic or filter is not a valid address of a queue. The message says why."""
 
 
 class Verb(StrEnum):
@@ -62,14 +62,14 @@ _SETTLING: Final = (Verb.ACK, Verb.NACK, Verb.REJECT)
 
 
 class Address(NamedTuple):
-    """A topic or filter that was read."""
+    """A parsed topic or filter."""
 
     verb: Verb
     queue: str = ""
     is_dead: bool = False
-    """It is about the dead letters of the queue."""
+    """Whether it addresses the queue's dead letters."""
     group: str | None = None
-    """Of `$share/GROUP/$queue/NAME`."""
+    """The group in `$share/GROUP/$queue/NAME`."""
 
 
 def is_own(topic: str) -> bool:
@@ -81,7 +81,7 @@ def is_own(topic: str) -> bool:
 
 @lru_cache(KNOWN_MAX)
 def address_of(topic: str) -> Address:
-    """Read a topic or a filter. Raises BadName."""
+    """Parse a topic or a filter. Raises BadName."""
     try:
         shared = shared_of(topic)
     except ValueError as error:
@@ -140,7 +140,7 @@ def _replaced(found: re.Match[str]) -> str:
 
 
 def queue_of(topic: str) -> str | None:
-    """The queue whose messages a topic has. None: no queue can have this one."""
+    """Return the queue whose messages a topic holds, or None if no queue maps to this topic."""
 
     def original(found: re.Match[str]) -> str:
         if found[1] is None:

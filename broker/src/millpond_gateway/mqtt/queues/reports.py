@@ -29,11 +29,11 @@ TOLD: Final = (
     "paused",
     "reasons",
 )
-"""Of each group. Its workers are gateways, and not clients."""
+"""The fields reported for each group. Its workers are left out, since they are gateways and not clients."""
 
 
 class Report:
-    """One of them, for all who listen. It asks the cluster once for all."""
+    """The statistics or settings of one queue, fetched once for all subscribers."""
 
     def __init__(self, cluster: Cluster, catalog: Catalog, queue: str, verb: Verb) -> None:
         self._cluster = cluster
@@ -46,7 +46,7 @@ class Report:
         self._made_at = -math.inf
 
     async def latest(self) -> bytes:
-        """The report, which is younger than the time between two. Raises the errors of the cluster."""
+        """Return a report that is newer than the reporting interval. Raises the errors of the cluster."""
         async with self._lock:
             now = asyncio.get_running_loop().time()
             if now - self._made_at >= EVERY_SECONDS / 2:
@@ -89,7 +89,7 @@ class Listener(NamedTuple):
     filter: str
     report: Report
     is_repeated: bool
-    """The report comes each time, and not only when it has changed."""
+    """Whether the report is sent at every interval, and not only when it has changed."""
     subscription_ids: tuple[int, ...]
 
     async def run(self) -> None:
@@ -99,7 +99,7 @@ class Listener(NamedTuple):
             payload_format=1, content_type="application/json", subscription_ids=self.subscription_ids
         )
         while True:
-            with suppress(MillpondError):  # the cluster is away, or the queue not there yet: as before
+            with suppress(MillpondError):  # the cluster or the queue is missing: keep the last report
                 payload = await self.report.latest()
             if payload is not None and (self.is_repeated or payload != last):
                 last = payload
@@ -116,4 +116,4 @@ class Told(NamedTuple):
     publish: Publish
 
     def acknowledged(self, reason: ReasonCode) -> None:
-        """Nothing is to be done."""
+        """Do nothing, since reports have QoS 0."""

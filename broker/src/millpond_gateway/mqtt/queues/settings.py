@@ -24,7 +24,9 @@ Count = Annotated[int, msgspec.Meta(ge=1)]
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Times are in seconds; null: there is no limit. `binds` has filters of ordinary topics."""
+    """The settings of a queue. Times are in seconds, and null means no limit. `binds` has filters of ordinary
+    topics.
+    """
 
     partitions: Annotated[int, msgspec.Meta(ge=1, le=10_000)] = 10
     message_bytes: Annotated[int, msgspec.Meta(ge=1, le=31 << 20)] = 1 << 20
@@ -33,7 +35,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         Annotated[tuple[Seconds, ...], msgspec.Meta(max_length=200)]
         | Annotated[int, msgspec.Meta(ge=0, le=200)]
     ) = RETRIES
-    """The waits, or how many of the default ones, of which the last repeats."""
+    """The delays before retries, or how many of the default delays to use, of which the last repeats."""
     total_timeout: Annotated[float, msgspec.Meta(gt=0, le=366 * 86_400)] = 3 * 3600.0
     """After this long in retries, a message becomes a dead letter, however many attempts are left."""
     dead_letter: bool = True
@@ -56,7 +58,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         }
 
     def delays(self) -> list[float]:
-        """The retries that fit into the total."""
+        """Return the delays of the retries that fit into `total_timeout`."""
         found, left = [], self.total_timeout
         waits = self.retries
         if isinstance(waits, int):
@@ -69,13 +71,13 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         return found
 
     def of_topic(self) -> dict[str, int]:
-        """The settings of the topic. What is too old for workers need not be kept."""
+        """Return the settings of the queue's topic, which retains messages only as long as their TTL."""
         retention_ms = max(1, round(1000 * (self.ttl or TTL_SECONDS)))
         return {"record_bytes_max": self.message_bytes + HEADERS_BYTES, "retention_ms": retention_ms}
 
 
 class Stored(Settings, frozen=True, kw_only=True, forbid_unknown_fields=False):
-    """The same as the cluster keeps them, maybe with settings of a later version."""
+    """Settings as the catalog stores them. Unknown fields from a later version are allowed."""
 
 
 DEFAULTS: Final = Settings()

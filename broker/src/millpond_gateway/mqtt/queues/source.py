@@ -17,31 +17,31 @@ from millpond_gateway.mqtt.queues.making import Order
 from millpond_gateway.shared.cluster import Cluster
 
 WAIT_SECONDS: Final = 3600.0
-"""A question for messages is asked again after this."""
+"""How long one poll for messages waits."""
 CLOSE_SECONDS: Final = 10.0
 
 
 class Place(NamedTuple):
-    """Which messages."""
+    """Identifies a source of messages: a topic and a group."""
 
     topic: str
     group: str
     is_dead: bool = False
-    """The dead letters of the topic."""
+    """Whether the messages are the topic's dead letters."""
 
 
 class Source:
-    """See the module. It is opened when it is first needed."""
+    """The worker that a hub's subscribers of one queue and group share. It opens on first use."""
 
     def __init__(self, cluster: Cluster, place: Place, prepare: Callable[[Place], Awaitable[Order]]) -> None:
-        """`prepare` sees to it that the queue is there, and returns its order."""
+        """`prepare` creates the queue if necessary, and returns its order."""
         self.place: Final = place
         self._cluster = cluster
         self._prepare = prepare
         self._worker: millpond.Worker[bytes, bytes] | None = None
         self._opening = asyncio.Lock()
         self.users = 0
-        """Subscriptions. With the last one the worker ends."""
+        """The number of subscriptions. The worker closes when the last one ends."""
 
     async def open(self) -> None:
         """Start taking messages, unless that has already started. Raises the errors of a worker."""

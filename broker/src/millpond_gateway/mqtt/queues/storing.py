@@ -28,11 +28,11 @@ from millpond_gateway.mqtt.queues.subscribers import Start
 from millpond_gateway.shared.cluster import Cluster
 
 UNANSWERED_BYTES_MAX: Final = 64 << 20
-"""Of messages with QoS 0 under way. Their senders are told nothing, and could go on for ever."""
+"""The limit for messages with QoS 0 that are being stored. No acknowledgement slows their senders."""
 TASK_BYTES: Final = 4096
-"""What one takes beside its payload."""
+"""The memory that such a message takes in addition to its payload."""
 TELL_SECONDS: Final = 60.0
-"""Between two lines in the log about messages that were not stored."""
+"""The shortest interval between two warnings about dropped messages."""
 
 T = TypeVar("T")
 Enqueue = Callable[[], Awaitable[Awaitable[object]]]
@@ -42,7 +42,9 @@ _log: Final = logging.getLogger("millpond")
 
 
 class Storing:
-    """`start` runs a task of the gateway. `creates`: whether a queue is made when it is first used."""
+    """Writes messages to queues, in order. `start` runs a background task. `creates`: whether a missing queue
+    is created.
+    """
 
     def __init__(
         self, cluster: Cluster, catalog: Catalog, maker: Maker, start: Start, *, creates: bool
@@ -53,16 +55,18 @@ class Storing:
         self._creates = creates
         self._start = start
         self._waiting: dict[str, deque[tuple[Enqueue, asyncio.Future[Awaitable[object]]]]] = {}
-        """By topic. Connections limit how many messages each client has under way."""
+        """The messages that wait, by topic. Connections limit how many each client has in progress."""
         self._unanswered_bytes = 0
-        """Of messages with QoS 0."""
+        """The size of the messages with QoS 0 that are being stored."""
         self._dropped = 0
-        """Messages that were not stored, since the log last told of it."""
+        """How many messages were dropped since the last warning."""
         self._told_at = -math.inf
 
     @contextmanager
     def room_for(self, publish: Publish) -> Iterator[bool]:
-        """Room for a message whose sender may wait for nothing. Without any, it is lost, as QoS 0 may be."""
+        """Reserve memory for a message with QoS 0, and yield whether there was room. Otherwise it is
+        dropped.
+        """
         size = 0 if publish.qos else len(publish.payload) + TASK_BYTES
         if size and self._unanswered_bytes + size > UNANSWERED_BYTES_MAX:
             self._drop(1)
@@ -75,7 +79,7 @@ class Storing:
             self._unanswered_bytes -= size
 
     def _drop(self, count: int) -> None:
-        """This many messages are not stored. The log tells now and then."""
+        """Count dropped messages, and warn at a limited rate."""
         self._dropped += count
         now = asyncio.get_running_loop().time()
         if self._dropped and now - self._told_at >= TELL_SECONDS:
@@ -122,8 +126,8 @@ class Storing:
         return enqueued
 
     async def _enqueue_waiting(self, topic: str) -> None:
-        """Hand them to the producer in order. If one fails for no fault of its own, those behind it fail with
-        it: they would overtake it, and each would wait as long again.
+        """Pass a topic's waiting messages to the producer in order. If one fails through no fault of its own,
+        those behind it fail too: they would overtake it, and each would wait as long again.
         """
         waiting = self._waiting[topic]
         failure: Exception = Unavailable("the message could not be handed to the cluster")
@@ -147,7 +151,7 @@ class Storing:
                     enqueued.set_exception(failure)
 
     async def _in_queue(self, topic: str, write: Callable[[], Awaitable[T]]) -> T:
-        """Write, and do so again after making the queue if it is missing."""
+        """Call `write`. If the queue is missing, create it and call `write` again."""
         try:
             return await write()
         except UnknownTopic:
@@ -157,7 +161,9 @@ class Storing:
         return await write()
 
     async def _check_size(self, topic: str, payload: bytes) -> None:
-        """The topic's own limit is higher, since it counts keys and headers as well."""
+        """Enforce the queue's limit for payloads. The topic's limit is higher, to allow for keys and
+        headers.
+        """
         settings = await self._catalog.settings_of(topic)
         if settings is not None and len(payload) > settings.message_bytes:
             raise RecordTooLarge(size_bytes=len(payload), limit_bytes=settings.message_bytes)
@@ -178,10 +184,10 @@ class Storing:
         self._drop(stored.count(False))
 
     async def _store_copy(self, topic: str, publish: Publish) -> bool:
-        """Store it in one queue. False: that is not possible, also if the client sends it again."""
+        """Store a copy in one queue. Returns False if the queue refuses it for good."""
         properties = publish.properties
         headers = [*headers_of(properties, (PARTITION_KEY,)), (SOURCE, publish.topic.encode())]
-        key = properties.user_property(PARTITION_KEY) or publish.topic  # what one topic tells stays in order
+        key = properties.user_property(PARTITION_KEY) or publish.topic  # keeps each MQTT topic in order
         try:
             await self._send(
                 topic, publish.payload, key=key.encode(), headers=headers, ttl=expiry_of(properties)

@@ -17,9 +17,9 @@ from millpond_gateway.mqtt.queues.names import Verb
 from millpond_gateway.mqtt.queues.source import Source
 
 TOGETHER: Final = 16
-"""Messages that a client takes at once if it is the only one. Several take turns, one message each."""
+"""How many messages a queue's only subscriber takes at once. Several subscribers take one each in turn."""
 REMEMBERED: Final = 1000
-"""Settled messages that a client may settle again, because it has not seen the answer."""
+"""How many settled messages are remembered, for a client that missed the answer and settles one again."""
 
 
 _log: Final = logging.getLogger("millpond")
@@ -30,7 +30,7 @@ class Terms(NamedTuple):
 
     filter: str
     queue: str
-    """By the name that clients use."""
+    """The queue's name as MQTT clients know it."""
     group: str
     topic: str
     """The MQTT topic under which messages are delivered."""
@@ -38,7 +38,7 @@ class Terms(NamedTuple):
     settles_by_puback: bool
     """An acknowledgement of the packet settles the message, too."""
     credit: int
-    """Messages that the client may have and not settle."""
+    """How many unsettled messages the client may hold."""
     limit_s: float
     """The time after which an unsettled message has failed."""
     subscription_ids: tuple[int, ...] = ()
@@ -55,7 +55,7 @@ class Job:
         self.publish: Final = publish
 
     def acknowledged(self, reason: ReasonCode) -> None:
-        """Settle it, if the client settles like that. Who refuses a packet has not done the work."""
+        """Handle the packet's acknowledgement. A failure code is a nack, and a success may be an ack."""
         if reason.is_failure:
             self._subscriber.settle(self._message, Verb.NACK, reason=f"the client answered {reason.name}")
         elif self._subscriber.terms.settles_by_puback:
@@ -72,20 +72,20 @@ class Subscriber:
         self.terms = terms
         self.source: Final = source
         self.task: asyncio.Task[None] | None = None
-        """Runs `run`."""
+        """The task that runs `run`."""
         self.is_paused = False
-        """It gets no more messages, but may settle those that it has."""
+        """Whether deliveries have stopped. The client may still settle the messages that it holds."""
         self.is_over = False
-        """Likewise, and it ends with the last of them."""
+        """Whether the subscription ends once those messages are settled."""
         self.return_timer: asyncio.TimerHandle | None = None
-        """Ends it, unless the client has come back by then."""
+        """Ends the subscription of a client whose connection was lost, when its time to return is over."""
         self._idle = idle
         self._held: dict[str, tuple[Message[Any, Any], float]] = {}
-        """Messages without an outcome by id, with the time at which they came, the oldest first."""
+        """The unsettled messages by id, each with the time at which it was taken. Oldest first."""
         self._settling: dict[str, Message[Any, Any]] = {}
-        """Those whose outcome is about to become durable."""
+        """The messages whose outcome is not durable yet."""
         self._settled: dict[str, Verb] = {}
-        """The latest ones that the client has named."""
+        """The latest messages that the client has settled by id."""
         self._has_room = asyncio.Event()
         self._loop = asyncio.get_running_loop()
 
@@ -109,7 +109,7 @@ class Subscriber:
                 self._release(messages)
 
     def _release(self, unsent: Iterable[Message[Any, Any]]) -> None:
-        """Others get what has not reached the client, which could never settle it."""
+        """Release messages that have not reached the client, which could never settle them."""
         for message in unsent:
             held = self._held.get(message.id)
             if held is not None and held[0] is message:
@@ -143,8 +143,8 @@ class Subscriber:
     # --- outcomes -------------------------------------------------------------------------------------
 
     async def settle_named(self, message_id: str, verb: Verb, delay: float | None, reason: str) -> bool:
-        """Settle a message that the client names, and wait until that is durable. False: it has no such one.
-        Raises LeaseLost.
+        """Settle a message by its id, and wait until that is durable. Returns False if it is not the
+        client's.
         """
         held = self._held.get(message_id)
         message = self._settling.get(message_id) if held is None else held[0]
@@ -155,7 +155,7 @@ class Subscriber:
             await self.settle(message, verb, delay, reason)
         finally:
             self._settling.pop(message_id, None)
-        if message.outcome != verb.value.removeprefix("$"):  # it had another one already
+        if message.outcome != verb.value.removeprefix("$"):  # it already had another outcome
             return False
         if len(self._settled) >= REMEMBERED:
             del self._settled[next(iter(self._settled))]
@@ -165,7 +165,7 @@ class Subscriber:
     def settle(
         self, message: Message[Any, Any], verb: Verb, delay: float | None = None, reason: str = ""
     ) -> Settlement:
-        """Say what became of a message. Await the result to know that it is durable."""
+        """Settle a message. Await the result to know that the outcome is durable."""
         if verb is Verb.ACK:
             settlement = message.ack()
         elif verb is Verb.NACK:
@@ -180,7 +180,7 @@ class Subscriber:
         return settlement
 
     def expire(self, now: float) -> None:
-        """What has taken too long has failed."""
+        """Nack the messages that the client has held beyond its time limit."""
         latest = now - self.terms.limit_s
         for message, _ in list(takewhile(lambda held: held[1] <= latest, self._held.values())):
             reason = f"client {self.client.id} has not settled it for {self.terms.limit_s:g} s"
@@ -189,20 +189,20 @@ class Subscriber:
     # --- the end --------------------------------------------------------------------------------------
 
     def pause(self) -> None:
-        """Deliver no more."""
+        """Stop delivering."""
         self.is_paused = True
         if self.task is not None:
             self.task.cancel()
 
     def stop(self) -> None:
-        """Deliver no more, and end once the client has settled what it has."""
+        """Stop delivering, and end once the client has settled the messages that it holds."""
         self.pause()
         self.is_over = True
         self._look()
 
     def give_back(self, *, has_failed: bool) -> None:
-        """Others get what the client has. If it was lost, the first message may be why, and that one counts
-        an attempt: a message that brings down its clients has to end as a dead letter.
+        """Release the client's messages to other workers. If its connection was lost, the first message may
+        be the cause, and counts an attempt: a message that crashes its clients has to end as a dead letter.
         """
         held, self._held = self._held, {}
         for message, _ in held.values():

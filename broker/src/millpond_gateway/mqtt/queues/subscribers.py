@@ -32,17 +32,17 @@ from millpond_gateway.shared.cluster import Cluster
 Start = Callable[[Coroutine[Any, Any, None], str], asyncio.Task[None]]
 
 CREDIT: Final = 20
-"""Unsettled messages of a client that has named no Receive Maximum. Most libraries take as many at once."""
+"""How many unsettled messages a client without a Receive Maximum may hold. Most libraries take as many."""
 CREDIT_MAX: Final = 10_000
 LIMIT_SECONDS: Final = 3600.0
-"""For one message, unless the subscription says otherwise: as for workers of every kind."""
+"""The default time limit for one message, as for all other workers."""
 RETURN_SECONDS: Final = 5.0
 """How long a client that was lost can come back and settle, before others get what it had."""
 POLL_SECONDS: Final = 5.0
 
 
 class Subscribers:
-    """See the module. `start` runs a task that belongs to the gateway."""
+    """The subscriptions of a hub's clients to queues and reports. `start` runs a background task."""
 
     def __init__(
         self, cluster: Cluster, catalog: Catalog, maker: Maker, start: Start, *, creates: bool
@@ -54,14 +54,14 @@ class Subscribers:
         self._creates = creates
         self._sources: dict[Place, Source] = {}
         self._found: dict[str, dict[Subscriber, None]] = {}
-        """By the client's id, which stays when it comes back on another connection."""
+        """The subscriptions by client id, which stays the same when a client reconnects."""
         self._listening: dict[Client, dict[str, asyncio.Task[None]]] = {}
         self._reports: WeakValueDictionary[tuple[str, Verb], Report] = WeakValueDictionary()
 
     # --- subscribing ----------------------------------------------------------------------------------
 
     async def add(self, client: Client, subscription: Subscription, properties: Properties) -> Answer:
-        """Begin to deliver. Raises BadName, BadProperty, and the errors of the cluster."""
+        """Add a subscription. Raises BadName, BadProperty, and the errors of the cluster."""
         address = address_of(subscription.filter)
         if address.verb in (Verb.STATS, Verb.CONFIG):
             return self._listen(client, subscription, address, properties)
@@ -104,7 +104,7 @@ class Subscribers:
             subscriber.client.end(answer)
 
     async def _prepare(self, place: Place) -> Order:
-        """See to it that the queue and the group are there."""
+        """Create the queue and the group if necessary, and return the group's order."""
         try:
             return await self._prepared(place)
         except UnknownTopic:
@@ -148,8 +148,8 @@ class Subscribers:
         delay: float | None,
         reason: str,
     ) -> bool:
-        """Settle a message that a client has got, maybe on an earlier connection. False: it has no such one.
-        Raises LeaseLost.
+        """Settle a message that a client holds, perhaps from an earlier connection. Returns False if it does
+        not.
         """
         for subscriber in list(self._found.get(client.id, ())):
             is_meant = (
@@ -172,7 +172,7 @@ class Subscribers:
     # --- ending ---------------------------------------------------------------------------------------
 
     def remove(self, client: Client, topic_filter: str) -> bool:
-        """End a subscription. What the client has got is still its own. Returns whether there was one."""
+        """End a subscription, and return whether there was one. The client may still settle what it holds."""
         tasks = self._listening.get(client, {})
         if topic_filter in tasks:
             tasks.pop(topic_filter).cancel()
@@ -184,7 +184,7 @@ class Subscribers:
         return True
 
     def lose(self, client: Client, *, is_clean: bool) -> None:
-        """The connection of a client has ended. If it has not said so, it has a moment to come back."""
+        """Handle a disconnect. Without a DISCONNECT, the client has a moment to return and settle."""
         for task in self._listening.pop(client, {}).values():
             task.cancel()
         loop = asyncio.get_running_loop()
@@ -198,7 +198,7 @@ class Subscribers:
                 subscriber.return_timer = loop.call_later(RETURN_SECONDS, _end, subscriber)
 
     async def close(self) -> None:
-        """Give everything back."""
+        """End all subscriptions, and release their messages."""
         for tasks in self._listening.values():
             for task in tasks.values():
                 task.cancel()
@@ -238,7 +238,7 @@ def _end(subscriber: Subscriber, *, has_failed: bool = True) -> None:
 
 
 def _terms_of(client: Client, subscription: Subscription, address: Address, properties: Properties) -> Terms:
-    """Raises BadProperty for what cannot work."""
+    """Return the terms of a subscription. Raises BadProperty for invalid user properties."""
     settle = properties.user_property("settle")
     if settle not in (None, "ack", "puback"):
         raise BadProperty(f"settle must be ack or puback, not {settle!r}")

@@ -28,8 +28,7 @@ _log: Final = logging.getLogger("millpond")
 
 
 class WorkQueues:
-    """Enter it with `async with`. All its clients use the same connection to the cluster, so that they have
-    the same rights.
+    """Serves `$queue/…` and `$admin/…` for the clients of one credential. Enter it with `async with`.
 
     creates: whether a queue is made when it is first used.
     """
