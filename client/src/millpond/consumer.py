@@ -33,7 +33,7 @@ from millpond._transport.admin.ends import find_ends
 from millpond._transport.admin.offsets import OffsetAnswer, OffsetQuestion, check_partition, list_offsets
 from millpond._transport.connection import Connection
 from millpond._transport.consumer.beginnings import start_offset
-from millpond._transport.consumer.stream import Fetching
+from millpond._transport.consumer.stream import FetchStreams
 from millpond._transport.opening import Openable
 from millpond.wire.errors import (
     ClientClosed,
@@ -166,7 +166,7 @@ class Consumer(Openable, Generic[K, V]):
         )
         self._has_group = False
         self._hand: RecordReader[K, V] = RecordReader(self._fetcher, reading, self._skipped, self._diverged)
-        self._fetching: Fetching | None = None
+        self._fetching: FetchStreams | None = None
         self._closed = False
         self._missing: frozenset[str] = frozenset()
         """Subscribed topics that do not exist. Every call raises UnknownTopic once the buffer is empty."""
@@ -195,8 +195,8 @@ class Consumer(Openable, Generic[K, V]):
         self._fetching = self._new_fetching()
         self._fetching.start()
 
-    def _new_fetching(self) -> Fetching:
-        return Fetching(
+    def _new_fetching(self) -> FetchStreams:
+        return FetchStreams(
             self._connection,
             self._fetcher,
             self._follow,

@@ -19,7 +19,7 @@ from millpond._core.retry import Deadline
 from millpond._core.worker.messages import checked_reason, delay_of
 from millpond._transport import receiving
 from millpond._transport.connection import Connection
-from millpond._transport.receiving import ATTEMPT_SECONDS, VERDICTS, Place, Taken
+from millpond._transport.receiving import ATTEMPT_SECONDS, VERDICTS, LeasedMessage, QueuePartition
 from millpond.wire.companions import WEIGHTS
 from millpond.wire.errors import InvalidRequest, LeaseLost, MillpondError, NotLeader, UnknownTopic
 from millpond.wire.names import check_group_name
@@ -106,10 +106,10 @@ class Receipts:
             deadline = connection.deadline(timeout)
 
     async def _take(
-        self, places: Sequence[Place], messages_max: int, lease: float, deadline: Deadline
-    ) -> list[Taken]:
+        self, places: Sequence[QueuePartition], messages_max: int, lease: float, deadline: Deadline
+    ) -> list[LeasedMessage]:
         """Ask one partition after the other. Raises an error only if none has answered."""
-        found: list[Taken] = []
+        found: list[LeasedMessage] = []
         error: MillpondError | None = NotLeader(topic=places[0].partition.topic, partition=0)
         try:
             for place in places:
@@ -140,7 +140,7 @@ class Receipts:
         with suppress(MillpondError):  # if this fails, the leases expire
             await self.settle(outcomes)
 
-    def _places(self, topic: str, group: str) -> list[Place]:
+    def _places(self, topic: str, group: str) -> list[QueuePartition]:
         """Return the partitions to ask, urgent priorities usually first, with redriven dead letters."""
         topics = self._connection.view.topics
         if topic not in topics:
@@ -178,7 +178,7 @@ class Receipts:
                 )
             except (TypeError, ValueError) as wrong:
                 raise InvalidRequest(reason=str(wrong)) from None
-            parsed.append(receiving.Outcome(receipt, VERDICTS[each.outcome], delay, reason))
+            parsed.append(receiving.Settlement(receipt, VERDICTS[each.outcome], delay, reason))
         deadline = self._connection.deadline(timeout)
         results: dict[int, MillpondError | None] = {}
         for numbers in _by_queue([each.receipt for each in parsed]):
@@ -219,13 +219,16 @@ class Receipts:
         raise UnknownTopic(topic=receipt.topic_id.hex())
 
 
-def _places_of(name: str, topic: TopicView, group: str, *, redriven_only: bool) -> list[Place]:
+def _places_of(name: str, topic: TopicView, group: str, *, redriven_only: bool) -> list[QueuePartition]:
     numbers = list(range(len(topic.partitions)))
     random.shuffle(numbers)
-    return [Place(group, topic.topic_id, TopicPartition(name, number), redriven_only) for number in numbers]
+    return [
+        QueuePartition(group, topic.topic_id, TopicPartition(name, number), redriven_only)
+        for number in numbers
+    ]
 
 
-def _received(each: Taken) -> Received:
+def _received(each: LeasedMessage) -> Received:
     message: Received = tuple.__new__(Received, (*each.record[:6], mark_steering(each.record.headers)))
     message.receipt, message.attempt = str(each.receipt), each.failures + 1
     message.is_last_attempt = each.is_last

@@ -27,7 +27,7 @@ from millpond._transport.tracing import in_trace
 from millpond._transport.worker.message_source import MessageSource
 from millpond._transport.worker.queue_end import begin_at_end
 from millpond._transport.worker.replies import Replies
-from millpond._transport.worker.streams import Options
+from millpond._transport.worker.streams import WorkerOptions
 from millpond.producer import Producer
 from millpond.wire.errors import ClientClosed, InvalidConfig
 from millpond.wire.names import check_group_name
@@ -122,7 +122,7 @@ class Worker(Openable, Generic[K, V]):
         self._taking = MessageSource(
             connection,
             topics,
-            Options(
+            WorkerOptions(
                 group,
                 uuid.uuid4().hex,
                 waits_of(retries),

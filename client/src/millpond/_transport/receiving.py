@@ -39,7 +39,7 @@ VERDICTS: Final = {
 }
 
 
-class Place(NamedTuple):
+class QueuePartition(NamedTuple):
     """One partition of a queue. `redriven_only`: take only the dead letters that were redriven."""
 
     group: str
@@ -52,7 +52,7 @@ class Place(NamedTuple):
         return {"group": self.group, "topic_id": self.topic_id, "partition": self.partition.partition}
 
 
-class Taken(NamedTuple):
+class LeasedMessage(NamedTuple):
     """A message that was received."""
 
     record: Record[bytes | None, bytes | None]
@@ -61,7 +61,7 @@ class Taken(NamedTuple):
     is_last: bool
 
 
-class Outcome(NamedTuple):
+class Settlement(NamedTuple):
     """The outcome to report for a message."""
 
     receipt: Receipt
@@ -71,8 +71,8 @@ class Outcome(NamedTuple):
 
 
 async def receive(
-    connection: Connection, place: Place, messages_max: int, lease: float, deadline: Deadline
-) -> list[Taken]:
+    connection: Connection, place: QueuePartition, messages_max: int, lease: float, deadline: Deadline
+) -> list[LeasedMessage]:
     """Take up to this many messages of a partition. They are the caller's for `lease` seconds; 0: as the
     queue is set.
     """
@@ -83,8 +83,8 @@ async def receive(
         redriven_only=place.redriven_only,
     )
     response = await _ask(connection, place.partition, "Receive", request, deadline)
-    taken: list[Taken] = []
-    unread: list[Outcome] = []
+    taken: list[LeasedMessage] = []
+    unread: list[Settlement] = []
     records: dict[int, Record[Any, Any]] = {}
     for leased in response.leased:
         error = ""
@@ -97,11 +97,11 @@ async def receive(
             receipt = Receipt(place.group, place.topic_id, place.partition.partition, offset, leased.ticket)
             if offset in records:
                 record = revived(records[offset]) if place.redriven_only else records[offset]
-                taken.append(Taken(record, receipt, leased.failures, leased.last))
+                taken.append(LeasedMessage(record, receipt, leased.failures, leased.last))
             elif error:
-                unread.append(Outcome(receipt, pb.VERDICT_REJECT, reason=error))
+                unread.append(Settlement(receipt, pb.VERDICT_REJECT, reason=error))
             else:  # an offset without a record, as compaction leaves them, is done
-                unread.append(Outcome(receipt, pb.VERDICT_ACK))
+                unread.append(Settlement(receipt, pb.VERDICT_ACK))
     if unread:
         with suppress(MillpondError):  # they come again
             await settle(connection, place.partition, unread, deadline)
@@ -124,10 +124,10 @@ def _records(partition: TopicPartition, data: bytes) -> dict[int, Record[Any, An
     return found
 
 
-async def look(connection: Connection, places: Sequence[Place], deadline: Deadline) -> None:
+async def look(connection: Connection, places: Sequence[QueuePartition], deadline: Deadline) -> None:
     """Wait until one of these partitions has messages, or until the deadline. Takes none."""
 
-    async def look_at(place: Place) -> None:
+    async def look_at(place: QueuePartition) -> None:
         while (left_s := connection.left_s(deadline)) > 0:
             wait_ms = round(1000 * min(left_s, POLL_SECONDS))
             request = pb.ReceiveRequest(**place.fields(), wait_ms=wait_ms, redriven_only=place.redriven_only)
@@ -150,7 +150,7 @@ async def look(connection: Connection, places: Sequence[Place], deadline: Deadli
 
 
 async def settle(
-    connection: Connection, partition: TopicPartition, outcomes: Sequence[Outcome], deadline: Deadline
+    connection: Connection, partition: TopicPartition, outcomes: Sequence[Settlement], deadline: Deadline
 ) -> list[bool]:
     """Settle messages of one group in one partition. For each, whether it was still the caller's, or was
     settled before. The outcomes are durable.

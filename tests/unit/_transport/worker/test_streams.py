@@ -6,7 +6,7 @@ import asyncio
 from types import SimpleNamespace
 
 from millpond._core.worker.lane import Request
-from millpond._transport.worker.streams import Options, WorkerStreams
+from millpond._transport.worker.streams import WorkerOptions, WorkerStreams
 
 
 async def test_handlers_hear_of_messages_that_become_ready_while_there_is_nothing_to_send() -> None:
@@ -23,7 +23,7 @@ async def test_handlers_hear_of_messages_that_become_ready_while_there_is_nothin
 
     desk.request = request
     connection = SimpleNamespace(loop=asyncio.get_running_loop())
-    working = WorkerStreams(connection, desk, ["t"], Options("g", "w", order="strict"), told.set)
+    working = WorkerStreams(connection, desk, ["t"], WorkerOptions("g", "w", order="strict"), told.set)
     stream = object()
     working._wakes[stream] = asyncio.Event()
     writing = asyncio.create_task(working._write(SimpleNamespace(write=write), stream))

@@ -25,7 +25,7 @@ SILENT_SECONDS: Final = 10.0
 """How long the leader may take to send records that exist."""
 
 
-class Taken(NamedTuple):
+class StoredBatches(NamedTuple):
     """Whole batches from `start` up to `end`, whose checksums are right."""
 
     data: bytes
@@ -76,7 +76,7 @@ class RecordReader:
     ) -> None:
         await self._close()
 
-    async def next(self) -> Taken | None:
+    async def next(self) -> StoredBatches | None:
         """Return the next batches, or None at the end. Failovers are waited for.
 
         Raises Diverged; OffsetOutOfRange if retention has removed the next records; and any error that lasts
@@ -95,7 +95,7 @@ class RecordReader:
                 await retry.pause(error if isinstance(error, MillpondError) else silent)
         return None
 
-    async def _take(self) -> Taken | None:
+    async def _take(self) -> StoredBatches | None:
         call, link = self._call or await self._open()
         response = await read_response(call, link, "Fetch", SILENT_SECONDS)
         for part in response.fetched:  # there is one subscription
@@ -111,7 +111,7 @@ class RecordReader:
                 return self._checked(part.batches)
         return None
 
-    def _checked(self, data: bytes) -> Taken | None:
+    def _checked(self, data: bytes) -> StoredBatches | None:
         """Leave out what is past the end. Raises CorruptBatch."""
         first = parse_header(data, 0)
         if self.last_epoch is not None and first.base_offset < self.offset:
@@ -124,7 +124,7 @@ class RecordReader:
             start = header.base_offset if start is None else start
             at += header.size_bytes
             self.offset, self.last_epoch = header.next_offset, header.leader_epoch
-        return None if start is None else Taken(data[:at], start, self.offset)
+        return None if start is None else StoredBatches(data[:at], start, self.offset)
 
     async def _open(self) -> tuple[Any, Link]:
         leader = self._connection.view.leader(self._topic.name, self._partition)

@@ -27,7 +27,7 @@ from millpond.wire.errors import ClusterUnavailable, InternalError, MillpondErro
 FETCH: Final = fetch_pb2.DESCRIPTOR.services_by_name["FetchService"]
 
 
-class Fetching:
+class FetchStreams:
     """The streams of one consumer.
 
     `follow` is called with each new view before the fetcher gets it, and `progress` whenever there may be new

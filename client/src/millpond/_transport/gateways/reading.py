@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from millpond._core.cluster_view import ClusterView
 from millpond._core.gateways.partition_fetcher import PartitionFetcher
 from millpond._transport.connection import Connection
-from millpond._transport.consumer.stream import Fetching
+from millpond._transport.consumer.stream import FetchStreams
 from millpond.wire.batch import Batch
 from millpond.wire.errors import ClientClosed, MillpondError, UnknownPartition, UnknownTopic
 from millpond.wire.record import TopicPartition
@@ -39,7 +39,7 @@ class BatchReader:
         self._loop = asyncio.get_running_loop()
         self._fetcher = PartitionFetcher(buffer_bytes=buffer_bytes, jitter=random.random)
         self._ready = asyncio.Event()
-        self._fetching = Fetching(
+        self._fetching = FetchStreams(
             connection, self._fetcher, self._follow, self._ready.set, is_uncommitted=is_uncommitted
         )
         self._fetching.start()

@@ -107,7 +107,7 @@ class Scheduler:
     def __init__(self, connection: Connection, transaction: Identity | None = None) -> None:
         self._connection = connection
         self._transaction = transaction
-        self._lanes: dict[int, _Lane] = {}
+        self._lanes: dict[int, _PartitionScheduler] = {}
         self._turn = random.randrange(PARTITIONS)  # noqa: S311 - spreads messages, guards nothing
 
     async def schedule(self, topic: str, message: pb.MessageToSchedule, deadline: Deadline) -> pb.ScheduledId:
@@ -136,7 +136,9 @@ class Scheduler:
         self._connection.check()
         lane = self._lanes.get(partition)
         if lane is None:
-            lane = self._lanes[partition] = _Lane(self._connection, partition, self._transaction)
+            lane = self._lanes[partition] = _PartitionScheduler(
+                self._connection, partition, self._transaction
+            )
         call = _Call(topic, message, asyncio.get_running_loop().create_future())
         lane.add(call)
         try:
@@ -149,7 +151,7 @@ class Scheduler:
             raise caused(late, call.error) from call.error
 
 
-class _Lane:
+class _PartitionScheduler:
     """Sends the requests for one partition of `__scheduled`. Its task runs while there are calls."""
 
     def __init__(self, connection: Connection, partition: int, transaction: Identity | None) -> None:

@@ -18,7 +18,7 @@ from millpond._transport.runner.running import made
 from millpond._transport.runner.waiters import Waiters
 from millpond._transport.tasks import Tasks
 from millpond._transport.worker.queue_end import queue_end
-from millpond._transport.worker.streams import Options, WorkerStreams
+from millpond._transport.worker.streams import WorkerOptions, WorkerStreams
 from millpond._transport.worker.watchdog import Pulse, unwatch, watch
 
 DURABLE_SECONDS: Final = 10.0
@@ -52,7 +52,7 @@ class MessageSource:
         self,
         connection: Connection,
         topics: Sequence[str],
-        options: Options,
+        options: WorkerOptions,
         *,
         concurrency: int,
         reading: Reading,
@@ -63,7 +63,7 @@ class MessageSource:
         self._group = options.group
         self._loop = connection.loop
         self._thread = threading.get_ident()
-        self._desk = Prefetcher(
+        self._prefetcher = Prefetcher(
             concurrency,
             reading,
             loop=_Loop(self._loop),
@@ -72,11 +72,11 @@ class MessageSource:
             order=options.order,
             keyless_order=options.keyless_order,
         )
-        self._desk.inbox.group = options.group
-        self._desk.outcomes = connection.telemetry.counters.outcomes
-        self.take: Callable[[], Message[Any, Any] | None] = partial(self._desk.take, self._loop.time)
+        self._prefetcher.inbox.group = options.group
+        self._prefetcher.outcomes = connection.telemetry.counters.outcomes
+        self.take: Callable[[], Message[Any, Any] | None] = partial(self._prefetcher.take, self._loop.time)
         """Return a message if one is ready. This is the hot path."""
-        self._working = WorkerStreams(connection, self._desk, topics, options, self._progress)
+        self._working = WorkerStreams(connection, self._prefetcher, topics, options, self._progress)
         self._waiters = Waiters(self._loop)
         self._running: dict[Handlers, None] = {}
         self._changed = asyncio.Event()
@@ -89,7 +89,9 @@ class MessageSource:
     async def open(self, *, begins_at_end: bool, stops_at_end: bool) -> None:
         """Begin to take messages."""
         if begins_at_end or stops_at_end:
-            end = await queue_end(self._connection, self._group, self._topics, self._desk, stops=stops_at_end)
+            end = await queue_end(
+                self._connection, self._group, self._topics, self._prefetcher, stops=stops_at_end
+            )
             if begins_at_end:
                 self._working.begin = end.offsets
             if stops_at_end:
@@ -106,17 +108,17 @@ class MessageSource:
     @property
     def is_shared(self) -> bool:
         """See `Source`. With an order, what is given back holds up the messages behind it."""
-        return not self._desk.is_ordered
+        return not self._prefetcher.is_ordered
 
     async def wait(self) -> None:
         """Wait until there may be a message, or `wake_all` is called. Raises ClientClosed."""
-        self._desk.waiting += 1
+        self._prefetcher.waiting += 1
         self._working.wake()
         try:
             if self._working.refusal is None:
                 await self._waiters.wait()
         finally:
-            self._desk.waiting -= 1
+            self._prefetcher.waiting -= 1
         self._connection.check()
         if self._working.refusal is not None:
             raise self._working.refusal
@@ -137,14 +139,14 @@ class MessageSource:
     async def poll(self, messages_max: int, timeout: float) -> list[Message[Any, Any]]:
         """Return up to this many messages, and at least one unless `timeout` seconds pass without any."""
         found: list[Message[Any, Any]] = []
-        if self._desk.ready or self.is_over:
+        if self._prefetcher.ready or self.is_over:
             # A program that polls constantly must not keep outcomes from being sent. A caller cancelled here
             # has taken nothing yet: messages that no caller gets would stay with this worker.
             await asyncio.sleep(0)
             found = self._take(messages_max)
             if found or self.is_over:
                 return found
-        self._desk.asked += messages_max
+        self._prefetcher.asked += messages_max
         try:
             async with asyncio.timeout(timeout):
                 while not (found or self.is_over):
@@ -153,7 +155,7 @@ class MessageSource:
         except TimeoutError:
             pass
         finally:
-            self._desk.asked -= messages_max
+            self._prefetcher.asked -= messages_max
         return found
 
     def _take(self, messages_max: int) -> list[Message[Any, Any]]:
@@ -177,7 +179,7 @@ class MessageSource:
         if self._working.refusal is not None:
             self._over.set()
             self._waiters.wake_all()
-        self._waiters.wake(self._desk.ready)
+        self._waiters.wake(self._prefetcher.ready)
         for handlers in self._running:
             handlers.progress()
 
@@ -194,14 +196,14 @@ class MessageSource:
 
     async def _run(self, handlers: Handlers, grace: float) -> None:
         self._running[handlers] = None
-        self._desk.waiting += 1
+        self._prefetcher.waiting += 1
         try:
             handlers.start()
             while not (self.is_over or handlers.failure or self._working.refusal):
                 self._over.clear()
                 await self._over.wait()
         finally:
-            self._desk.waiting -= 1
+            self._prefetcher.waiting -= 1
             await self._finish(handlers, grace)
         if (failure := handlers.failure or self._working.refusal) is not None:
             raise failure
@@ -210,13 +212,13 @@ class MessageSource:
         is_last = len(self._running) == 1
         try:
             if is_last:
-                self._desk.is_paused = True
-                self._desk.give_back(self._loop.time(), all_of_them=True)
+                self._prefetcher.is_paused = True
+                self._prefetcher.give_back(self._loop.time(), all_of_them=True)
                 self._working.wake()
             await handlers.finish(grace)
         finally:
             del self._running[handlers]
-            self._desk.is_paused = self.is_over
+            self._prefetcher.is_paused = self.is_over
             self._changed.set()
 
     def is_from_handler(self, thread: int | None) -> bool:
@@ -228,8 +230,8 @@ class MessageSource:
 
     def end(self) -> None:
         """Take no more messages, and release those that have not started."""
-        self.is_over = self._desk.is_paused = True
-        self._desk.give_back(self._loop.time(), all_of_them=True)
+        self.is_over = self._prefetcher.is_paused = True
+        self._prefetcher.give_back(self._loop.time(), all_of_them=True)
         self._working.wake()
         self._over.set()
         self._waiters.wake_all()
@@ -245,9 +247,9 @@ class MessageSource:
                 self._changed.clear()
                 await self._changed.wait()
             left = DURABLE_SECONDS if deadline is None else max(0.0, deadline - self._loop.time())
-            self._desk.hurry()
+            self._prefetcher.hurry()
             async with asyncio.timeout(left):
-                while not self._desk.is_settled:
+                while not self._prefetcher.is_settled:
                     self._changed.clear()
                     await self._changed.wait()
         except TimeoutError:

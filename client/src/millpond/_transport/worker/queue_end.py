@@ -102,13 +102,13 @@ class QueueEnd:
 
 
 async def queue_end(
-    connection: Connection, group: str, topics: Sequence[str], desk: Prefetcher, *, stops: bool
+    connection: Connection, group: str, topics: Sequence[str], prefetcher: Prefetcher, *, stops: bool
 ) -> QueueEnd:
     """Ask the leaders where the topics and their companions end now. A worker that `stops` there waits for
     open transactions.
     """
     known = connection.view.topics
-    found = [known[name] for lane in desk.lanes for name in topics_of(topics, lane.priority, known)]
+    found = [known[name] for lane in prefetcher.lanes for name in topics_of(topics, lane.priority, known)]
     answers = await (find_ends if stops else list_offsets)(
         connection, _questions(found), connection.deadline(None)
     )

@@ -58,7 +58,7 @@ _ORDERS: Final = {"none": pb.ORDER_NONE, "key": pb.ORDER_KEY, "strict": pb.ORDER
 _ORDER_NAMES: Final = {number: name for name, number in _ORDERS.items()}
 
 
-class Options(NamedTuple):
+class WorkerOptions(NamedTuple):
     """The settings that a worker sends to brokers."""
 
     group: str
@@ -78,20 +78,20 @@ class WorkerStreams:
     def __init__(
         self,
         connection: Connection,
-        desk: Prefetcher,
+        prefetcher: Prefetcher,
         topics: Sequence[str],
-        options: Options,
+        options: WorkerOptions,
         progress: Callable[[], None],
     ) -> None:
         self._connection = connection
-        self._desk = desk
+        self._prefetcher = prefetcher
         self._topics = topics
         self._group = options.group
         self._wants_dead_letters = options.dead_letters
         self._worker = pb.Worker(
             group=options.group,
             worker_id=options.worker_id,
-            concurrency=desk.concurrency,
+            concurrency=prefetcher.concurrency,
             order=_ORDERS[options.order],
             rate=options.rate or 0.0,
             follows_order=True,
@@ -154,13 +154,13 @@ class WorkerStreams:
     # --- partitions -----------------------------------------------------------------------------------
 
     async def _supervise(self) -> None:
-        desk = self._desk
+        prefetcher = self._prefetcher
         while not self._closing:
             self._wake.clear()
             now = self._loop.time()
             if self.pulse is not None:
                 self.pulse.beat()
-            for lane in desk.lanes:
+            for lane in prefetcher.lanes:
                 for stream in lane.plan(self._connection.view, self._names(lane), now, self.begin):
                     self._wakes[stream] = asyncio.Event()
                     running = self._tasks.start(self._run(stream), f"work-{stream.broker}")
@@ -172,20 +172,20 @@ class WorkerStreams:
                 async with asyncio.timeout_at(look_at):
                     await self._wake.wait()
             now = self._loop.time()
-            if desk.has_suspects:
+            if prefetcher.has_suspects:
                 self._progress()  # its time may have come
             if now < look_at + LATE_SECONDS:
-                desk.give_back(now)
-            if desk.is_ordered:
-                desk.begin(now)
-            if desk.ready:
+                prefetcher.give_back(now)
+            if prefetcher.is_ordered:
+                prefetcher.begin(now)
+            if prefetcher.ready:
                 self._progress()
             self._warn(now)
 
     def _until_look(self, now: float) -> float:
-        if self._desk.ready or not self._desk.is_connected:
+        if self._prefetcher.ready or not self._prefetcher.is_connected:
             return POLL_SECONDS
-        begins_at = self._desk.begins_at()
+        begins_at = self._prefetcher.begins_at()
         return IDLE_POLL_SECONDS if begins_at is None else max(0.001, min(IDLE_POLL_SECONDS, begins_at - now))
 
     def _names(self, lane: Lane) -> dict[str, bool]:
@@ -203,9 +203,9 @@ class WorkerStreams:
         for name in set(missing).difference(self.missing):
             _log.warning("topic %r was deleted; a worker of group %r waits for it", name, self._group)
         self.missing = missing
-        if self._desk.is_settled:
+        if self._prefetcher.is_settled:
             self.settled_at = now
-        if self._desk.is_connected:
+        if self._prefetcher.is_connected:
             self.heard_at = now
         elif now - self.heard_at >= TELL_AFTER_SECONDS and now - self._told_at >= TELL_AGAIN_SECONDS:
             self._told_at = now
@@ -244,23 +244,25 @@ class WorkerStreams:
             return await pump.result()
 
     async def _write(self, call: Any, stream: Stream) -> None:
-        wake, desk = self._wakes[stream], self._desk
+        wake, prefetcher = self._wakes[stream], self._prefetcher
         with suppress(*WRITE_ERRORS):  # the reader says why
             await call.write(pb.WorkRequest(worker=self._worker))
             while not self._closing:
                 wake.clear()
-                ready = desk.ready
-                request = desk.request(stream, self._loop.time())
-                if request.outcomes or desk.ready > ready:  # in order, outcomes and time make others ready
+                ready = prefetcher.ready
+                request = prefetcher.request(stream, self._loop.time())
+                if (
+                    request.outcomes or prefetcher.ready > ready
+                ):  # in order, outcomes and time make others ready
                     self._progress()
                 if request:
                     await call.write(_message(request))
                     await asyncio.sleep(
-                        next(gather_s for pace, gather_s in GATHER_SECONDS if desk.pace >= pace)
+                        next(gather_s for pace, gather_s in GATHER_SECONDS if prefetcher.pace >= pace)
                     )
                     continue
                 try:
-                    async with asyncio.timeout(HUNGRY_SECONDS if desk.is_hungry else None):
+                    async with asyncio.timeout(HUNGRY_SECONDS if prefetcher.is_hungry else None):
                         await wake.wait()
                 except TimeoutError:
                     self.wake()  # the others may be asked, too
@@ -268,7 +270,7 @@ class WorkerStreams:
             await call.done_writing()
 
     def _receive(self, stream: Stream, response: pb.WorkResponse) -> None:
-        desk, lane, now = self._desk, stream.lane, Now(self._loop.time(), time.time() * 1000)
+        prefetcher, lane, now = self._prefetcher, stream.lane, Now(self._loop.time(), time.time() * 1000)
         stream.heard_at = now.s
         if response.settled:
             self.settled_at = now.s
@@ -282,7 +284,7 @@ class WorkerStreams:
             lane.answered(
                 stream, Settled(settled.number, _ranges(settled.lost), _ranges(settled.dead)), now.s
             )
-        ready = desk.ready
+        ready = prefetcher.ready
         for each in response.leased:
             wait_s = each.wait_ms / 1000
             leased = Leased(
@@ -297,8 +299,8 @@ class WorkerStreams:
                 # Now, since the next attempt may hold up the answer to the last outcome.
                 held = (part for lease in partition.leases.values() for part in lease.held)
                 _tell_lost(partition, [(max(start, each.start), min(end_, each.end)) for start, end_ in held])
-            desk.leased(stream, leased, now)
-        if response.leased and desk.ready == ready:
+            prefetcher.leased(stream, leased, now)
+        if response.leased and prefetcher.ready == ready:
             self._wakes[stream].set()  # gaps and markers of transactions are settled at once
         for handle, count in response.missed.items():
             if (partition := stream.partitions.get(handle)) is not None:
@@ -328,7 +330,7 @@ class WorkerStreams:
     def _look(self) -> None:
         """Wake the supervisor if prefetched messages may have waited too long."""
         self._looking = None
-        if self._desk.ready:
+        if self._prefetcher.ready:
             self._wake.set()
 
 
