@@ -57,7 +57,7 @@ PAGE_HEADERS: Final = {
     "Cache-Control": "no-cache",
 }
 FORM: Final = "application/x-www-form-urlencoded"
-"""What curl and others say when nobody chose a type."""
+"""The content type that curl and others send by default."""
 
 
 Endpoint = Callable[[Request], Awaitable[Response]]
@@ -79,7 +79,7 @@ register_url_convertor("text", _Text())
 
 
 class _NoParameters(msgspec.Struct, forbid_unknown_fields=True):
-    """For operations without any."""
+    """The query type of operations that have no parameters."""
 
 
 class _Direct:
@@ -107,7 +107,7 @@ class _Direct:
 
 
 def make_app(gateways: Gateways, callers: Callers) -> ASGIApp:
-    """Return the application. It works while the connections are open."""
+    """Return the application. It works for as long as the pool is open."""
     by_path: dict[str, dict[str, Operation]] = {}
     for operation in OPERATIONS:
         by_path.setdefault(operation.path, {})[operation.method] = operation
@@ -234,5 +234,5 @@ async def _no_route(request: Request, error: Exception) -> Response:
 
 
 async def _defect(_request: Request, error: Exception) -> Response:
-    """A mistake of ours. The server logs it with its traceback."""
+    """Answer a request that hit a bug in the gateway. The server logs the traceback."""
     return failure(Refusal(500, "INTERNAL", f"the gateway failed: {type(error).__name__}"))

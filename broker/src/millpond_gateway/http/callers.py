@@ -1,4 +1,6 @@
-"""Whom a gateway answers. Any page in a browser can send requests to addresses that its machine reaches."""
+"""Decides which requests a gateway answers. Any web page can send requests to addresses that its browser
+reaches.
+"""
 
 from __future__ import annotations
 
@@ -16,21 +18,21 @@ READING: Final = ("GET", "HEAD")
 
 
 class Callers:
-    """Refuses what pages of other sites ask for.
+    """Guards against cross-site request forgery and DNS rebinding, and reads a caller's token.
 
-    Headers that browsers add tell of a page that changes something. One that reads has first made its own
-    name point here. So a gateway for this machine only answers to `localhost`, to addresses, and to names
-    that it was given.
+    Headers that browsers add reveal a write from another site's page. To read, such a page must first point
+    its own host name here. So a gateway on loopback answers only to `localhost`, to IP addresses, and to the
+    names that it was given.
     """
 
     def __init__(self, *, is_local: bool, names: Collection[str] = (), has_rights: bool = False) -> None:
-        """`has_rights`: the gateway has a credential, whose rights callers get who show none."""
+        """`has_rights`: the gateway has a credential of its own, whose rights anonymous callers get."""
         self._is_local = is_local
         self._has_rights = has_rights
         self._known = {"localhost", *(name.lower() for name in names)}
 
     def check(self, request: Request) -> None:
-        """Raises Refusal."""
+        """Raise Refusal for an unknown host name, or for a write from another site."""
         host = header_of(request, b"host") or ""
         if self._is_local and host not in self._known:
             name = host.lower() if host.endswith("]") else host.lower().rpartition(":")[0] or host.lower()
@@ -42,7 +44,7 @@ class Callers:
         if request.method in READING:
             return
         site = header_of(request, b"sec-fetch-site")
-        if site is None:  # browsers tell it to secure sites only; others get the origin
+        if site is None:  # browsers send that header only to secure sites; others get the origin
             origin = header_of(request, b"origin")
             is_other = origin is not None and origin.partition("://")[2] != host
         else:
@@ -51,8 +53,8 @@ class Callers:
             raise Refusal(403, "OTHER_SITE", "a page of another site may not change anything here")
 
     def token(self, request: Request) -> str | None:
-        """The token that a caller shows, or None. Any other authorization is for a proxy in between, unless
-        the caller would get the rights of the gateway with it.
+        """Return a caller's token, or None. Any other Authorization header is taken to be for a proxy, and
+        ignored. It is refused if ignoring it would give the caller the gateway's rights.
         """
         shown = header_of(request, b"authorization")
         if shown is None:

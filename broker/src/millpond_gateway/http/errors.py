@@ -1,4 +1,4 @@
-"""What a failed call answers: a status, and an object with the error's code and facts."""
+"""The answer to a failed call: an HTTP status, and an object with the error's code and facts."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import msgspec
 from millpond.errors import MillpondError, OffsetOutOfRange, PartialDelivery, RecordTooLarge
 
 RETRY_AFTER_SECONDS: Final = "2"
-"""What callers are asked to wait. The gateway itself has tried for some seconds already."""
+"""How long callers are asked to wait. The gateway has already retried for some seconds."""
 
 _STATUSES: Final[Mapping[str, int]] = MappingProxyType(
     {
@@ -36,7 +36,7 @@ _STATUSES: Final[Mapping[str, int]] = MappingProxyType(
 
 
 class Refusal(Exception):
-    """A request that HTTP has words for, such as a body that is too large."""
+    """An error of the gateway itself, with its HTTP status, such as a body that arrives too slowly."""
 
     def __init__(self, status: int, code: str, message: str, **facts: Any) -> None:
         super().__init__(message)
@@ -69,7 +69,7 @@ def object_of(error: MillpondError | Refusal) -> dict[str, Any]:
 
 
 def encode(value: object) -> bytes:
-    """As JSON. What has no form there, such as an exception among the facts of an error, becomes its text."""
+    """Encode a value as JSON. What JSON cannot express, such as a nested exception, becomes its text."""
     return _encoder.encode(value)
 
 

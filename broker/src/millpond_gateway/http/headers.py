@@ -6,9 +6,9 @@ from starlette.requests import Request
 
 
 def header_of(request: Request, name: bytes) -> str | None:
-    """The first header of that name, which is in small letters.
+    """Return the first header with this lower-case name.
 
-    They are sorted once: Starlette goes through all of them for each question, and a request asks eight.
+    The headers are indexed once: Starlette scans all of them for each lookup, and a request needs eight.
     """
     known: dict[bytes, bytes] | None = request.scope.get("millpond")
     if known is None:

@@ -31,14 +31,14 @@ SESSION_SECONDS: Final = 10.0
 SILENCE_SECONDS: Final = 60.0
 """A member leaves its group after this long without a request."""
 POLL_SECONDS: Final = 0.5
-"""How often a waiting request looks whether the gateway stops."""
+"""How often a waiting request checks whether the gateway is stopping."""
 ASSIGNED_SECONDS: Final = 15.0
 """How long a commit waits until the partitions are assigned again, after another gateway was lost."""
 BUFFER_BYTES: Final = 4 << 20
 
 
 class Subscription(msgspec.Struct, frozen=True, array_like=True):
-    """What a member's id says."""
+    """The subscription that a member's id encodes."""
 
     group: str
     topics: tuple[str, ...]
@@ -55,13 +55,13 @@ class Member:
         self.consumer: Final = consumer
         self.silence_s: Final = subscription.silence_s
         self.in_hand: list[AnyRecord] = []
-        """What was answered last, until it is done."""
+        """The records of the last answer, until the member confirms them."""
         self.lock: Final = asyncio.Lock()
         self.heard_at = 0.0
 
     @property
     def done(self) -> str:
-        """The word that says that everything in hand is done."""
+        """The `done` value that confirms all records in hand."""
         offsets: Offsets = {}
         for record in self.in_hand:
             offsets.setdefault(record.topic, {})[record.partition] = record.offset + 1
@@ -75,11 +75,11 @@ class Members:
         self._cluster = cluster
         self._members: dict[str, Member] = {}
         self._opening: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        """One for each member that joins again: others do not wait for it."""
+        """A lock for each member that is rejoining, so that other members do not wait for it."""
 
     @property
     def count(self) -> int:
-        """How many there are."""
+        """The number of members."""
         return len(self._members)
 
     async def join(self, group: str, topics: list[str], start: str, silence_s: float) -> Member:
@@ -106,7 +106,7 @@ class Members:
 
     @asynccontextmanager
     async def member(self, group: str, text: str) -> AsyncIterator[Member]:
-        """The member with that id, for one request at a time. One that is not known here joins again."""
+        """Hold the member with this id, for one request at a time. One that is unknown here joins again."""
         subscription = _subscription_of(group, text)
         lock = self._opening.setdefault(text, asyncio.Lock())
         async with lock:
@@ -138,7 +138,7 @@ class Members:
         return member.in_hand
 
     async def commit(self, member: Member, done: str) -> None:
-        """Commit what a word says. Raises CommitFenced after the rest, if others read some of it by now."""
+        """Commit a `done` value. If some partitions have moved, commit the rest and raise CommitFenced."""
         offsets = _offsets_of(done)
         await self._assigned(member, offsets)
         fenced: CommitFenced | None = None
@@ -155,14 +155,14 @@ class Members:
         member.in_hand = [
             record for record in member.in_hand if record.offset >= offsets.get(_key_of(record), 0)
         ]
-        for key, offset in stored.items():  # of another gateway: what is done is not read again
+        for key, offset in stored.items():  # skip what was done through another gateway
             if key in member.consumer.assignment and member.consumer.position(*key) < offset:
                 await member.consumer.seek(*key, offset=offset)
         if fenced is not None:
             raise fenced
 
     async def _assigned(self, member: Member, offsets: dict[TopicPartition, int]) -> None:
-        """After the loss of a gateway, its partitions come back when its session has ended."""
+        """Wait for these partitions. Those of a lost gateway return only when its session has expired."""
         if member.in_hand:
             return
         loop = asyncio.get_running_loop()
@@ -185,7 +185,7 @@ class Members:
         await member.consumer.close()
 
     async def watch(self) -> None:
-        """Let members leave that are silent, until the gateway stops."""
+        """Remove silent members from their groups, until the gateway stops."""
         loop = asyncio.get_running_loop()
         while not self._cluster.stopping.is_set():
             for member in list(self._members.values()):

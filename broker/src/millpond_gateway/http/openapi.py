@@ -69,9 +69,7 @@ def describe(operations: Sequence[Operation]) -> dict[str, Any]:
 
 
 def _add_kinds(value: Any) -> None:
-    """Say how large numbers are, and that choices are texts: in some generated clients, offsets would have
-    32 bits.
-    """
+    """Add formats to numbers, and a type to enums. Otherwise some generated clients give offsets 32 bits."""
     if isinstance(value, list):
         for each in value:
             _add_kinds(each)
@@ -142,7 +140,7 @@ def _fields_of(kind: Any) -> dict[str, Any]:
 
 
 def _without_null(schema: dict[str, Any]) -> dict[str, Any]:
-    """A parameter that is null is left out."""
+    """Remove null from a parameter's schema, since callers omit such a parameter instead."""
     kinds = [kind for kind in schema.get("anyOf", ()) if kind != {"type": "null"}]
     if not kinds:
         return schema

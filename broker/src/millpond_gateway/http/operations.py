@@ -28,7 +28,7 @@ TopicName = Annotated[str, msgspec.Meta(max_length=249, examples=["orders"])]
 
 
 def check_times(**times: int | None) -> None:
-    """Raise ValueError, which the caller is told, for seconds: as milliseconds they would be in 1970."""
+    """Raise ValueError for a time that looks like seconds: as milliseconds it would be in 1970."""
     for name, time in times.items():
         if time is not None and 10**9 <= time < 10**10:
             raise ValueError(f"{name}={time} looks like seconds; use milliseconds")
@@ -48,7 +48,7 @@ class Call(NamedTuple):
 
     @property
     def key(self) -> str | None:
-        """Its Idempotency-Key. Raises InvalidRequest."""
+        """The request's Idempotency-Key. Raises InvalidRequest."""
         key = header_of(self.request, b"idempotency-key")
         if key is not None and not 0 < len(key) <= KEY_CHARACTERS_MAX:
             raise InvalidRequest(reason=f"Idempotency-Key must have 1 to {KEY_CHARACTERS_MAX} characters")

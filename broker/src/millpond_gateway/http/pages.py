@@ -1,4 +1,4 @@
-"""Lists in pages. Each page says where the next one begins, in a text that callers hand back as it is."""
+"""Pagination. Each page has a cursor for the next one, an opaque text that callers send back."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def page_of(
 
 
 def value_after(text: str, kind: type[K]) -> K:
-    """What `after` stands for. Raises InvalidRequest."""
+    """Decode the cursor `after`. Raises InvalidRequest."""
     try:
         return value_of(text, kind)
     except ValueError:
@@ -71,12 +71,12 @@ def partitions_of(offsets: Offsets) -> dict[TopicPartition, int]:
 
 
 def text_of(value: object) -> str:
-    """A value as a text that can be a part of an address."""
+    """Encode a value as a text that is safe in a URL."""
     return base64.urlsafe_b64encode(msgspec.json.encode(value)).decode("ascii").rstrip("=")
 
 
 def value_of(text: str, kind: type[T]) -> T:
-    """The value of such a text. Raises ValueError."""
+    """Decode a text from `text_of`. Raises ValueError."""
     try:
         data = base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
     except binascii.Error:

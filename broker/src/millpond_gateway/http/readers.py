@@ -18,16 +18,16 @@ from millpond_gateway.http.errors import Refusal
 from millpond_gateway.shared.cluster import Cluster
 
 IDLE_MAX: Final = 32
-"""How many consumers wait for a further request."""
+"""How many idle consumers are kept for later requests."""
 OPEN_MAX: Final = 512
 """How many requests may read at the same time."""
 BUFFER_BYTES: Final = 1 << 20
 READ_SECONDS: Final = 5.0
-"""How long records may take that are there."""
+"""How long reading may take when the records already exist."""
 PIECE_BYTES_MAX: Final = 8 << 20
 """No further records are added to an answer of this size."""
 POLL_SECONDS: Final = 0.5
-"""How often a waiting request looks whether the gateway stops, or its caller is gone."""
+"""How often a waiting request checks whether the gateway is stopping, or its caller has gone."""
 
 IsGone = Callable[[], Awaitable[bool]]
 AnyRecord = Record[bytes | None, bytes | None]
@@ -58,7 +58,7 @@ class Readers:
         self._cluster = cluster
         self._idle: list[_Reader] = []
         self.open = 0
-        """How many requests read."""
+        """How many requests are reading."""
 
     async def read(
         self,
@@ -114,7 +114,7 @@ class Readers:
 
     @contextmanager
     def place(self) -> Iterator[None]:
-        """For as long as a request reads. Raises Refusal if too many do."""
+        """Count a request as reading for the duration of the block. Raises Refusal if too many are."""
         if self.open >= OPEN_MAX:
             raise Refusal(503, "TOO_BUSY", f"{OPEN_MAX} requests are reading already")
         self.open += 1

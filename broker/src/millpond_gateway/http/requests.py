@@ -26,9 +26,9 @@ BODY_BYTES_MAX: Final = 16 << 20
 BODY_SECONDS: Final = 30.0
 """How long a body may take to arrive."""
 BODIES_BYTES_MAX: Final = 256 << 20
-"""What the bodies of all requests that are not answered yet may take together."""
+"""The limit for the bodies of all unanswered requests together."""
 LONG_BYTES: Final = 1 << 18
-"""A body from this size on is not searched in the event loop."""
+"""A body of this size is checked for repeated fields in a thread, and not in the event loop."""
 
 _ESCAPED: Final = b"\\u00"
 _ESCAPED_LETTER: Final = re.compile(rb"\\u00[67]")
@@ -36,7 +36,7 @@ _ESCAPED_LETTER: Final = re.compile(rb"\\u00[67]")
 
 
 class Bodies:
-    """Knows what all bodies take, from when they arrive until their requests are answered."""
+    """Counts the bytes of all bodies, from their arrival until their requests are answered."""
 
     def __init__(self) -> None:
         self.bytes = 0
@@ -143,7 +143,7 @@ def parameters(request: Request, kind: type[T]) -> T:
 
 @lru_cache(maxsize=256)
 def _without_any(kind: Any) -> Any:
-    """What a request without parameters gets. Nobody changes it."""
+    """Return the parameters of a request that has none. The value is shared, and must not be changed."""
     return converted({}, kind)
 
 
@@ -167,7 +167,7 @@ def _plain(error: Exception) -> str:
 
 
 def _has_each_once(body: bytes, value: Any) -> bool:
-    """Whether messages certainly have no name twice. Counting tells that much sooner than parsing."""
+    """Whether the messages certainly repeat no field. Counting shows that much faster than parsing."""
     messages = value if isinstance(value, list) else [value]
     if not messages or not hasattr(messages[0], "value"):
         return False

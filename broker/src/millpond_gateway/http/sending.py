@@ -72,7 +72,7 @@ class Sending:
         self.errors: list[MillpondError] = []
 
     async def schedule(self, index: int, message: Any) -> None:
-        """Let one message enter its topic later."""
+        """Schedule one message for later delivery."""
         values, keys, headers, _ = self._columns
         try:
             producer = await self._gateway.cluster.producer()
@@ -186,7 +186,7 @@ async def send_one(
             delivery = producer.send_nowait(
                 topic, value, key=key, headers=headers, partition=partition, timestamp=timestamp
             )
-        except (BufferFull, UnknownTopic):  # it can wait for both, which takes longer if there is nothing
+        except (BufferFull, UnknownTopic):  # `send` waits for both, but is slower
             pass
         else:
             return await delivery

@@ -15,9 +15,9 @@ from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 from millpond_gateway.shared.certificate import renewing, unusable
 
 WHOLE: Final = "millpond.whole"
-"""In the scope of a request whose body has arrived with its headers, as that of most has."""
+"""A key in the scope of a request whose whole body has already arrived, as most do with their headers."""
 GRACE_SECONDS: Final = 10
-"""How long requests that are under way may take at the end."""
+"""How long requests in progress may take when the server stops."""
 IDLE_SECONDS: Final = 75
 """How long a connection may wait for its next request. Proxies and clients that keep connections for a minute
 would else send on one that is being closed."""
@@ -29,7 +29,7 @@ JOINED_BYTES_MAX: Final = 64 << 10
 
 
 class _Joining:
-    """A connection that sends the head of an answer together with its body. Otherwise each answer takes two
+    """A transport that sends the head of an answer together with its body. Otherwise each answer takes two
     system calls and two packets, and wakes its caller twice.
     """
 
@@ -39,7 +39,7 @@ class _Joining:
         self.is_closing = transport.is_closing
 
     def write(self, data: bytes) -> None:
-        """Send it; the head of an answer with a body that is whole waits for that."""
+        """Send bytes. The head of an answer with a Content-Length is held back until its body follows."""
         if self._head:
             head, self._head = self._head, b""
             if len(data) > JOINED_BYTES_MAX:
@@ -52,7 +52,7 @@ class _Joining:
         self._transport.write(data)
 
     def flush(self) -> None:
-        """The answer is complete."""
+        """Send a head that is still held back."""
         if self._head:
             head, self._head = self._head, b""
             self._transport.write(head)
@@ -67,8 +67,8 @@ class _Joining:
 
 
 class _Waits:
-    """What uvicorn's connection uses of the event loop, with one timer for all its waits for a next request.
-    Otherwise each answer makes one, and the next request cancels it.
+    """Stands in for the event loop in uvicorn's connection, and reuses one timer for all keep-alive timeouts.
+    Otherwise each answer creates a timer, and the next request cancels it.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -82,14 +82,14 @@ class _Waits:
         return getattr(self._loop, name)
 
     def call_later(self, seconds: float, handler: Callable[[], None]) -> Self:
-        """Call it after this many seconds, unless this is cancelled. There is one wait at a time."""
+        """Call `handler` after this many seconds, unless cancelled. A call replaces the previous one."""
         self._handler, self._due = handler, self._loop.time() + seconds
         if self._timer is None:
             self._timer = self._loop.call_at(self._due, self._look)
         return self
 
     def cancel(self) -> None:
-        """The next request has come."""
+        """Cancel the timeout, because the next request has arrived."""
         self._handler = None
 
     def _look(self) -> None:
@@ -102,7 +102,7 @@ class _Waits:
             self._handler()
 
     def end(self) -> None:
-        """The connection is closed."""
+        """Cancel the timer, because the connection is closed."""
         self._handler = None
         if self._timer is not None:
             self._timer.cancel()
@@ -110,7 +110,7 @@ class _Waits:
 
 
 class _Connection(HttpToolsProtocol):
-    """A connection that is closed if its next request does not come, or not as a whole."""
+    """A connection that is closed if its next request is late, or its headers arrive too slowly."""
 
     _late: asyncio.TimerHandle | None = None
     """Closes the connection, unless the headers are complete by then."""
@@ -193,7 +193,7 @@ class Server(uvicorn.Server):
         )
         try:
             self.config.load()
-        except OSError as error:  # SSL's errors are some, too
+        except OSError as error:  # includes SSLError
             raise unusable(self._files, "--http-certificate", error) from None
 
     async def run_on(self, listener: socket.socket) -> None:
@@ -203,10 +203,10 @@ class Server(uvicorn.Server):
 
     @contextmanager
     def capture_signals(self) -> Iterator[None]:
-        """Leave them to the process, which has to close its clients first."""
+        """Leave signals to the process, which has to close its clients first."""
         yield
 
     def stop(self) -> None:
-        """Answer what is under way, and end. The second time, end at once."""
+        """Finish the requests in progress, and stop. A second call stops at once."""
         self.force_exit = self.should_exit
         self.should_exit = True

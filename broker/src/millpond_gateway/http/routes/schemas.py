@@ -79,7 +79,7 @@ class SchemaRoutes:
         self._bodies = Bodies()
 
     async def answer(self, request: Request) -> Response:
-        """The answer."""
+        """Answer one request of the registry's API."""
         # Not the decoded path: subjects may have slashes.
         path = request.scope["raw_path"].decode("ascii").partition("?")[0].removeprefix(self._prefix)
         parts = tuple(unquote(part) for part in path.split("/") if part)
@@ -363,7 +363,7 @@ def _object(body: bytes) -> dict[str, Any]:
 
 
 def _number(version: str) -> int:
-    """0 for the latest."""
+    """Parse a version. The latest one is 0."""
     if version in ("latest", "-1"):
         return 0
     if version.isascii() and version.isdecimal() and 0 < int(version) <= ID_MAX:

@@ -24,9 +24,9 @@ from millpond_gateway.http.readers import BUFFER_BYTES
 from millpond_gateway.http.values import message_of
 
 POLL_SECONDS: Final = 0.5
-"""How often a stream without messages looks whether the gateway stops."""
+"""How often an idle stream checks whether the gateway is stopping."""
 KEEP_ALIVE_LOOKS: Final = 30
-"""After this many looks without a message a comment is sent, so that no proxy takes the stream for dead."""
+"""An idle stream sends a comment after this many checks, so that no proxy closes it."""
 PIECE: Final = 500
 MEDIA_TYPE: Final = "text/event-stream"
 

@@ -18,7 +18,7 @@ from millpond_gateway.http.sending import Result
 from millpond_gateway.http.values import Message, message_of
 
 POLL_SECONDS: Final = 1.0
-"""How often a waiting request looks whether the gateway stops, or its caller is gone."""
+"""How often a waiting request checks whether the gateway is stopping, or its caller has gone."""
 
 Lease = Annotated[
     float,

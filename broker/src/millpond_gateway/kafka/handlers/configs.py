@@ -27,9 +27,9 @@ from millpond_gateway.kafka.protocol.messages import NO_TIME
 
 TOPIC: Final = 2
 BROKER: Final = 4
-"""The types of what has settings."""
+"""Kafka's resource types."""
 BROKER_SET: Final = 4
-"""Where the value of a broker's setting comes from."""
+"""The config source for the settings of a broker."""
 SET, DELETE, APPEND, SUBTRACT = range(4)
 TIMEOUT_SECONDS: Final = 30.0
 
@@ -38,7 +38,9 @@ TIMEOUT_SECONDS: Final = 30.0
 
 
 async def describe_configs(call: Call) -> Any:
-    """The settings of topics and, as far as they say something here, those of gateways."""
+    """DescribeConfigs: the settings of topics, and those broker settings that mean something for a
+    gateway.
+    """
     request, types = call.request, call.types
     has_synonyms = getattr(request, "include_synonyms", False)
 
@@ -74,7 +76,9 @@ async def _settings(call: Call, resource: Any) -> tuple[list[Shown], int]:
 
 
 def _of_gateway(call: Call) -> Iterator[Shown]:
-    """What clients look for in a broker's settings. The cluster has its own."""
+    """Yield the broker settings that clients look for. The cluster's brokers have a configuration of their
+    own.
+    """
     creates = str(call.gateway.options.creates_topics).lower()
     yield Shown("auto.create.topics.enable", creates, Type.BOOLEAN, is_default=False, is_read_only=True)
     host, port = call.caller.reached_at
@@ -185,7 +189,7 @@ async def _change(call: Call, topic: TopicView, operations: list[tuple[int, str,
 
 
 def _with_words(topic: TopicView, operation: int, name: str, value: str) -> str:
-    """A list with more or fewer words in it. Raises InvalidConfig for what is not a list."""
+    """Apply APPEND or SUBTRACT to a list. Raises InvalidConfig if the setting is not a list."""
     shown = {setting.name: setting for setting in to_kafka(topic.config, topic.min_insync, topic.replicas)}
     found = shown.get(name)
     if operation not in (APPEND, SUBTRACT) or found is None or found.type is not Type.LIST:

@@ -23,13 +23,13 @@ from millpond_gateway.kafka.protocol.messages import NO_TIME
 from millpond_gateway.kafka.protocol.records import to_kafka
 
 BUFFER_BYTES: Final = 4 << 20
-"""What is read ahead for one client."""
+"""How much is read ahead for one client."""
 WAIT_SECONDS_MAX: Final = 30.0
 """The longest time that a client can ask to wait for."""
 ANSWER_BYTES_MAX: Final = 16 << 20
-"""The largest answer, whatever a client asks for, but for one batch."""
+"""The largest answer, whatever a client asks for. A single batch may exceed it."""
 TOGETHER: Final = 5000
-"""After this many records others get their turn."""
+"""Other tasks run after this many records have been converted."""
 UNCOMMITTED: Final = 0
 IDS_VERSION: Final = 13
 """From this version on topics have ids in place of names."""
@@ -59,7 +59,7 @@ class Reading:
 
 
 async def fetch(call: Call) -> Any:
-    """Wait for records, as long as the client wants to."""
+    """Fetch: return records, after waiting for some as long as the client allows."""
     request, types = call.request, call.types
     try:
         session = call.caller.part(Sessions).of(request)
@@ -131,14 +131,14 @@ async def _partition(call: Call, number: int, read: Read | None) -> Any:
 
 
 def _code(error: MillpondError) -> ErrorCode:
-    """While a partition has no leader, clients ask again, as they do when there is nothing new."""
+    """Return the code for a failed read. Transient errors become one after which clients ask again."""
     if error.retriable and not isinstance(error, OffsetOutOfRange):
         return ErrorCode.not_leader_or_follower
     return code_of(error)
 
 
 async def _records(batches: list[Batch], *, has_zstd: bool) -> tuple[bytes, MillpondError | None]:
-    """The batches up to the first that cannot be read, and why. Others get their turns between them."""
+    """Convert batches up to the first unreadable one, and return its error too."""
     records = []
     since_turn = 0
     for batch in batches:

@@ -46,15 +46,15 @@ def _topic_of(topic: Any) -> Any:
 
 
 class Session:
-    """What one client has asked for, and what it was told."""
+    """One client's partitions, and the offsets that it was last sent for them."""
 
     def __init__(self, partitions: dict[Place, Any]) -> None:
         self.id: Final = 1 + secrets.randbelow(ID_MAX)
         self.epoch = 1
-        """Of the next request."""
+        """The epoch that the next request must have."""
         self.partitions = partitions
         self._told: dict[Place, tuple[int, int]] = {}
-        """Where the logs began and ended."""
+        """The log start and high watermark that were last sent for each partition."""
 
     def is_new(self, place: Place, start: int, end: int, *, has_more: bool) -> bool:
         """Whether to tell the client of a partition. `has_more`: there are records, or an error."""
@@ -73,7 +73,7 @@ class Sessions:
         self._session: Session | None = None
 
     def of(self, request: Any) -> Session | None:
-        """The session of a request, with the changes that it asks for. None: it has none.
+        """Apply a request's changes to its session, and return the session, or None if the request uses none.
 
         Raises SessionError.
         """

@@ -25,13 +25,13 @@ from millpond_gateway.kafka.transactions.shared import Shared
 FIND_SECONDS: Final = 5.0
 """How long to ask for topics that are not known yet."""
 TOPICS_MAX: Final = 100
-"""This many of them are asked for at the same time."""
+"""How many unknown topics are looked up at the same time."""
 NOT_ASKED: Final = -(1 << 31)
-"""In place of the operations that a client may do."""
+"""The value for authorized operations that were not requested."""
 INTERNAL: Final = "__"
 """What the names of internal topics begin with."""
 OF_GATEWAYS: Final = ("kafka.gateways", "kafka.transactions")
-"""They are told as internal, so that nobody reads them who subscribes to a pattern."""
+"""The gateways' own topics. They are reported as internal, so that pattern subscriptions skip them."""
 BROKERS: Final = 1
 """The type of endpoint that DescribeCluster tells of. Controllers are the other one."""
 
@@ -46,7 +46,7 @@ class TopicIds:
         self._known = WeakKeyDictionary()
 
     def of(self, client: millpond.Client) -> Mapping[UUID, str]:
-        """Those that this client knows."""
+        """Return the names of the topics that this client knows, by id."""
         view = view_of(client)
         seen, names = self._known.get(client, (None, {}))
         if seen is not view:
@@ -56,7 +56,7 @@ class TopicIds:
 
 
 async def metadata(call: Call) -> Any:
-    """Topics with their partitions, and which gateway to ask about each."""
+    """Metadata: topics with their partitions, and the gateway that serves each."""
     request, types = call.request, call.types
     client = await call.caller.cluster.client()
     view = view_of(client)
@@ -84,7 +84,7 @@ async def metadata(call: Call) -> Any:
 
 
 async def describe_cluster(call: Call) -> Any:
-    """The gateways."""
+    """DescribeCluster: list the gateways as brokers."""
     types, peers = call.types, call.gateway.peers
     if getattr(call.request, "endpoint_type", BROKERS) != BROKERS:
         return types.refusal(ErrorCode.unsupported_endpoint_type)
@@ -112,7 +112,7 @@ def cluster_id(view: ClusterView) -> str:
 
 
 def is_internal(name: str) -> bool:
-    """Whether a topic is not for those who subscribe to a pattern."""
+    """Whether pattern subscriptions skip this topic."""
     return name.startswith(INTERNAL) or name in OF_GATEWAYS
 
 
@@ -130,7 +130,7 @@ def address_of(call: Call, peer: Peer) -> dict[str, Any]:
 async def _wanted(
     call: Call, client: millpond.Client, wanted: Iterable[Any], *, may_create: bool
 ) -> list[Any]:
-    """Topics by their names or ids."""
+    """Describe the requested topics, which are given by name or id."""
     names = call.gateway.part(TopicIds).of(client) if call.version >= 10 else {}
     room = asyncio.Semaphore(TOPICS_MAX)
 
@@ -153,7 +153,7 @@ async def _wanted(
 
 
 async def _find(call: Call, client: millpond.Client, name: str, *, may_create: bool) -> TopicView:
-    """A topic that was not known a moment ago, or that is made now."""
+    """Look up a topic that is not in the cached metadata, and create it if that is allowed."""
     try:
         return await find_topic(client, name, FIND_SECONDS)
     except UnknownTopic:
@@ -165,7 +165,7 @@ async def _find(call: Call, client: millpond.Client, name: str, *, may_create: b
 
 
 def _topic(call: Call, topic: TopicView) -> Any:
-    """A topic. Its partitions have the epochs of their leaders among brokers, which clients compare."""
+    """Describe a topic. Its partitions have the brokers' leader epochs, which clients compare."""
     types, peers = call.types, call.gateway.peers
     chosen = call.gateway.part(Shared).gateway_for(call.caller.client_id)
     partitions = []

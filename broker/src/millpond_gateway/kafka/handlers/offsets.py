@@ -29,7 +29,7 @@ from millpond_gateway.kafka.protocol.errors import NONE, code_of
 from millpond_gateway.kafka.protocol.messages import NO_TIME
 
 LATEST, EARLIEST, NEWEST = -1, -2, -3
-"""In place of a time. The last one asks for the record with the greatest timestamp."""
+"""The special timestamps of ListOffsets. The last one asks for the record with the greatest timestamp."""
 FIND_SECONDS: Final = 2.0
 """How long to ask for a topic that is not known yet."""
 ASK_SECONDS: Final = 3.0
@@ -38,7 +38,7 @@ READ_SECONDS: Final = 2.0
 """How long reading one record may take, to know its exact time."""
 READ_BYTES: Final = 1 << 20
 NEWEST_SECONDS: Final = 20.0
-"""How long looking for the greatest timestamps may take: dozens of questions. Clients wait 30 s."""
+"""How long the search for the greatest timestamps may take. It needs dozens of calls; clients wait 30 s."""
 TIME_MAX: Final = (1 << 63) - 1
 UNCOMMITTED: Final = 0
 
@@ -46,7 +46,7 @@ UNCOMMITTED: Final = 0
 async def _times(
     client: millpond.Client, offsets: Mapping[TopicPartition, int], *, is_uncommitted: bool
 ) -> dict[TopicPartition, int]:
-    """The timestamps of the records at these offsets, as far as they are read soon."""
+    """Return the timestamps of the records at these offsets, for those that can be read in time."""
     found: dict[TopicPartition, int] = {}
     left = set(offsets)
     loop = asyncio.get_running_loop()
@@ -93,7 +93,7 @@ async def _newest(
     best = {key: (answer.offset, 0) for key, answer in first.items() if answer.offset is not None}
     ends = {key: first[key].high_watermark - 1 for key in best}
     last = await _times(client, ends, is_uncommitted=any(each.is_uncommitted for each in questions))
-    # Times between these two are left, and the next one to ask for.
+    # The search's upper bound in each partition, and the next timestamp to try.
     beyond = dict.fromkeys(best, TIME_MAX)
     tries = {key: last.get(key, int(time.time() * 1000)) for key in best}
     steps = dict.fromkeys(best, 1)
@@ -118,7 +118,7 @@ async def _newest(
 
 
 async def list_offsets(call: Call) -> Any:
-    """Where logs begin and end, or the first record from a time on."""
+    """ListOffsets: the start or end of each log, or its first record from a time on."""
     return Later(_offsets(call))
 
 
@@ -211,7 +211,7 @@ def _newest_answer(call: Call, part: Any, found: tuple[int, int] | MillpondError
 
 
 async def offset_for_leader_epoch(call: Call) -> Any:
-    """Where the records of an earlier leader end. A client that has read further has read what is lost."""
+    """OffsetForLeaderEpoch: where an earlier leader's records end. Records read beyond that were lost."""
     request, types = call.request, call.types
     client = await call.caller.cluster.client()
     known = view_of(client).topics

@@ -1,4 +1,4 @@
-"""Produce: batches go to the leaders of their partitions, under the names that their producers have."""
+"""Produce: passes batches to the leaders of their partitions, with their producers' ids and sequences."""
 
 from __future__ import annotations
 
@@ -39,10 +39,10 @@ ACKS: Final[Mapping[int, Acks]] = MappingProxyType({0: "none", 1: "leader", -1: 
 ANSWER_SECONDS_MAX: Final = 60.0
 """The longest time that a client can ask to wait for."""
 NOBODY: Final = BatchProducer(-1, -1, -1)
-"""The name of producers that are not idempotent."""
+"""The producer id, epoch and sequence of a batch that is not idempotent."""
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 LARGE_BYTES: Final = 100_000
-"""After a batch of this size others get their turn."""
+"""Other tasks run after a batch of this size."""
 FIND_SECONDS: Final = 2.0
 """How long to ask for a topic that is not known yet."""
 
@@ -62,17 +62,17 @@ class Writers:
 
 
 class _Outcome(NamedTuple):
-    """What became of a partition's batch."""
+    """The result of one partition's batch."""
 
     code: ErrorCode
     base_offset: int = -1
     text: str | None = None
     append_time: int | None = None
-    """The time that the records have got, in ms, if it is not their own."""
+    """The log append time in ms, if the topic replaces the records' own timestamps."""
 
 
 async def produce(call: Call) -> Any:
-    """Hand the batches over in their order, and answer when they are written."""
+    """Produce: start writing the batches in order, and answer when they are written."""
     request = call.request
     acks = ACKS.get(request.acks)
     if acks is None:
@@ -94,7 +94,7 @@ async def produce(call: Call) -> Any:
             if len(partition.records or b"") > LARGE_BYTES:
                 await asyncio.sleep(0)
     if acks == "none":
-        # There is no answer that could tell it. Kafka's clients look for the reason when they connect again.
+        # With acks=0 no answer can report the error, so the connection is closed, as in Kafka.
         for outcome in chain.from_iterable(topics):
             if isinstance(outcome, _Outcome):
                 raise Malformed(f"records that it sent with acks=0 were refused: {outcome.text}")
@@ -104,7 +104,7 @@ async def produce(call: Call) -> Any:
 
 
 async def _sent(batches: Iterable[Awaitable[Written] | _Outcome]) -> None:
-    """Wait until they are on their way, so that a client does not send faster than the cluster takes it."""
+    """Wait until the batches are sent, so that a client cannot send faster than the cluster accepts."""
     for batch in batches:
         if isinstance(batch, asyncio.Future):
             await asyncio.wait((batch,))
@@ -145,7 +145,7 @@ def _write(
         return _Outcome(ErrorCode(refused.code), text="the transaction does not have this batch")
     except MillpondError as error:
         return _refused(error)
-    answer.add_done_callback(_seen)  # nobody may wait for it any more
+    answer.add_done_callback(_seen)  # retrieves the error, in case nobody awaits it
     return answer
 
 

@@ -24,14 +24,14 @@ ANSWER_SECONDS: Final = 5.0
 
 
 class Step(NamedTuple):
-    """What is answered to a message of a client that signs in. With a credential, that was the last."""
+    """The answer to one SASL message. The last step of an exchange has the credential."""
 
     answer: bytes
     credential: Credential | None = None
 
 
 class SignIn:
-    """What a client that signs in has said so far: its mechanism, and for SCRAM the first of two messages."""
+    """The state of a SASL exchange: its mechanism, and for SCRAM the first of two messages."""
 
     def __init__(self, mechanism: str, *, is_bare: bool) -> None:
         """`is_bare`: the next messages have no headers, as with clients that are older than Kafka 1.0, or
@@ -44,7 +44,9 @@ class SignIn:
 
 
 async def sasl_handshake(call: Call) -> Any:
-    """Agree on how the client signs in. Nothing but that is served from then on."""
+    """SaslHandshake: agree on a mechanism. From then on, only SASL requests are served until the login
+    ends.
+    """
     mechanism = call.request.mechanism
     if call.caller.sign_in is not None:  # each beginning would keep an exchange with a broker open
         call.caller.is_refused, code = True, ErrorCode.illegal_sasl_state
@@ -56,7 +58,7 @@ async def sasl_handshake(call: Call) -> Any:
 
 
 async def sasl_authenticate(call: Call) -> Any:
-    """Take the next message of a client that signs in. After a refusal its connection ends."""
+    """SaslAuthenticate: handle the next SASL message. After a refusal the connection is closed."""
     make = call.types.SaslAuthenticateResponse
     if call.caller.sign_in is None:
         reason = "the client has not chosen a mechanism to sign in"
@@ -72,8 +74,8 @@ async def sasl_authenticate(call: Call) -> Any:
 
 
 async def advance(caller: Caller, sign_in: SignIn, data: bytes) -> bytes:
-    """Take a message of a client that signs in, and return what it is answered. Raises MillpondError if it is
-    not let in: its connection has to end.
+    """Handle one SASL message, and return its answer. Raises MillpondError if the client is refused, whose
+    connection must then be closed.
     """
     try:
         if len(data) > MESSAGE_BYTES_MAX:
@@ -84,7 +86,7 @@ async def advance(caller: Caller, sign_in: SignIn, data: bytes) -> bytes:
             client = await caller.cluster.client()
             await client.admin.identify(
                 timeout=ANSWER_SECONDS
-            )  # others may have been let in before it was revoked
+            )  # the pooled connection may predate a revocation
             caller.sign_in = None
     except MillpondError:
         caller.is_refused = True

@@ -1,4 +1,4 @@
-"""Kafka's settings of topics, and ours.
+"""Translates between Kafka's settings of topics and the cluster's.
 
 What has no counterpart is refused, unless its value says what holds here anyway. So nothing is accepted and
 then ignored, but for how Kafka lays out its files: there are none here.
@@ -20,11 +20,11 @@ FLUSH_MS_MIN: Final = 10
 FLUSH_MS_MAX: Final = 3_600_000
 PARTITIONS: Final = 3
 REPLICAS: Final = 3
-"""What a topic gets unless it asks for other numbers, or there are fewer brokers."""
+"""The defaults for a new topic. A cluster with fewer brokers gives it fewer replicas."""
 MIN_INSYNC: Final = "min.insync.replicas"
 LAG_MAX: Final = "max.compaction.lag.ms"
 OWN: Final = "millpond."
-"""Settings that only we have are these words and our name for them."""
+"""The prefix of settings that Kafka does not have."""
 
 
 class Type(IntEnum):
@@ -45,7 +45,7 @@ class Setting(NamedTuple):
     ours: str
     type: Type
     default: str
-    """What a topic of ours has unless it was given something else, in our words."""
+    """The cluster's default, as the cluster writes it."""
     to_ours: Callable[[str], str]
     to_kafka: Callable[[str], str]
 
@@ -61,7 +61,7 @@ class Shown(NamedTuple):
 
 
 class Wanted(NamedTuple):
-    """What a client asked for, in our words."""
+    """The settings that a client asked for, translated for the cluster."""
 
     config: dict[str, str]
     min_insync: int | None
@@ -82,7 +82,7 @@ def _whole(value: str) -> int:
 
 
 def _unlimited(value: str) -> str:
-    """A number that may be "no limit", for which Kafka has two ways to say it."""
+    """Translate a limit. Kafka says "no limit" with -1 or with a huge number."""
     return "-1" if _whole(value) >= OURS_MAX else value
 
 
@@ -91,7 +91,7 @@ def _kafka_unlimited(value: str) -> str:
 
 
 def _retention_ms(value: str) -> str:
-    """With 0, people empty a topic. A millisecond does that, too."""
+    """Translate retention.ms. Users set 0 to empty a topic, and a millisecond does that too."""
     return "1" if _whole(value) == 0 else _unlimited(value)
 
 
@@ -132,14 +132,16 @@ def _ratio(value: str) -> str:
 
 
 def _flush_ms(value: str) -> str:
-    """The nearest time that we have. By default, records are synced before they are acknowledged anyway."""
+    """Clamp flush.ms to the cluster's range. By default, records are synced before the acknowledgement
+    anyway.
+    """
     if _whole(value) < 0:
         raise ValueError("must be at least 0")
     return str(min(max(_whole(value), FLUSH_MS_MIN), FLUSH_MS_MAX))
 
 
 def _flush(value: str) -> str:
-    """Records that are synced before they are acknowledged never wait for others."""
+    """Translate flush.messages. Syncing before each acknowledgement satisfies any count."""
     if _whole(value) < 1:
         raise ValueError("must be at least 1")
     return "commit"
@@ -201,7 +203,7 @@ ONLY: Final[Mapping[str, str]] = MappingProxyType(
         "remote.storage.enable": "false",
     }
 )
-"""What cannot be set here, with the only value that is taken: Kafka's default, which changes nothing."""
+"""Settings that cannot be changed, each with the only value accepted: Kafka's default."""
 
 OF_FILES: Final = frozenset(
     {
@@ -212,11 +214,11 @@ OF_FILES: Final = frozenset(
         "segment.jitter.ms",
     }
 )
-"""How Kafka lays out its files. Any value is taken, and has no effect."""
+"""Settings for the layout of Kafka's files. Any value is accepted, and has no effect."""
 
 
 def from_kafka(settings: Iterable[tuple[str, str]]) -> Wanted:
-    """What settings mean here. Raises InvalidConfig, which has Kafka's name."""
+    """Translate Kafka's settings for the cluster. Raises InvalidConfig with Kafka's name of the setting."""
     config: dict[str, str] = {}
     min_insync = None
     for name, given in settings:
@@ -251,7 +253,7 @@ def _check_only(name: str, value: str) -> None:
 
 
 def our_name(name: str) -> str | None:
-    """What to reset when a client takes a setting back; None if nothing is set then. Raises InvalidConfig."""
+    """Return the cluster's setting to reset when a client deletes this one, or None. Raises InvalidConfig."""
     if name in _BY_NAME:
         return _BY_NAME[name].ours
     if name.startswith(OWN):
@@ -262,7 +264,7 @@ def our_name(name: str) -> str | None:
 
 
 def in_kafkas_words(error: InvalidConfig) -> InvalidConfig:
-    """What the cluster says of a setting, with the name that the client gave it."""
+    """Return the cluster's error about a setting, with the name that the client used for it."""
     if "." in error.key:  # it has that name: the refusal is this gateway's own
         return error
     found = _BY_OURS.get(error.key)
@@ -305,11 +307,11 @@ _OF_BROKERS: Final = MappingProxyType(
         "unclean.leader.election.enable": "unclean.leader.election.enable",
     }
 )
-"""What Kafka calls the default of a topic's setting among those of a broker."""
+"""For each setting of a topic, the name of the Kafka broker setting that holds its default."""
 
 
 def defaults(brokers: int) -> Iterator[Shown]:
-    """What a topic gets by itself in a cluster of this many brokers, as settings of a broker of Kafka's."""
+    """Yield the defaults for topics in a cluster of this size, as the settings of a Kafka broker."""
     replicas = min(max(brokers, 1), REPLICAS)
     numbers = {"num.partitions": PARTITIONS, "default.replication.factor": replicas}
     for name, number in (numbers | {MIN_INSYNC: majority_of(replicas)}).items():
@@ -325,5 +327,5 @@ _OWN_DEFAULTS: Final = MappingProxyType(
 
 
 def majority_of(replicas: int) -> int:
-    """What `min.insync.replicas` is by itself."""
+    """Return the default of `min.insync.replicas`."""
     return replicas // 2 + 1

@@ -20,21 +20,21 @@ from millpond_gateway.kafka.protocol.messages import NO_TIME
 
 WAIT_SECONDS_MIN: Final = 1.0
 WAIT_SECONDS_MAX: Final = 60.0
-"""Of what a client wants to wait, this is what it gets."""
+"""A client's timeout is clamped to this range."""
 TOGETHER: Final = 16
 """This many changes of one request are made at the same time."""
 DEFAULT: Final = -1
-"""In place of a number of partitions or replicas."""
+"""The number of partitions or replicas that asks for the default."""
 TOPIC_SET: Final = 1
 DEFAULT_SET: Final = 5
-"""Where the value of a setting comes from."""
+"""Kafka's config sources: a topic's own value, and a default."""
 
 T = TypeVar("T")
 R = TypeVar("R")
 
 
 class Refused(Exception):
-    """What this gateway refuses by itself, with Kafka's code for it."""
+    """The gateway itself refuses a change, with Kafka's code for the reason."""
 
     def __init__(self, code: ErrorCode, reason: str) -> None:
         super().__init__(reason)
@@ -47,7 +47,7 @@ def seconds_of(timeout: timedelta) -> float:
 
 
 def told(error: MillpondError | Refused) -> dict[str, Any]:
-    """The two fields of an answer that say why something was refused."""
+    """Return the two fields with which an answer reports an error."""
     if isinstance(error, Refused):
         return {"error_code": error.code, "error_message": str(error)}
     if isinstance(error, InvalidConfig):
@@ -59,7 +59,7 @@ FINE: Final[Mapping[str, Any]] = {"error_code": NONE, "error_message": None}
 
 
 async def each(items: Iterable[T], change: Callable[[T], Awaitable[R]]) -> tuple[R, ...]:
-    """Change several things, some of them at the same time."""
+    """Apply `change` to all items, up to TOGETHER at a time, and return the results in order."""
     turns = asyncio.Semaphore(TOGETHER)
 
     async def one(item: T) -> R:

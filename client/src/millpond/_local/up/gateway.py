@@ -1,4 +1,4 @@
-"""Runs the HTTP gateway of `millpond up`, and restarts it if it ends."""
+"""Runs the gateway process of `millpond up`, and restarts it as `Restarts` decides."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import Any, Final
 from millpond._local.up.restarts import Restarts
 
 STOP_SECONDS_MAX: Final = 10.0
-"""How long it may take to stop. Nothing is lost then, because it answers nothing before it is on disk."""
+"""How long the gateway may take to stop before it is killed. It stores nothing itself."""
 
 COMMAND: Final = (sys.executable, "-P", "-m", "millpond", "gateway", "--exit-with-parent", "--output", "json")
 
@@ -26,8 +26,8 @@ Tell = Callable[[str, Mapping[str, Any]], None]
 async def keep_gateway(
     addresses: Sequence[str], bootstrap: str, tell: Tell, *, restart: bool, environment: Mapping[str, str]
 ) -> None:
-    """Run the gateway until this is cancelled. Then it has ended. `addresses` are options that say where it
-    serves which protocol, and `environment` says how it connects to the cluster.
+    """Keep the gateway running until it is given up, or a cancellation stops it. `addresses` are options that
+    say where it serves which protocol, and `environment` says how it connects to the cluster.
     """
     restarts = Restarts(restart)
     while True:
@@ -55,7 +55,7 @@ async def keep_gateway(
 
 
 async def _watch(process: Process, tell: Tell) -> str:
-    """Wait until it ends, and return its last words."""
+    """Report the gateway's output until it exits, and return the last line of its standard error."""
     assert process.stdout is not None, "both are pipes"
     assert process.stderr is not None, "both are pipes"
     if line := await process.stdout.readline():

@@ -1,4 +1,6 @@
-"""Decides when a broker that exited is started again, with growing pauses and a limit of attempts."""
+"""Decides when a broker or gateway that exited is started again, with growing pauses and a limit of
+attempts.
+"""
 
 from __future__ import annotations
 
@@ -8,24 +10,24 @@ from typing import Final
 FIRST_SECONDS: Final = 0.5
 """The pause before the first restart."""
 LONGEST_SECONDS: Final = 30.0
-"""The longest pause. Pauses double up to this, so that a broker that cannot run does not keep the machine
+"""The longest pause. Pauses double up to this, so that a process that cannot run does not keep the machine
 busy.
 """
 STEADY_SECONDS: Final = 60.0
-"""A broker that was ready for this long counts as stable, and its pauses start again from the first."""
+"""A process that was ready for this long counts as stable, and its pauses start again from the first."""
 STARTS_MAX: Final = 10
 """The limit of consecutive restarts without success, which is reached after some minutes."""
 
 
 @dataclass
 class Restarts:
-    """The restarts of one broker. `after` is called each time it exits."""
+    """The restarts of one process. `after` is called each time it exits."""
 
     enabled: bool = True
     _in_a_row: int = 0
 
     def after(self, ready_seconds: float) -> float | None:
-        """The pause before the next start, given how long the broker was ready. None: do not restart it."""
+        """The pause before the next start, given how long the process was ready. None: do not restart it."""
         assert ready_seconds >= 0, "a duration is not negative"
         if not self.enabled:
             return None
