@@ -1,6 +1,7 @@
 """What must be so before any test module is imported."""
 
 import gc
+import inspect
 import os
 import signal
 from collections.abc import Generator
@@ -9,7 +10,7 @@ from pathlib import Path
 import hypothesis
 import pytest
 
-from tests.support.clock import FakeClock
+from tests.support.clock import FakeClock, in_virtual_time
 from tests.support.marks import kinds_of, may_select
 
 # As `millpond._transport` has it; tests import grpc by themselves, some before it. See there.
@@ -70,6 +71,16 @@ def pytest_collection() -> Generator[None, object, object]:
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Do not import a file or folder from which `-m` selects nothing."""
     return None if may_select(config.option.markexpr, collection_path) else True
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_pycollect_makeitem(collector: pytest.Module, name: str, obj: object) -> None:
+    """Move an asynchronous test to a simulated loop if it or its file has the mark `virtual_time`."""
+    if name.startswith("test_") and inspect.iscoroutinefunction(obj):
+        marks = [*collector.own_markers, *getattr(obj, "pytestmark", ())]
+        wishes = [mark.kwargs.get("enabled", True) for mark in marks if mark.name == "virtual_time"]
+        if wishes and wishes[-1]:
+            setattr(collector.obj, name, in_virtual_time(obj))
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

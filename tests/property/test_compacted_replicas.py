@@ -16,6 +16,8 @@ from tests.support.fakes.brokers import Brokers, Node, brokers
 from tests.support.waiting import until
 from tests.unit.replication.test_cleaner import clean, put, table
 
+pytestmark = pytest.mark.virtual_time
+
 SEEDS = int(os.environ.get("REPLICA_SEEDS", "6"))
 STEPS = 25
 KEYS = 12

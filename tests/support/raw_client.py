@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from types import TracebackType
 from typing import Any, Self
@@ -20,6 +19,7 @@ from millpond.v1 import (
 )
 from millpond.wire.batch import ANONYMOUS, Producer, decode_batch, encode_batch, parse_batch
 from millpond.wire.header import parse_header
+from millpond_broker.system import SystemClock
 
 ERROR_KEY = "millpond-error-bin"
 OPTIONS = (
@@ -57,7 +57,7 @@ def code_of(detail: errors_pb2.ErrorDetail) -> str:
 
 
 def now_ms() -> int:
-    return time.time_ns() // 1_000_000
+    return SystemClock().now_ms()
 
 
 def batch(values: Sequence[bytes], producer: Producer = ANONYMOUS, timestamp: int | None = None) -> bytes:

@@ -49,13 +49,14 @@ T = TypeVar("T")
 
 CLUSTER = b"c" * 16
 TOPIC = b"t" * 16
+DISK_SECONDS = 0.0002
 
 
 class Inline:
-    """Disk calls on the loop."""
+    """Disk calls on the loop. Each takes a moment, so that virtual time passes while a broker is busy."""
 
     async def run(self, call: Callable[[], T]) -> T:
-        await asyncio.sleep(0)
+        await asyncio.sleep(DISK_SECONDS)
         return call()
 
 

@@ -20,9 +20,11 @@ from millpond_broker.peers.control_messages import Asked, BootstrapQuery, Bootst
 from millpond_broker.peers.port import Peer, PeerStream, Purpose, StreamClosed
 from millpond_broker.storage.directory import DataDirectory
 from tests.sim.disk import SimFiles, SimulatedCrash
-from tests.support.fakes.brokers import Inline
+from tests.support.fakes.brokers import DISK_SECONDS, Inline
 from tests.support.fakes.streams import MemoryStreams, Network
 from tests.support.waiting import until
+
+pytestmark = pytest.mark.virtual_time
 
 DATA = Path("/data")
 VOTERS = ((1, "a:1"), (2, "b:1"), (3, "c:1"))
@@ -341,10 +343,10 @@ async def test_a_founder_wiped_before_anybody_took_its_command_founds_anew() -> 
     async with starters(1, 2, 3) as made:
         for one in made:
             await one.start()
-        await until(lambda: is_formatted(made[0].files, DATA))
+        while not is_formatted(made[0].files, DATA):
+            await asyncio.sleep(DISK_SECONDS / 2)  # sooner than another voter can write
         made[0].network.cut = {1}
-        if any(is_formatted(one.files, DATA) for one in made[1:]):
-            pytest.skip("somebody was quicker")
+        assert not any(is_formatted(one.files, DATA) for one in made[1:])
         await made[0].wipe()
         made[0].network.cut = set()
         await made[0].start()

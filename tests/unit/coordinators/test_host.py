@@ -29,6 +29,8 @@ from tests.support.fakes.brokers import TOPIC, brokers, recovering
 from tests.support.waiting import until
 from tests.unit.coordinators.counter import Add, CounterMachine, Forget, NewerCounter, Read
 
+pytestmark = pytest.mark.virtual_time
+
 COUNTERS = InternalTopic(TOPIC, "t", "t", 1)
 
 

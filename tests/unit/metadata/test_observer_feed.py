@@ -14,6 +14,8 @@ from millpond_broker.storage.log import Log
 from tests.support.fakes.brokers import Brokers, End, brokers
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.virtual_time
+
 
 @pytest.fixture
 def said(monkeypatch: pytest.MonkeyPatch) -> list[Any]:

@@ -27,6 +27,8 @@ from tests.support.fakes.streams import MemoryStream, MemoryStreams, Network
 from tests.support.fakes.voters import Voters, address_of, directory_of, incarnation_of, registration
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.virtual_time
+
 
 class NoController:
     """These tests need none: who leads the voters takes proposals before it claims, too."""
@@ -73,6 +75,7 @@ async def test_a_change_goes_to_the_controller_and_is_here_when_it_is_answered()
         assert metadata.image.brokers[2].epoch == epoch
 
 
+@pytest.mark.virtual_time(enabled=False)  # an answer is lost, and asked for again, in no time
 async def test_a_retried_proposal_is_applied_once_and_returns_the_first_result() -> None:
     """It is retried under the same sequence, and answered with what the first attempt gave."""
     voters = Voters(1, 2, 3)

@@ -25,6 +25,8 @@ from millpond_broker.storage.segment import segment_path
 from tests.support.fakes.brokers import TOPIC, Brokers, Node, brokers
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.virtual_time
+
 CONFIG = (("cleanup_policy", "compact"), ("delete_retention_ms", "0"), ("segment_bytes", "4096"))
 
 

@@ -17,6 +17,8 @@ from millpond_broker.serving.admin_topics import Topics
 from tests.support.fakes.brokers import TOPIC, Brokers, Node, brokers
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.virtual_time
+
 T = TypeVar("T")
 
 

@@ -7,6 +7,8 @@ import pytest
 from millpond_broker.core.replication.messages import Push
 from tests.support.fakes.brokers import brokers
 
+pytestmark = pytest.mark.virtual_time
+
 
 @pytest.mark.parametrize("log_start", [0, 1])
 async def test_a_push_that_is_followed_as_it_is_is_not_copied(log_start: int) -> None:

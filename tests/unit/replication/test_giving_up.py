@@ -13,6 +13,8 @@ from millpond_broker.core.replication.follower import FollowerState
 from tests.support.fakes.brokers import Brokers, Node, brokers
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.virtual_time
+
 
 class Unheard:
     """The first word of a broker that it gives up is applied, and its answer lost."""

@@ -11,6 +11,8 @@ from millpond_broker.core.replication.leader import Acks
 from millpond_broker.replication.lag import LagReader, lag_at
 from tests.support.fakes.brokers import TOPIC, Brokers, brokers
 
+pytestmark = pytest.mark.virtual_time
+
 SENT_AT = [[1000, 1700, 1300], [5000, 5000], [9000]]
 """Timestamps of the records of each batch."""
 TIMES = [time for batch in SENT_AT for time in batch]

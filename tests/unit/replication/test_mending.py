@@ -15,6 +15,8 @@ from millpond_broker.replication import mender
 from tests.support.fakes.brokers import Brokers, Node, brokers
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.virtual_time
+
 VALUES = [b"%04d" % number * 250 for number in range(20)]
 """Three to a segment."""
 

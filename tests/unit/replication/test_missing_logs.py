@@ -15,6 +15,8 @@ from millpond_broker.storage.space import WatchedFiles
 from tests.support.fakes.brokers import TOPIC, brokers, recovering
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.virtual_time
+
 INVENTORY = Path("/data/inventory")
 
 

@@ -47,6 +47,8 @@ from millpond_broker.system import SystemClock
 from tests.support.fakes.brokers import TOPIC, brokers
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.virtual_time
+
 TARGET = b"u" * 16
 SOON_MS = 1_000_000
 YEAR_MS = 365 * 24 * 3_600_000
@@ -455,6 +457,7 @@ async def test_messages_that_no_batch_can_have_are_refused_alone():
         await made.until_posted(b"a")
 
 
+@pytest.mark.virtual_time(enabled=False)  # with so few DEAD_BYTES, the log is trimmed without a pause
 async def test_the_log_is_at_most_twice_as_large_as_what_waits_in_it(monkeypatch):
     """Rule S2: messages for next year lie among many for this minute."""
     monkeypatch.setattr(scheduled_log, "DEAD_BYTES", 1 << 14)

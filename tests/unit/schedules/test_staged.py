@@ -26,6 +26,8 @@ from tests.support.fakes.brokers import TOPIC
 from tests.support.waiting import until
 from tests.unit.schedules.test_coordinator import TARGET, YEAR_MS, Schedules, schedules
 
+pytestmark = pytest.mark.virtual_time
+
 FIRST, NEXT, OTHER = Transaction(16, 0), Transaction(16, 1), Transaction(32, 0)
 
 
@@ -123,6 +125,7 @@ async def test_a_run_that_was_posted_while_its_schedule_was_staged_is_not_posted
         assert (found.message.value, found.message.due_ms) == (b"new", staged.due_ms + 600_000)
 
 
+@pytest.mark.virtual_time(enabled=False)  # with so few DEAD_BYTES, the log is trimmed without a pause
 async def test_the_log_is_trimmed_up_to_what_is_staged_and_then_beyond(monkeypatch):
     monkeypatch.setattr(scheduled_log, "DEAD_BYTES", 1 << 14)
     monkeypatch.setattr(scheduled_log, "RETRY_SECONDS", 0.01)

@@ -20,6 +20,8 @@ from millpond_broker.core.replication.leader import Acks
 from tests.support.fakes.brokers import TOPIC, Brokers, Node, brokers
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.virtual_time
+
 
 def follower_of(cluster: Brokers) -> Node:
     """One that does not lead."""

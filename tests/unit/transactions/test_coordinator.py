@@ -16,6 +16,8 @@ from millpond_broker.transactions.markers import Marker, Markers
 from tests.support.fakes.brokers import brokers
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.virtual_time
+
 
 async def test_a_coordinator_that_begins_without_a_lease_serves_once_it_has_one() -> None:
     """The controller may be silent for a moment, or change: that is no fault of the coordinator."""

@@ -18,6 +18,8 @@ from millpond_broker.transactions.open_transactions import OpenTransactions
 from tests.support.fakes.brokers import Brokers, Node, brokers
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.virtual_time
+
 WRITTEN = Transaction(16, 0)
 
 
