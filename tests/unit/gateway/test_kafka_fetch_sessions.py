@@ -7,7 +7,7 @@ from types import SimpleNamespace as Part
 import pytest
 from kio.schema.errors import ErrorCode
 
-from millpond_gateway.kafka.handlers.fetch_sessions import FIRST, LAST, Place, SessionError, Sessions
+from millpond_gateway.kafka.handlers.fetch_sessions import FIRST, LAST, PartitionKey, SessionError, Sessions
 
 
 def request(session_id, epoch, wanted=(), forgotten=()):
@@ -37,7 +37,7 @@ def test_a_client_names_only_what_changes():
 def test_it_is_told_only_what_is_new_and_partitions_with_records_go_to_the_end():
     sessions = Sessions(None)
     session = sessions.of(request(0, FIRST, [(0, 0), (1, 0)]))
-    first, second = Place("t", 0), Place("t", 1)
+    first, second = PartitionKey("t", 0), PartitionKey("t", 1)
     assert session.is_new(first, 0, 3, has_more=False)
     assert not session.is_new(first, 0, 3, has_more=False)
     assert session.is_new(first, 0, 4, has_more=False)

@@ -28,7 +28,7 @@ JOINED_BYTES_MAX: Final = 64 << 10
 """A larger body is not copied behind its head."""
 
 
-class _Joining:
+class _CoalescingTransport:
     """A transport that sends the head of an answer together with its body. Otherwise each answer takes two
     system calls and two packets, and wakes its caller twice.
     """
@@ -66,7 +66,7 @@ class _Joining:
         return getattr(self._transport, name)
 
 
-class _Waits:
+class _KeepAliveTimer:
     """Stands in for the event loop in uvicorn's connection, and reuses one timer for all keep-alive timeouts.
     Otherwise each answer creates a timer, and the next request cancels it.
     """
@@ -119,8 +119,8 @@ class _Connection(HttpToolsProtocol):
     _head_bytes = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._joining = _Joining(transport)  # type: ignore[arg-type]  # it is one of a socket
-        self._waits, self._timers = _Waits(self.loop), self.loop
+        self._joining = _CoalescingTransport(transport)  # type: ignore[arg-type]  # it is one of a socket
+        self._waits, self._timers = _KeepAliveTimer(self.loop), self.loop
         self.loop = self._waits  # type: ignore[assignment]  # it has what uvicorn uses
         super().connection_made(self._joining)  # type: ignore[arg-type]  # it has what uvicorn uses
         self._late = self._timers.call_later(IDLE_SECONDS, transport.close)

@@ -41,9 +41,9 @@ from millpond_gateway.mqtt.packets import (
 from millpond_gateway.mqtt.packets.codec import Reader, UnsupportedVersion, encode
 from millpond_gateway.mqtt.packets.fields import Malformed
 from millpond_gateway.mqtt.queue_port import Answer, Delivery, Gone, TooLarge, Unavailable
-from millpond_gateway.mqtt.routing.routes import Wanted
+from millpond_gateway.mqtt.routing.routes import Route
 from millpond_gateway.mqtt.sessions.incoming import RECEIVE_MAX, TOPIC_ALIAS_MAX, check_connect
-from millpond_gateway.mqtt.sessions.outgoing import Due
+from millpond_gateway.mqtt.sessions.outgoing import OutgoingMessage
 from millpond_gateway.mqtt.sessions.session import Session
 from millpond_gateway.mqtt.sessions.table import now_ms
 from millpond_gateway.mqtt.sessions.writer import Writer
@@ -490,7 +490,7 @@ class Connection:
 
     # --- messages for the client --------------------------------------------------------------------------
 
-    def offer(self, message: Message, wanted: Wanted[Any]) -> None:
+    def offer(self, message: Message, wanted: Route[Any]) -> None:
         """Offer a message that matches the client's subscriptions."""
         due = self.session.offer(message, wanted)
         if due is not None:
@@ -504,7 +504,7 @@ class Connection:
         outgoing = self.session.outgoing
         return not (self.is_ended or self._is_stalled or outgoing.waiting) and outgoing.has_credit
 
-    def send_message(self, due: Due) -> None:
+    def send_message(self, due: OutgoingMessage) -> None:
         """Send a message with QoS 0, or queue one with a higher QoS."""
         if due.qos:
             self.session.outgoing.add(due)
@@ -533,7 +533,9 @@ class Connection:
         """Send a message of a queue, once there is room for it."""
         publish = delivery.publish
         message = Message.of(publish, "", now_ms())
-        due = Due(message, publish.qos, publish.retain, publish.properties.subscription_ids, delivery)
+        due = OutgoingMessage(
+            message, publish.qos, publish.retain, publish.properties.subscription_ids, delivery
+        )
         session = self.session
         while not self.is_ended and (self._is_stalled or (due.qos and not session.outgoing.has_credit)):
             await self._wait_for_room()
@@ -547,7 +549,7 @@ class Connection:
             raise TooLarge
         self._write_due(due, data)
 
-    def _write_due(self, due: Due, data: bytes) -> None:
+    def _write_due(self, due: OutgoingMessage, data: bytes) -> None:
         """Send a PUBLISH. With QoS 2 the session is stored first, as the client remembers the packet id."""
         if due.qos == 2 and self.session.is_kept:
             self._after_saving(data)

@@ -15,7 +15,7 @@ from millpond_gateway.mqtt.packets import ReasonCode
 from millpond_gateway.mqtt.queue_port import Answer
 
 
-def may_pass(error: MillpondError) -> bool:
+def is_transient(error: MillpondError) -> bool:
     """Whether the error is transient, so that a retry may succeed."""
     return error.retriable or isinstance(error, TimeoutError)
 
@@ -39,7 +39,7 @@ def refused_by_cluster(error: MillpondError) -> Answer:
             reason = ReasonCode.NOT_AUTHORIZED
         case QuotaExceeded() | StorageFull() | RecordTooLarge():
             reason = ReasonCode.QUOTA_EXCEEDED
-        case _ if may_pass(error):
+        case _ if is_transient(error):
             reason = ReasonCode.SERVER_BUSY  # the connection ends with it, so that the client tries again
         case _:
             reason = ReasonCode.IMPLEMENTATION_SPECIFIC_ERROR

@@ -35,11 +35,11 @@ from millpond_gateway.mqtt.routing.live import LIVE, Live
 from millpond_gateway.mqtt.routing.live import PARTITIONS as LIVE_PARTITIONS
 from millpond_gateway.mqtt.routing.log import MESSAGES, PARTITIONS, Batch, Log, messages_of
 from millpond_gateway.mqtt.routing.retained import RETAINED, Retained
-from millpond_gateway.mqtt.routing.routes import Routes, Wanted
+from millpond_gateway.mqtt.routing.routes import Route, Routes
 from millpond_gateway.mqtt.routing.shares import Share, Shares, needle_of
-from millpond_gateway.mqtt.sessions.keeper import Keeper
-from millpond_gateway.mqtt.sessions.outgoing import Due
-from millpond_gateway.mqtt.sessions.stored import Held
+from millpond_gateway.mqtt.sessions.keeper import SessionKeeper
+from millpond_gateway.mqtt.sessions.outgoing import OutgoingMessage
+from millpond_gateway.mqtt.sessions.stored import HeldSubscription
 from millpond_gateway.mqtt.sessions.table import CLIENT, HUB, SESSIONS, TAKE, Sessions, now_ms
 from millpond_gateway.shared.cluster import Cluster
 from millpond_gateway.shared.tasks import Background, result_of
@@ -103,7 +103,7 @@ class Hub:
             await retained
             await self._retained.read(retained)
             self.sessions = Sessions(table, self._peers, self._log, self.publish_will, self._background)
-            self._keeper = Keeper(self.sessions, self._peers)
+            self._keeper = SessionKeeper(self.sessions, self._peers)
             for key, value in table.items():
                 if key.startswith(HUB):
                     self._peers.read(key.removeprefix(HUB).decode(), value)
@@ -264,7 +264,7 @@ class Hub:
                 if share.name not in message.served and all(self._own < other for other in others):
                     self._give(share, message)
 
-    def _send(self, message: Message, wanted: Sequence[Wanted[Connection]]) -> None:
+    def _send(self, message: Message, wanted: Sequence[Route[Connection]]) -> None:
         """Send a message with QoS 0 to many clients, of which most get the same bytes."""
         expires = message.properties.message_expiry_s is not None
         for each in wanted:
@@ -392,7 +392,7 @@ class Hub:
 
     async def publish_will(self, will: Message) -> None:
         """Publish the will of a client that has gone. Raises MillpondError."""
-        absent = Absent(will.sender, self.cluster)
+        absent = OfflineClient(will.sender, self.cluster)
         publish = Publish(will.topic, will.payload, will.qos, will.retain, properties=will.properties)
         queues = self.queues
         try:
@@ -429,12 +429,12 @@ class Hub:
         for sent in session.retained_again:
             message = self._retained.of(sent.topic)
             if message is not None:
-                due = Due(message, sent.qos, retain=True, packet_id=sent.packet_id)
+                due = OutgoingMessage(message, sent.qos, retain=True, packet_id=sent.packet_id)
                 due.is_duplicate = sent.packet_id > 0
                 session.outgoing.add(due)
         client.pump()
 
-    async def _again(self, client: Connection, held: Held) -> None:
+    async def _again(self, client: Connection, held: HeldSubscription) -> None:
         """Restore a returning client's subscription to a queue, or its shared subscription."""
         answer = await self._subscribe_elsewhere(client, held)
         if answer.reason.is_failure:
@@ -457,7 +457,7 @@ class Hub:
                 break
             before = session.subscriptions.get(each.filter)
             since = self._log.now() if before is None else before.since  # [MQTT-3.8.4-4]
-            held = Held(each, properties, since)
+            held = HeldSubscription(each, properties, since)
             gets_retained = self._is_ordinary(each.filter) and (  # [MQTT-3.3.1-9] to -11
                 each.retain_handling == 0 or (each.retain_handling == 1 and before is None)
             )
@@ -472,7 +472,7 @@ class Hub:
             await self.sessions.save(client)
         return answers
 
-    async def _subscribe(self, client: Connection, held: Held) -> Answer:
+    async def _subscribe(self, client: Connection, held: HeldSubscription) -> Answer:
         """Add one subscription. It joins the session before the first await, so a disconnect removes it
         too.
         """
@@ -515,13 +515,13 @@ class Hub:
             )
         return None
 
-    async def _subscribe_elsewhere(self, client: Connection, held: Held) -> Answer:
+    async def _subscribe_elsewhere(self, client: Connection, held: HeldSubscription) -> Answer:
         """Subscribe to a queue, or join a shared subscription."""
         if self.queues.owns(held.subscription.filter):
             return await self.queues.subscribe(client, held.subscription, held.properties)
         return await self._shares.subscribe(client, held)
 
-    def retained(self, client: Connection, held: Held) -> Iterator[Due]:
+    def retained(self, client: Connection, held: HeldSubscription) -> Iterator[OutgoingMessage]:
         """Yield the retained messages for a subscription."""
         for message in self._retained.matching(held.subscription.filter):
             yield client.session.retained(message, held)
@@ -567,7 +567,7 @@ class Hub:
             await self.sessions.close(client)
 
 
-class Absent:
+class OfflineClient:
     """Stands in for a disconnected client when its will is published to a queue."""
 
     is_v5 = True

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from millpond.errors import BrokerNotReady, ClientClosed, MillpondError, Unauthenticated
-from millpond_gateway.mqtt.errors import may_pass
+from millpond_gateway.mqtt.errors import is_transient
 from millpond_gateway.mqtt.hub import Hub
 from millpond_gateway.mqtt.packets import Connect
 from millpond_gateway.mqtt.queue_port import Queues
@@ -98,7 +98,7 @@ class HubRunner:
                     error = _first(errors)
                     if not isinstance(error, MillpondError):
                         _log.exception("the MQTT gateway failed, and is restarting")
-                    elif self._cluster.is_refused or not may_pass(error):
+                    elif self._cluster.is_refused or not is_transient(error):
                         self._error = error
                         return
                     elif not self._has_warned:

@@ -30,7 +30,7 @@ async def test_sessions_that_could_not_be_taken_from_a_dead_hub_are_tried_again(
     peers, sessions = Peers("b"), Sessions()
     for second in range(int(DEAD_SECONDS) + 1):
         peers.changed("b", value_of((), ()), second - DEAD_SECONDS - HELLO_SECONDS)
-    running = asyncio.create_task(keeper.Keeper(sessions, peers).run())
+    running = asyncio.create_task(keeper.SessionKeeper(sessions, peers).run())
     async with asyncio.timeout(60):
         await sessions.are_stored.wait()
     running.cancel()

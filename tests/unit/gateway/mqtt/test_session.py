@@ -25,7 +25,7 @@ from millpond_gateway.mqtt.routing.routes import Routes
 from millpond_gateway.mqtt.sessions.incoming import RECEIVE_MAX, TOPIC_ALIAS_MAX
 from millpond_gateway.mqtt.sessions.outgoing import WAITING_MAX
 from millpond_gateway.mqtt.sessions.session import Session
-from millpond_gateway.mqtt.sessions.stored import Held, StoredSession
+from millpond_gateway.mqtt.sessions.stored import HeldSubscription, StoredSession
 
 NOW_MS = 1_000_000
 V5 = Version.V5_0
@@ -49,12 +49,12 @@ def message(offset: int = 0, *, qos: int = 1, payload: bytes = b"x", **more: obj
     return found
 
 
-def held(topic_filter: str = "t", *, qos: int = 2, identifier: int = 0, **options: bool) -> Held:
+def held(topic_filter: str = "t", *, qos: int = 2, identifier: int = 0, **options: bool) -> HeldSubscription:
     properties = Properties(subscription_ids=(identifier,)) if identifier else NO_PROPERTIES
-    return Held(Subscription(topic_filter, qos, **options), properties)
+    return HeldSubscription(Subscription(topic_filter, qos, **options), properties)
 
 
-def offer(session: Session, offered: Message, *subscriptions: Held) -> list[Publish]:
+def offer(session: Session, offered: Message, *subscriptions: HeldSubscription) -> list[Publish]:
     """What a client with these subscriptions gets when a message comes."""
     routes = Routes[Session]()
     for each in subscriptions or (held(),):

@@ -89,7 +89,7 @@ class SchemaRoutes:
             self._callers.check(request)
             with self._gateways.of(self._callers.token(request)) as gateway, Body(self._bodies) as source:
                 body = _object(await source.read(request)) if request.method in ("POST", "PUT") else {}
-                asked = _Asked((await gateway.cluster.client()).admin, request, body)
+                asked = _RegistryRequest((await gateway.cluster.client()).admin, request, body)
                 answer = await asked.answer(parts)
         except ClientDisconnect:
             return Response(status_code=400)
@@ -106,7 +106,7 @@ def make_schema_app(gateways: Gateways, callers: Callers) -> Starlette:
     return Starlette(routes=[Route("/{rest:path}", answer, methods=METHODS)])
 
 
-class _Asked:
+class _RegistryRequest:
     """One request."""
 
     def __init__(self, admin: Admin, request: Request, body: dict[str, Any]) -> None:

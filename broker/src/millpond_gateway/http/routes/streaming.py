@@ -25,7 +25,7 @@ from millpond_gateway.http.values import message_of
 
 POLL_SECONDS: Final = 0.5
 """How often an idle stream checks whether the gateway is stopping."""
-KEEP_ALIVE_LOOKS: Final = 30
+KEEP_ALIVE_POLLS: Final = 30
 """An idle stream sends a comment after this many checks, so that no proxy closes it."""
 PIECE: Final = 500
 MEDIA_TYPE: Final = "text/event-stream"
@@ -89,7 +89,7 @@ async def _events(
         while not gateway.cluster.stopping.is_set():
             records = await consumer.poll(PIECE, timeout=POLL_SECONDS)
             looks = 0 if records else looks + 1
-            if looks >= KEEP_ALIVE_LOOKS:
+            if looks >= KEEP_ALIVE_POLLS:
                 looks = 0
                 yield b": nothing new\n\n"
             events = []

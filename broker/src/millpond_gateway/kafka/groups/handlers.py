@@ -14,7 +14,7 @@ from millpond_gateway.kafka.handlers.metadata import address_of
 from millpond_gateway.kafka.peers import Peer
 from millpond_gateway.kafka.protocol.errors import NONE
 from millpond_gateway.kafka.protocol.messages import NO_TIME
-from millpond_gateway.kafka.transactions.shared import Shared
+from millpond_gateway.kafka.transactions.shared import TransactionDirectory
 
 GROUP, TRANSACTION = 0, 1
 """The key types of FindCoordinator."""
@@ -32,7 +32,7 @@ async def find_coordinator(call: Call) -> Any:
         code = ErrorCode.coordinator_not_available
     elif kind == TRANSACTION:
         try:
-            await call.gateway.part(Shared).seen(call.caller.client_id)
+            await call.gateway.part(TransactionDirectory).seen(call.caller.client_id)
         except MillpondError:
             code = ErrorCode.coordinator_not_available
     found: list[dict[str, Any]] = []
@@ -52,7 +52,7 @@ async def find_coordinator(call: Call) -> Any:
 def _coordinator_of(call: Call, kind: int, key: str) -> Peer:
     """Choose the coordinator. For transactions that goes by client id, as all batches must reach it too."""
     if kind == TRANSACTION:
-        return call.gateway.part(Shared).coordinator_of(call.caller.client_id)
+        return call.gateway.part(TransactionDirectory).coordinator_of(call.caller.client_id)
     return call.gateway.peers.owner_of("group", key)
 
 

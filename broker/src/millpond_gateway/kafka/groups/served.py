@@ -56,7 +56,7 @@ def is_served(member_id: str) -> bool:
     return _ID.fullmatch(member_id) is not None
 
 
-class Beat(NamedTuple):
+class Heartbeat(NamedTuple):
     """A member's heartbeat. A field that is None is unchanged."""
 
     member_id: str
@@ -81,7 +81,7 @@ class Beat(NamedTuple):
         return (self.topics is not None or self.pattern is not None) and self.owned is not None
 
 
-class Told(NamedTuple):
+class HeartbeatReply(NamedTuple):
     """The answer to a heartbeat."""
 
     code: Code
@@ -105,7 +105,7 @@ class OwnDelegate(Delegate, Protocol):
     async def abandon(self) -> None: ...
 
 
-class Opening(NamedTuple):
+class DelegateOptions(NamedTuple):
     """How a delegate joins the group."""
 
     member_id: str
@@ -119,7 +119,7 @@ class Opening(NamedTuple):
 class Delegates(Protocol):
     """Opens and closes the delegates of one group's members."""
 
-    async def open(self, opening: Opening) -> OwnDelegate:
+    async def open(self, opening: DelegateOptions) -> OwnDelegate:
         """Join the group."""
 
     def end(self, member_id: str, delegate: OwnDelegate, *, returns: bool) -> None:
@@ -138,7 +138,7 @@ class Delegates(Protocol):
 class ServedMember:
     """One member. Only its group changes it."""
 
-    def __init__(self, said: Beat) -> None:
+    def __init__(self, said: Heartbeat) -> None:
         self.id = said.member_id
         self.instance_id = said.instance_id
         self.client_id = said.client_id
@@ -235,25 +235,25 @@ class ServedGroup:
 
     # --- heartbeats -------------------------------------------------------------------------------------
 
-    async def beat(self, said: Beat) -> Told:
+    async def beat(self, said: Heartbeat) -> HeartbeatReply:
         """Handle a heartbeat, with which a member joins, stays or leaves, and answer with its assignment."""
         if said.epoch < 0:
             return self._leave(said)
         known = self.members.get(said.member_id)
         code = self._refusal(said, known)
         if code is not Code.NONE:
-            return Told(code, said.member_id)
+            return HeartbeatReply(code, said.member_id)
         if said.epoch == 0:
             return await self._join(said, known)
         if known is None or known.delegate is None or known.is_returning:
             return await self._return(said)
         if not known.delegate.is_in_touch:
             known.expires_at = self._loop.time() + SESSION_SECONDS  # the member itself is alive
-            return Told(Code.COORDINATOR_NOT_AVAILABLE, said.member_id)
+            return HeartbeatReply(Code.COORDINATOR_NOT_AVAILABLE, said.member_id)
         self._hear(known, said)
         return self._answer(known, is_full=said.is_full)
 
-    def _refusal(self, said: Beat, known: ServedMember | None) -> Code:
+    def _refusal(self, said: Heartbeat, known: ServedMember | None) -> Code:
         if said.pattern and not is_pattern(said.pattern):
             return Code.INVALID_REGULAR_EXPRESSION
         if said.assignor not in ASSIGNORS:
@@ -272,7 +272,7 @@ class ServedGroup:
             return Code.FENCED_MEMBER_EPOCH
         return Code.NONE
 
-    async def _join(self, said: Beat, known: ServedMember | None) -> Told:
+    async def _join(self, said: Heartbeat, known: ServedMember | None) -> HeartbeatReply:
         static = None if said.instance_id is None else self._static.get(said.instance_id)
         member = known or static or ServedMember(said)
         self.members.pop(member.id, None)
@@ -281,18 +281,18 @@ class ServedGroup:
         self._hear(member, said)
         code = await self._open(member, is_returning=False)
         if code is not Code.NONE:
-            return Told(code, said.member_id)
+            return HeartbeatReply(code, said.member_id)
         if member.topics:
             await member.until(lambda delegate: bool(delegate.held), FIRST_SECONDS)
         if member.delegate is not None:
             member.first_epoch = member.heard_epoch = member.delegate.epoch
         return self._answer(member, is_full=True)
 
-    async def _return(self, said: Beat) -> Told:
+    async def _return(self, said: Heartbeat) -> HeartbeatReply:
         """Resume a member from another gateway, if brokers still know it."""
         if not said.is_full:  # the client then looks up its coordinator, and sends a full heartbeat
             code = Code.UNKNOWN_MEMBER_ID
-            return Told(
+            return HeartbeatReply(
                 Code.COORDINATOR_NOT_AVAILABLE if self._delegates.takes_over else code, said.member_id
             )
         member = self.members.get(said.member_id) or ServedMember(said)
@@ -305,7 +305,11 @@ class ServedGroup:
             lambda delegate: not delegate.is_starting, START_SECONDS
         ):
             code = Code.COORDINATOR_LOAD_IN_PROGRESS  # it must not give up what it has
-        return Told(code, said.member_id) if code is not Code.NONE else self._answer(member, is_full=True)
+        return (
+            HeartbeatReply(code, said.member_id)
+            if code is not Code.NONE
+            else self._answer(member, is_full=True)
+        )
 
     def _add(self, member: ServedMember) -> None:
         self.members[member.id] = member
@@ -316,7 +320,7 @@ class ServedGroup:
         async with member.opening:
             if member.delegate is not None:
                 return Code.NONE
-            opening = Opening(
+            opening = DelegateOptions(
                 member.id,
                 member.topics,
                 ASSIGNORS[member.assignor],
@@ -337,7 +341,7 @@ class ServedGroup:
             self._changed(member)
             return Code.NONE
 
-    async def _join_as(self, opening: Opening) -> OwnDelegate:
+    async def _join_as(self, opening: DelegateOptions) -> OwnDelegate:
         try:
             return await self._delegates.open(opening)
         except InvalidRequest as refusal:
@@ -348,7 +352,7 @@ class ServedGroup:
             except UnknownMember:
                 raise refusal from None
 
-    def _hear(self, member: ServedMember, said: Beat) -> None:
+    def _hear(self, member: ServedMember, said: Heartbeat) -> None:
         """Apply the fields of a heartbeat to its member."""
         member.expires_at = self._loop.time() + SESSION_SECONDS
         member.heard_epoch = said.epoch
@@ -373,9 +377,9 @@ class ServedGroup:
             if member.delegate is not None:
                 member.delegate.subscribe(topics)
 
-    def _answer(self, member: ServedMember, *, is_full: bool) -> Told:
+    def _answer(self, member: ServedMember, *, is_full: bool) -> HeartbeatReply:
         if member.delegate is None:  # brokers have just dropped it
-            return Told(Code.UNKNOWN_MEMBER_ID, member.id)
+            return HeartbeatReply(Code.UNKNOWN_MEMBER_ID, member.id)
         member.is_returning = False
         held = member.delegate.held
         # With a new epoch, the same names may refer to recreated topics. Clients go by topic ids.
@@ -385,7 +389,7 @@ class ServedGroup:
         member.reads |= held
         member.epoch = max(member.epoch, member.delegate.epoch)
         is_moving = self._loop.time() < self._moving_until
-        return Told(
+        return HeartbeatReply(
             Code.NONE, member.id, member.epoch, MOVING_BEAT_SECONDS if is_moving else BEAT_SECONDS, partitions
         )
 
@@ -413,10 +417,10 @@ class ServedGroup:
 
     # --- the end ----------------------------------------------------------------------------------------
 
-    def _leave(self, said: Beat) -> Told:
+    def _leave(self, said: Heartbeat) -> HeartbeatReply:
         member = self.members.get(said.member_id)
         if member is None:
-            return Told(Code.UNKNOWN_MEMBER_ID, said.member_id)
+            return HeartbeatReply(Code.UNKNOWN_MEMBER_ID, said.member_id)
         if said.epoch == LEAVES_FOR_A_WHILE and member.instance_id is not None:
             member.is_away = True
             member.told = member.reads = frozenset()
@@ -424,7 +428,7 @@ class ServedGroup:
             self._changed(member)
         else:
             self._drop(member)
-        return Told(Code.NONE, said.member_id, said.epoch)
+        return HeartbeatReply(Code.NONE, said.member_id, said.epoch)
 
     def lost(self, member: ServedMember) -> None:
         """Shorten a member's session, because the connection of its latest heartbeat has ended."""

@@ -12,7 +12,7 @@ from millpond.gateways import TopicView, group_delegate, view_of
 from millpond_gateway.kafka.groups.group import OPEN_SECONDS
 from millpond_gateway.kafka.groups.members import Code
 from millpond_gateway.kafka.groups.patterns import matching
-from millpond_gateway.kafka.groups.served import Opening, OwnDelegate, ServedGroup, ServedMember
+from millpond_gateway.kafka.groups.served import DelegateOptions, OwnDelegate, ServedGroup, ServedMember
 from millpond_gateway.kafka.handlers.metadata import is_internal
 from millpond_gateway.shared.cluster import Cluster
 from millpond_gateway.shared.tasks import Background
@@ -96,7 +96,7 @@ class ServedGroups:
         """Whether members of another gateway may still arrive."""
         return self._takes_over()
 
-    async def open_delegate(self, name: str, opening: Opening) -> OwnDelegate:
+    async def open_delegate(self, name: str, opening: DelegateOptions) -> OwnDelegate:
         """Join a group for one of its members."""
         if (leaving := self._leaving.get((name, opening.member_id))) is not None:
             await asyncio.wait((leaving,))
@@ -149,7 +149,7 @@ class _Delegates:
     def matching(self, pattern: str) -> frozenset[str]:
         return self._groups.matching(pattern)
 
-    async def open(self, opening: Opening) -> OwnDelegate:
+    async def open(self, opening: DelegateOptions) -> OwnDelegate:
         return await self._groups.open_delegate(self._name, opening)
 
     def end(self, member_id: str, delegate: OwnDelegate, *, returns: bool) -> None:

@@ -14,7 +14,7 @@ from millpond.gateways import view_of
 from millpond_gateway.kafka.calls import Api, Call, Caller, Later
 from millpond_gateway.kafka.groups.all_groups import groups_of
 from millpond_gateway.kafka.groups.members import Code
-from millpond_gateway.kafka.groups.served import Beat, ServedGroup, ServedMember
+from millpond_gateway.kafka.groups.served import Heartbeat, ServedGroup, ServedMember
 from millpond_gateway.kafka.handlers.metadata import NOT_ASKED, TopicIds, topic_uuid
 from millpond_gateway.kafka.protocol.errors import NONE
 from millpond_gateway.kafka.protocol.messages import NO_TIME
@@ -23,7 +23,7 @@ CONSUMER_MEMBER: Final = 1
 """Kafka's member type for KIP-848."""
 
 
-class _Heard:
+class _ConnectionMembers:
     """The members whose heartbeats arrive on one connection, usually one. They are told when it ends."""
 
     def __init__(self, caller: Caller) -> None:
@@ -53,7 +53,7 @@ async def _beat(call: Call) -> Any:
     if told.code is not Code.NONE:
         return _refused(call, told.code)
     if (member := group.members.get(told.member_id)) is not None:
-        call.caller.part(_Heard).members = {member: group}
+        call.caller.part(_ConnectionMembers).members = {member: group}
     topics = view_of(client).topics
     return call.types.ConsumerGroupHeartbeatResponse(
         throttle_time=NO_TIME,
@@ -86,14 +86,14 @@ def _refused(call: Call, code: Code, text: str | None = None) -> Any:
     )
 
 
-def _said(call: Call, names: Mapping[UUID, str]) -> Beat:
+def _said(call: Call, names: Mapping[UUID, str]) -> Heartbeat:
     request = call.request
     topics, owned = request.subscribed_topic_names, request.topic_partitions
     rebalance_s = request.rebalance_timeout.total_seconds()
     member_id = request.member_id
     if not member_id and not request.member_epoch and call.version == 0:
         member_id = str(uuid4())  # clients of the first version do not draw their own
-    return Beat(
+    return Heartbeat(
         member_id,
         request.member_epoch,
         request.instance_id,

@@ -14,7 +14,7 @@ from millpond_gateway.kafka.calls import Call
 from millpond_gateway.kafka.handlers.topic_settings import (
     LAG_MAX,
     MIN_INSYNC,
-    Shown,
+    ConfigEntry,
     Type,
     defaults,
     from_kafka,
@@ -62,7 +62,7 @@ async def describe_configs(call: Call) -> Any:
     return types.DescribeConfigsResponse(throttle_time=NO_TIME, results=results)
 
 
-async def _settings(call: Call, resource: Any) -> tuple[list[Shown], int]:
+async def _settings(call: Call, resource: Any) -> tuple[list[ConfigEntry], int]:
     if resource.resource_type == TOPIC:
         topic = await _topic(call, resource.resource_name)
         return list(to_kafka(topic.config, topic.min_insync, topic.replicas)), TOPIC_SET
@@ -75,19 +75,19 @@ async def _settings(call: Call, resource: Any) -> tuple[list[Shown], int]:
     raise Refused(ErrorCode.invalid_request, "only topics and brokers have settings here")
 
 
-def _of_gateway(call: Call) -> Iterator[Shown]:
+def _of_gateway(call: Call) -> Iterator[ConfigEntry]:
     """Yield the broker settings that clients look for. The cluster's brokers have a configuration of their
     own.
     """
     creates = str(call.gateway.options.creates_topics).lower()
-    yield Shown("auto.create.topics.enable", creates, Type.BOOLEAN, is_default=False, is_read_only=True)
+    yield ConfigEntry("auto.create.topics.enable", creates, Type.BOOLEAN, is_default=False, is_read_only=True)
     host, port = call.caller.reached_at
     reached = f"{'SSL' if call.caller.is_encrypted else 'PLAINTEXT'}://{host}:{port}"
-    yield Shown("advertised.listeners", reached, Type.STRING, is_default=False, is_read_only=True)
-    yield Shown("delete.topic.enable", "true", Type.BOOLEAN, is_default=True, is_read_only=True)
+    yield ConfigEntry("advertised.listeners", reached, Type.STRING, is_default=False, is_read_only=True)
+    yield ConfigEntry("delete.topic.enable", "true", Type.BOOLEAN, is_default=True, is_read_only=True)
 
 
-def _config(call: Call, setting: Shown, source: int, *, has_synonyms: bool) -> Any:
+def _config(call: Call, setting: ConfigEntry, source: int, *, has_synonyms: bool) -> Any:
     types = call.types
     synonym = {"name": setting.name, "value": setting.value, "source": source}
     return types.DescribeConfigsResourceResult(

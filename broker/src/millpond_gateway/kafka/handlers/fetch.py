@@ -16,7 +16,13 @@ from millpond.errors import CorruptBatch, MillpondError, OffsetOutOfRange, Unsup
 from millpond.gateways import Batch, BatchReader, Read, batch_reader
 from millpond_gateway.kafka.calls import Call, Caller
 from millpond_gateway.kafka.handlers.fetch_sessions import NONE as NO_SESSION
-from millpond_gateway.kafka.handlers.fetch_sessions import Place, Session, SessionError, Sessions, places
+from millpond_gateway.kafka.handlers.fetch_sessions import (
+    PartitionKey,
+    Session,
+    SessionError,
+    Sessions,
+    places,
+)
 from millpond_gateway.kafka.handlers.metadata import TopicIds
 from millpond_gateway.kafka.protocol.errors import NONE, code_of
 from millpond_gateway.kafka.protocol.messages import NO_TIME
@@ -37,7 +43,7 @@ ZSTD_VERSION: Final = 10
 """Clients that send older versions may not know zstd."""
 
 
-class Reading:
+class ClientReaders:
     """The readers of one client: one for committed records, and one for all, if it asks for both."""
 
     def __init__(self, caller: Caller) -> None:
@@ -67,7 +73,9 @@ async def fetch(call: Call) -> Any:
         return types.refusal(error.code)
     partitions = places(request.topics) if session is None else session.partitions
     client = await call.caller.cluster.client()
-    reader = call.caller.part(Reading).reader(client, is_uncommitted=request.isolation_level == UNCOMMITTED)
+    reader = call.caller.part(ClientReaders).reader(
+        client, is_uncommitted=request.isolation_level == UNCOMMITTED
+    )
     names = call.gateway.part(TopicIds).of(client) if call.version >= IDS_VERSION else None
     keys = {
         place: TopicPartition(name, place.partition)
@@ -103,7 +111,7 @@ async def fetch(call: Call) -> Any:
     )
 
 
-def _is_new(session: Session, place: Place, read: Read | None) -> bool:
+def _is_new(session: Session, place: PartitionKey, read: Read | None) -> bool:
     if read is None:
         return True
     has_more = bool(read.batches) or read.error is not None

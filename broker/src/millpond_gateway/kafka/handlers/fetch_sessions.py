@@ -21,7 +21,7 @@ PARTITIONS_MAX: Final = 200_000
 """If a session grows beyond this many partitions, the client has to start a new one."""
 
 
-class Place(NamedTuple):
+class PartitionKey(NamedTuple):
     """A partition as a client names it: with the name or the id of its topic."""
 
     topic: Any
@@ -36,9 +36,11 @@ class SessionError(Exception):
         self.code: Final = code
 
 
-def places(topics: Iterable[Any]) -> dict[Place, Any]:
+def places(topics: Iterable[Any]) -> dict[PartitionKey, Any]:
     """The partitions of a request, with what it says of each."""
-    return {Place(_topic_of(topic), part.partition): part for topic in topics for part in topic.partitions}
+    return {
+        PartitionKey(_topic_of(topic), part.partition): part for topic in topics for part in topic.partitions
+    }
 
 
 def _topic_of(topic: Any) -> Any:
@@ -48,15 +50,15 @@ def _topic_of(topic: Any) -> Any:
 class Session:
     """One client's partitions, and the offsets that it was last sent for them."""
 
-    def __init__(self, partitions: dict[Place, Any]) -> None:
+    def __init__(self, partitions: dict[PartitionKey, Any]) -> None:
         self.id: Final = 1 + secrets.randbelow(ID_MAX)
         self.epoch = 1
         """The epoch that the next request must have."""
         self.partitions = partitions
-        self._told: dict[Place, tuple[int, int]] = {}
+        self._told: dict[PartitionKey, tuple[int, int]] = {}
         """The log start and high watermark that were last sent for each partition."""
 
-    def is_new(self, place: Place, start: int, end: int, *, has_more: bool) -> bool:
+    def is_new(self, place: PartitionKey, start: int, end: int, *, has_more: bool) -> bool:
         """Whether to tell the client of a partition. `has_more`: there are records, or an error."""
         if has_more:
             # At the end, so that each partition has its turn when they do not fit into one answer.
@@ -89,7 +91,7 @@ class Sessions:
         session.epoch = 1 if epoch == ID_MAX else epoch + 1
         for topic in request.forgotten_topics_data:
             for number in topic.partitions:
-                session.partitions.pop(Place(_topic_of(topic), number), None)
+                session.partitions.pop(PartitionKey(_topic_of(topic), number), None)
         session.partitions |= places(request.topics)
         if len(session.partitions) > PARTITIONS_MAX:
             self._session = None

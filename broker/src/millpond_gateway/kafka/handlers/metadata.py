@@ -20,7 +20,7 @@ from millpond_gateway.kafka.gateway import Gateway
 from millpond_gateway.kafka.peers import Peer
 from millpond_gateway.kafka.protocol.errors import NONE, code_of
 from millpond_gateway.kafka.protocol.messages import NO_TIME
-from millpond_gateway.kafka.transactions.shared import Shared
+from millpond_gateway.kafka.transactions.shared import TransactionDirectory
 
 FIND_SECONDS: Final = 5.0
 """How long to ask for topics that are not known yet."""
@@ -167,7 +167,7 @@ async def _find(call: Call, client: millpond.Client, name: str, *, may_create: b
 def _topic(call: Call, topic: TopicView) -> Any:
     """Describe a topic. Its partitions have the brokers' leader epochs, which clients compare."""
     types, peers = call.types, call.gateway.peers
-    chosen = call.gateway.part(Shared).gateway_for(call.caller.client_id)
+    chosen = call.gateway.part(TransactionDirectory).gateway_for(call.caller.client_id)
     partitions = []
     for partition in topic.partitions:
         owner = (chosen or peers.owner_of("partition", topic.name, partition.partition)).id

@@ -50,7 +50,7 @@ class Setting(NamedTuple):
     to_kafka: Callable[[str], str]
 
 
-class Shown(NamedTuple):
+class ConfigEntry(NamedTuple):
     """A setting of a topic as Kafka's clients see it."""
 
     name: str
@@ -60,7 +60,7 @@ class Shown(NamedTuple):
     is_read_only: bool = False
 
 
-class Wanted(NamedTuple):
+class TopicSettings(NamedTuple):
     """The settings that a client asked for, translated for the cluster."""
 
     config: dict[str, str]
@@ -217,7 +217,7 @@ OF_FILES: Final = frozenset(
 """Settings for the layout of Kafka's files. Any value is accepted, and has no effect."""
 
 
-def from_kafka(settings: Iterable[tuple[str, str]]) -> Wanted:
+def from_kafka(settings: Iterable[tuple[str, str]]) -> TopicSettings:
     """Translate Kafka's settings for the cluster. Raises InvalidConfig with Kafka's name of the setting."""
     config: dict[str, str] = {}
     min_insync = None
@@ -236,7 +236,7 @@ def from_kafka(settings: Iterable[tuple[str, str]]) -> Wanted:
                 _check_only(name, value)
         except ValueError as error:
             raise InvalidConfig(key=name, reason=str(error)) from None
-    return Wanted(config, min_insync)
+    return TopicSettings(config, min_insync)
 
 
 def _as_read(value: str) -> str:
@@ -274,21 +274,21 @@ def in_kafkas_words(error: InvalidConfig) -> InvalidConfig:
     )
 
 
-def to_kafka(config: Mapping[str, str], min_insync: int, replicas: int) -> Iterator[Shown]:
+def to_kafka(config: Mapping[str, str], min_insync: int, replicas: int) -> Iterator[ConfigEntry]:
     """The settings of a topic by Kafka's names, and those that only we have."""
     for setting in SETTINGS:
         if setting.ours in config:
             value = config[setting.ours]
             is_fixed = setting.ours == "flush"
-            yield Shown(
+            yield ConfigEntry(
                 setting.name, setting.to_kafka(value), setting.type, value == setting.default, is_fixed
             )
-    yield Shown(MIN_INSYNC, str(min_insync), Type.INT, min_insync == majority_of(replicas))
+    yield ConfigEntry(MIN_INSYNC, str(min_insync), Type.INT, min_insync == majority_of(replicas))
     for name, only in ONLY.items():
-        yield Shown(name, only, Type.STRING, is_default=True, is_read_only=True)
+        yield ConfigEntry(name, only, Type.STRING, is_default=True, is_read_only=True)
     for name, value in config.items():
         if name not in _BY_OURS:
-            yield Shown(OWN + name, value, Type.STRING, value == _OWN_DEFAULTS.get(name))
+            yield ConfigEntry(OWN + name, value, Type.STRING, value == _OWN_DEFAULTS.get(name))
 
 
 _OF_BROKERS: Final = MappingProxyType(
@@ -310,15 +310,17 @@ _OF_BROKERS: Final = MappingProxyType(
 """For each setting of a topic, the name of the Kafka broker setting that holds its default."""
 
 
-def defaults(brokers: int) -> Iterator[Shown]:
+def defaults(brokers: int) -> Iterator[ConfigEntry]:
     """Yield the defaults for topics in a cluster of this size, as the settings of a Kafka broker."""
     replicas = min(max(brokers, 1), REPLICAS)
     numbers = {"num.partitions": PARTITIONS, "default.replication.factor": replicas}
     for name, number in (numbers | {MIN_INSYNC: majority_of(replicas)}).items():
-        yield Shown(name, str(number), Type.INT, is_default=True, is_read_only=True)
+        yield ConfigEntry(name, str(number), Type.INT, is_default=True, is_read_only=True)
     for of_topic, name in _OF_BROKERS.items():
         setting = _BY_NAME[of_topic]
-        yield Shown(name, setting.to_kafka(setting.default), setting.type, is_default=True, is_read_only=True)
+        yield ConfigEntry(
+            name, setting.to_kafka(setting.default), setting.type, is_default=True, is_read_only=True
+        )
 
 
 _OWN_DEFAULTS: Final = MappingProxyType(

@@ -29,7 +29,7 @@ from millpond_gateway.kafka.transactions.producer import (
     TransactionalProducer,
 )
 from millpond_gateway.kafka.transactions.producers import TransactionalProducers
-from millpond_gateway.kafka.transactions.shared import Shared
+from millpond_gateway.kafka.transactions.shared import TransactionDirectory
 from millpond_gateway.shared.cluster import Cluster
 
 if TYPE_CHECKING:
@@ -69,7 +69,7 @@ async def _producers_of(call: Call) -> TransactionalProducers:
 def _is_here(call: Call) -> bool:
     """Whether this gateway coordinates the transactions of a client."""
     peers = call.gateway.peers
-    return call.gateway.part(Shared).coordinator_of(call.caller.client_id).id == peers.own.id
+    return call.gateway.part(TransactionDirectory).coordinator_of(call.caller.client_id).id == peers.own.id
 
 
 async def _producer(
@@ -81,7 +81,7 @@ async def _producer(
     except Refused:
         if not _is_here(call):
             raise Refused(Code.NOT_COORDINATOR) from None
-        if call.gateway.part(Shared).is_undecided:
+        if call.gateway.part(TransactionDirectory).is_undecided:
             raise Refused(Code.COORDINATOR_LOAD_IN_PROGRESS) from None
         raise
     if begins and not producer.is_open and not _is_here(call):  # its batches go to another gateway by now
@@ -99,7 +99,7 @@ def name_of_batch(
     try:
         producer = producers.find(call.request.transactional_id or "", identity)
     except Refused as refused:
-        shared = call.gateway.part(Shared)
+        shared = call.gateway.part(TransactionDirectory)
         if not _is_here(call) or shared.is_undecided:  # newer metadata tell where to write
             shared.tell(call.caller.client_id)
             raise Refused(Code.NOT_LEADER_OR_FOLLOWER) from None
@@ -215,7 +215,7 @@ async def add_offsets(call: Call) -> Any:
         name = producer.name_for_offsets(request.group_id)
         client = await call.caller.cluster.client()
         full_name = view_of(client).full_name(request.transactional_id)
-        await call.gateway.part(Shared).publish(full_name, producer.identity, name)
+        await call.gateway.part(TransactionDirectory).publish(full_name, producer.identity, name)
     except Refused as refused:
         code = _code(call, 25, refused)
     return call.types.AddOffsetsToTxnResponse(throttle_time=NO_TIME, error_code=code)
@@ -330,7 +330,7 @@ async def _name_for_offsets(call: Call) -> TransactionName:
         if _is_here(call):
             raise
         full_name = view_of(await call.caller.cluster.client()).full_name(request.transactional_id)
-        return await call.gateway.part(Shared).find(full_name, identity)
+        return await call.gateway.part(TransactionDirectory).find(full_name, identity)
     return producer.name_for_offsets(request.group_id)
 
 

@@ -30,7 +30,7 @@ TRANSACTION: Final = b"t/"
 ASK_SECONDS: Final = 5.0
 MEET_SECONDS: Final = 10.0
 """A gateway that hears from no other gateway for this long assumes that it is the only one."""
-AGAIN_SECONDS: Final = 5.0
+RETRY_SECONDS: Final = 5.0
 POLL_SECONDS: Final = 1.0
 """How often to check whether the topic has to be reopened."""
 RENEW_SECONDS: Final = 24 * 3600.0
@@ -39,7 +39,7 @@ FORGET_SECONDS: Final = 7 * RENEW_SECONDS
 """A client or transactional id is forgotten after this long without a sign of life."""
 
 
-class Shared:
+class TransactionDirectory:
     """The directory of transactional clients and open transactions that all gateways share."""
 
     def __init__(self, gateway: Gateway) -> None:
@@ -167,7 +167,7 @@ class Shared:
                             async with asyncio.timeout(POLL_SECONDS):
                                 await cluster.stopping.wait()
         except MillpondError as error:
-            self._again_at = asyncio.get_running_loop().time() + AGAIN_SECONDS
+            self._again_at = asyncio.get_running_loop().time() + RETRY_SECONDS
             if not opened.done():
                 opened.set_exception(error)
                 opened.exception()  # marks it as retrieved, in case nobody awaits it

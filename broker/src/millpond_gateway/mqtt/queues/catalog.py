@@ -22,7 +22,7 @@ from millpond_gateway.shared.cluster import Cluster
 TOPIC: Final = "mqtt.queues"
 FIRST_USE: Final = "+"
 """The key prefix for queues that were created on first use. No topic's name begins with it."""
-AGAIN_SECONDS: Final = 1.0
+RETRY_SECONDS: Final = 1.0
 READ_SECONDS: Final = 10.0
 """How long a request waits until the topic has been read."""
 KNOWN_MAX: Final = 1000
@@ -54,7 +54,7 @@ class Catalog:
             except Forbidden as error:
                 _log.warning("queues have no bindings, and use the cluster's default settings: %s", error)
             except MillpondError:
-                await asyncio.sleep(AGAIN_SECONDS)
+                await asyncio.sleep(RETRY_SECONDS)
                 continue
             self._arrange()
             self._read.set()

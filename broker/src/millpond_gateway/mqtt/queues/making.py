@@ -17,7 +17,7 @@ from millpond_gateway.shared.cluster import Cluster
 Order = Literal["none", "key", "strict"]
 
 
-class _Making:
+class _Creation:
     """The lock for creating one queue, and how often that has been done."""
 
     def __init__(self) -> None:
@@ -25,19 +25,19 @@ class _Making:
         self.count = 0
 
 
-class Maker:
+class QueueAdmin:
     """Creates queues and their groups, and changes their settings."""
 
     def __init__(self, cluster: Cluster, catalog: Catalog) -> None:
         self._cluster = cluster
         self._catalog = catalog
-        self._making: WeakValueDictionary[str, _Making] = WeakValueDictionary()
+        self._making: WeakValueDictionary[str, _Creation] = WeakValueDictionary()
 
     async def make(self, topic: str) -> None:
         """Create a queue with its stored settings, or the default ones. Concurrent callers share one
         attempt.
         """
-        making = self._making.setdefault(topic, _Making())
+        making = self._making.setdefault(topic, _Creation())
         count = making.count
         async with making.lock:
             if making.count == count:
@@ -76,7 +76,7 @@ class Maker:
             raise ValueError("name: the name of the queue is missing")  # noqa: TRY004 - the sender's mistake
         topic = topic_of(queue)
         settings = changed(DEFAULTS, changes)
-        making = self._making.setdefault(topic, _Making())
+        making = self._making.setdefault(topic, _Creation())
         async with making.lock:
             try:
                 await self.configure(topic, changes)

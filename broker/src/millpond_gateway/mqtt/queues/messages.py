@@ -43,7 +43,7 @@ class BadProperty(ValueError):
     """A user property has an invalid value."""
 
 
-class Wanted(NamedTuple):
+class JobOptions(NamedTuple):
     """How a message is to be stored. Times are in seconds."""
 
     key: bytes | None = None
@@ -52,10 +52,10 @@ class Wanted(NamedTuple):
     ttl: float | None = None
 
 
-def wanted_of(properties: Properties) -> Wanted:
+def wanted_of(properties: Properties) -> JobOptions:
     """Read the user properties that say how to store a message. Raises BadProperty."""
     if not properties.user_properties:
-        return Wanted(ttl=expiry_of(properties))
+        return JobOptions(ttl=expiry_of(properties))
     given = {name: value for name, value in properties.user_properties if name in REQUESTS}
     priority = given.get(PRIORITY)
     if priority is not None and priority not in PRIORITIES:
@@ -64,7 +64,7 @@ def wanted_of(properties: Properties) -> Wanted:
     if ttl == 0:
         raise BadProperty(f"{TTL} is 0: the message would expire before anybody gets it")
     key = given.get(PARTITION_KEY)
-    return Wanted(
+    return JobOptions(
         key=None if key is None else key.encode(),
         delay=seconds_of(DELAY, given[DELAY]) if DELAY in given else 0.0,
         priority=priority,

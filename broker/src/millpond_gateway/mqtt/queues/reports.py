@@ -82,7 +82,7 @@ class Report:
         }
 
 
-class Listener(NamedTuple):
+class ReportSubscription(NamedTuple):
     """A client that has subscribed to a report."""
 
     client: Client
@@ -104,13 +104,15 @@ class Listener(NamedTuple):
             if payload is not None and (self.is_repeated or payload != last):
                 last = payload
                 try:
-                    await self.client.deliver(Told(Publish(self.filter, payload, properties=properties)))
+                    await self.client.deliver(
+                        ReportDelivery(Publish(self.filter, payload, properties=properties))
+                    )
                 except (Gone, TooLarge):
                     return
             await asyncio.sleep(EVERY_SECONDS)
 
 
-class Told(NamedTuple):
+class ReportDelivery(NamedTuple):
     """A report on its way. Implements the port's `Delivery`; nobody acknowledges QoS 0."""
 
     publish: Publish

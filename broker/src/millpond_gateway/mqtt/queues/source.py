@@ -21,7 +21,7 @@ WAIT_SECONDS: Final = 3600.0
 CLOSE_SECONDS: Final = 10.0
 
 
-class Place(NamedTuple):
+class SourceKey(NamedTuple):
     """Identifies a source of messages: a topic and a group."""
 
     topic: str
@@ -33,7 +33,9 @@ class Place(NamedTuple):
 class Source:
     """The worker that a hub's subscribers of one queue and group share. It opens on first use."""
 
-    def __init__(self, cluster: Cluster, place: Place, prepare: Callable[[Place], Awaitable[Order]]) -> None:
+    def __init__(
+        self, cluster: Cluster, place: SourceKey, prepare: Callable[[SourceKey], Awaitable[Order]]
+    ) -> None:
         """`prepare` creates the queue if necessary, and returns its order."""
         self.place: Final = place
         self._cluster = cluster

@@ -15,7 +15,7 @@ from millpond_gateway.mqtt.packets import Publish
 from millpond_gateway.mqtt.queue_port import Unavailable
 from millpond_gateway.mqtt.queues.answers import is_final
 from millpond_gateway.mqtt.queues.catalog import Catalog
-from millpond_gateway.mqtt.queues.making import Maker
+from millpond_gateway.mqtt.queues.making import QueueAdmin
 from millpond_gateway.mqtt.queues.messages import (
     PARTITION_KEY,
     SOURCE,
@@ -41,13 +41,13 @@ Enqueue = Callable[[], Awaitable[Awaitable[object]]]
 _log: Final = logging.getLogger("millpond")
 
 
-class Storing:
+class QueueWriter:
     """Writes messages to queues, in order. `start` runs a background task. `creates`: whether a missing queue
     is created.
     """
 
     def __init__(
-        self, cluster: Cluster, catalog: Catalog, maker: Maker, start: Start, *, creates: bool
+        self, cluster: Cluster, catalog: Catalog, maker: QueueAdmin, start: Start, *, creates: bool
     ) -> None:
         self._cluster = cluster
         self._catalog = catalog

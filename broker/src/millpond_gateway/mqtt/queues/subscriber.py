@@ -25,7 +25,7 @@ REMEMBERED: Final = 1000
 _log: Final = logging.getLogger("millpond")
 
 
-class Terms(NamedTuple):
+class SubscriptionOptions(NamedTuple):
     """What a client has subscribed to, and how."""
 
     filter: str
@@ -66,7 +66,7 @@ class Subscriber:
     """One subscription of a client. `idle` is called when it has ended and the last message is settled."""
 
     def __init__(
-        self, client: Client, terms: Terms, source: Source, idle: Callable[[Subscriber], None]
+        self, client: Client, terms: SubscriptionOptions, source: Source, idle: Callable[[Subscriber], None]
     ) -> None:
         self.client: Final = client
         self.terms = terms

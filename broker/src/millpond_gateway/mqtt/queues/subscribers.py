@@ -12,7 +12,7 @@ from millpond_gateway.mqtt.packets import Properties, ReasonCode, Subscription
 from millpond_gateway.mqtt.queue_port import Answer, Client, Unavailable
 from millpond_gateway.mqtt.queues.answers import answer_of
 from millpond_gateway.mqtt.queues.catalog import Catalog
-from millpond_gateway.mqtt.queues.making import Maker, Order
+from millpond_gateway.mqtt.queues.making import Order, QueueAdmin
 from millpond_gateway.mqtt.queues.messages import BadProperty, seconds_of
 from millpond_gateway.mqtt.queues.names import (
     DEAD,
@@ -24,9 +24,9 @@ from millpond_gateway.mqtt.queues.names import (
     group_of,
     topic_of,
 )
-from millpond_gateway.mqtt.queues.reports import Listener, Report
-from millpond_gateway.mqtt.queues.source import Place, Source
-from millpond_gateway.mqtt.queues.subscriber import Subscriber, Terms
+from millpond_gateway.mqtt.queues.reports import Report, ReportSubscription
+from millpond_gateway.mqtt.queues.source import Source, SourceKey
+from millpond_gateway.mqtt.queues.subscriber import Subscriber, SubscriptionOptions
 from millpond_gateway.shared.cluster import Cluster
 
 Start = Callable[[Coroutine[Any, Any, None], str], asyncio.Task[None]]
@@ -45,14 +45,14 @@ class Subscribers:
     """The subscriptions of a hub's clients to queues and reports. `start` runs a background task."""
 
     def __init__(
-        self, cluster: Cluster, catalog: Catalog, maker: Maker, start: Start, *, creates: bool
+        self, cluster: Cluster, catalog: Catalog, maker: QueueAdmin, start: Start, *, creates: bool
     ) -> None:
         self._cluster = cluster
         self._catalog = catalog
         self._maker = maker
         self._start = start
         self._creates = creates
-        self._sources: dict[Place, Source] = {}
+        self._sources: dict[SourceKey, Source] = {}
         self._found: dict[str, dict[Subscriber, None]] = {}
         """The subscriptions by client id, which stays the same when a client reconnects."""
         self._listening: dict[Client, dict[str, asyncio.Task[None]]] = {}
@@ -70,7 +70,7 @@ class Subscribers:
         terms = _terms_of(client, subscription, address, properties)
         # A group that works on a queue gets no dead letters of it but those that are to be tried again.
         group = f"{terms.group}.dlq" if address.is_dead else terms.group
-        place = Place(topic_of(address.queue), group, address.is_dead)
+        place = SourceKey(topic_of(address.queue), group, address.is_dead)
         granted = Answer(ReasonCode(terms.qos))
         before = self._find(client, subscription.filter)
         if before is not None and before.source.place == place:
@@ -103,7 +103,7 @@ class Subscribers:
                 answer = Answer(ReasonCode.SERVER_BUSY, str(told))
             subscriber.client.end(answer)
 
-    async def _prepare(self, place: Place) -> Order:
+    async def _prepare(self, place: SourceKey) -> Order:
         """Create the queue and the group if necessary, and return the group's order."""
         try:
             return await self._prepared(place)
@@ -113,7 +113,7 @@ class Subscribers:
         await self._maker.make(place.topic)
         return await self._prepared(place)
 
-    async def _prepared(self, place: Place) -> Order:
+    async def _prepared(self, place: SourceKey) -> Order:
         if not place.is_dead:
             return await self._maker.group(place.topic, place.group)
         client = await self._cluster.client()
@@ -127,7 +127,7 @@ class Subscribers:
         report = self._reports.get(key)
         if report is None:
             report = self._reports[key] = Report(self._cluster, self._catalog, *key)
-        listener = Listener(
+        listener = ReportSubscription(
             client, subscription.filter, report, address.verb is Verb.STATS, properties.subscription_ids
         )
         tasks = self._listening.setdefault(client, {})
@@ -237,7 +237,9 @@ def _end(subscriber: Subscriber, *, has_failed: bool = True) -> None:
     subscriber.stop()
 
 
-def _terms_of(client: Client, subscription: Subscription, address: Address, properties: Properties) -> Terms:
+def _terms_of(
+    client: Client, subscription: Subscription, address: Address, properties: Properties
+) -> SubscriptionOptions:
     """Return the terms of a subscription. Raises BadProperty for invalid user properties."""
     settle = properties.user_property("settle")
     if settle not in (None, "ack", "puback"):
@@ -249,7 +251,7 @@ def _terms_of(client: Client, subscription: Subscription, address: Address, prop
     limit_s = LIMIT_SECONDS if limit is None else seconds_of("time-limit", limit)
     if not limit_s:
         raise BadProperty("time-limit is 0")
-    return Terms(
+    return SubscriptionOptions(
         filter=subscription.filter,
         queue=address.queue,
         group=address.group or properties.user_property("consumer-group") or group_of(client.id),

@@ -13,11 +13,11 @@ from millpond_gateway.mqtt.packets import Properties, Publish, ReasonCode, Subsc
 from millpond_gateway.mqtt.queue_port import Answer, Client, Unavailable
 from millpond_gateway.mqtt.queues.answers import answer_of, answer_to_job, refused
 from millpond_gateway.mqtt.queues.catalog import Catalog
-from millpond_gateway.mqtt.queues.making import Maker
+from millpond_gateway.mqtt.queues.making import QueueAdmin
 from millpond_gateway.mqtt.queues.messages import DELAY, GROUP_ID, MESSAGE_ID, BadProperty, seconds_of
 from millpond_gateway.mqtt.queues.names import Address, BadName, Verb, address_of, is_own, topic_of
 from millpond_gateway.mqtt.queues.settings import changes_of
-from millpond_gateway.mqtt.queues.storing import Storing
+from millpond_gateway.mqtt.queues.storing import QueueWriter
 from millpond_gateway.mqtt.queues.subscribers import Subscribers
 from millpond_gateway.shared.cluster import Cluster
 
@@ -36,9 +36,9 @@ class WorkQueues:
     def __init__(self, cluster: Cluster, *, creates: bool = True) -> None:
         self._tasks = asyncio.TaskGroup()
         self._catalog = Catalog(cluster)
-        self._maker = Maker(cluster, self._catalog)
+        self._maker = QueueAdmin(cluster, self._catalog)
         self._subscribers = Subscribers(cluster, self._catalog, self._maker, self._start, creates=creates)
-        self._storing = Storing(cluster, self._catalog, self._maker, self._start, creates=creates)
+        self._storing = QueueWriter(cluster, self._catalog, self._maker, self._start, creates=creates)
         self._running: list[asyncio.Task[None]] = []
 
     async def __aenter__(self) -> Self:

@@ -20,7 +20,7 @@ PASSES_MAX: Final = 4
 """How many passes run side by side. Clients that come later form the next one."""
 SLICE_RECORDS: Final = 2000
 """After this many records other tasks get their turn."""
-AGAIN_SECONDS: Final = 1.0
+RETRY_SECONDS: Final = 1.0
 
 _log: Final = logging.getLogger("millpond")
 
@@ -170,7 +170,7 @@ class CatchingUp:
             _log.warning("reading messages again failed, and will be retried: %s", errors.exceptions[0])
             for client in list(found.group):
                 found.leave(client)
-            await asyncio.sleep(AGAIN_SECONDS)
+            await asyncio.sleep(RETRY_SECONDS)
         finally:
             self._passes.remove(found)
             self._is_needed.set()

@@ -11,7 +11,7 @@ import millpond
 from millpond_gateway.mqtt.messages import Message, restored, stored
 from millpond_gateway.mqtt.routing.filters import is_topic
 from millpond_gateway.mqtt.routing.trees import TopicTree
-from millpond_gateway.mqtt.sessions.agenda import Agenda
+from millpond_gateway.mqtt.sessions.agenda import DeadlineQueue
 
 RETAINED: Final = "mqtt.retained"
 
@@ -31,7 +31,7 @@ class Retained:
     def __init__(self) -> None:
         self._table: millpond.Table[bytes, bytes] | None = None
         self._topics = TopicTree()
-        self._agenda = Agenda()
+        self._agenda = DeadlineQueue()
         self._newer: dict[str, Message] = {}
         """Messages that are being stored. New subscribers get them already."""
         self._removing: dict[str, bytes | None] = {}

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from millpond_gateway.mqtt.routing.trees import FilterTree
-from millpond_gateway.mqtt.sessions.stored import Held
+from millpond_gateway.mqtt.sessions.stored import HeldSubscription
 
 C = TypeVar("C")
 
@@ -14,7 +14,7 @@ TOPICS_MAX: Final = 20_000
 """The size of the cache of each topic's subscribers."""
 
 
-class Wanted(NamedTuple, Generic[C]):
+class Route(NamedTuple, Generic[C]):
     """How one client gets the messages of a topic: all its subscriptions that match taken together."""
 
     client: C
@@ -26,7 +26,7 @@ class Wanted(NamedTuple, Generic[C]):
     """For each partition, the first offset that the client may get."""
     is_plain: bool = False
     """Whether all such clients of the same version get the same bytes of a message with QoS 0."""
-    own: Wanted[C] | None = None
+    own: Route[C] | None = None
     """How the client gets messages that it published itself; None if it does not. [MQTT-3.8.3-3]"""
 
 
@@ -34,10 +34,10 @@ class Routes(Generic[C]):
     """The subscriptions of connected clients."""
 
     def __init__(self) -> None:
-        self._tree: FilterTree[C, Held] = FilterTree()
-        self._known: dict[str, Sequence[Wanted[C]]] = {}
+        self._tree: FilterTree[C, HeldSubscription] = FilterTree()
+        self._known: dict[str, Sequence[Route[C]]] = {}
 
-    def add(self, client: C, held: Held) -> None:
+    def add(self, client: C, held: HeldSubscription) -> None:
         """Add a subscription, or replace the one with the same filter."""
         self._tree.put(held.subscription.filter, client, held)
         self._known.clear()
@@ -47,11 +47,11 @@ class Routes(Generic[C]):
         self._tree.remove(topic_filter, client)
         self._known.clear()
 
-    def of(self, topic: str) -> Sequence[Wanted[C]]:
+    def of(self, topic: str) -> Sequence[Route[C]]:
         """The clients that get messages of this topic."""
         found = self._known.get(topic)
         if found is None:
-            matching: dict[C, list[Held]] = {}
+            matching: dict[C, list[HeldSubscription]] = {}
             for client, held in self._tree.match(topic):
                 matching.setdefault(client, []).append(held)
             found = [_wanted(client, held) for client, held in matching.items()]
@@ -61,7 +61,7 @@ class Routes(Generic[C]):
         return found
 
 
-def _wanted(client: C, held: Sequence[Held]) -> Wanted[C]:
+def _wanted(client: C, held: Sequence[HeldSubscription]) -> Route[C]:
     together = _together(client, held)
     others = [each for each in held if not each.subscription.no_local]
     if len(others) == len(held):
@@ -69,8 +69,8 @@ def _wanted(client: C, held: Sequence[Held]) -> Wanted[C]:
     return together._replace(own=_together(client, others)) if others else together
 
 
-def _together(client: C, held: Sequence[Held]) -> Wanted[C]:
-    return Wanted(
+def _together(client: C, held: Sequence[HeldSubscription]) -> Route[C]:
+    return Route(
         client,
         max(each.subscription.qos for each in held),
         any(each.subscription.retain_as_published for each in held),

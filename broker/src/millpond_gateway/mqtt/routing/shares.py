@@ -28,9 +28,9 @@ from millpond_gateway.mqtt.queue_port import Answer, Gone, TooLarge
 from millpond_gateway.mqtt.routing.filters import matches, shared_of
 from millpond_gateway.mqtt.routing.log import MESSAGES, messages_of
 from millpond_gateway.mqtt.routing.trees import FilterTree
-from millpond_gateway.mqtt.sessions.outgoing import Due
+from millpond_gateway.mqtt.sessions.outgoing import OutgoingMessage
 from millpond_gateway.mqtt.sessions.progress import Progress
-from millpond_gateway.mqtt.sessions.stored import Held
+from millpond_gateway.mqtt.sessions.stored import HeldSubscription
 from millpond_gateway.mqtt.sessions.table import now_ms
 from millpond_gateway.shared.tasks import Background, result_of
 
@@ -68,7 +68,7 @@ class Share:
         self.name: Final = name
         self.topic_filter: Final = topic_filter
         self._background = background
-        self.members: Final[dict[Connection, Held]] = {}
+        self.members: Final[dict[Connection, HeldSubscription]] = {}
         """The subscribers, in round-robin order."""
         self._under_way: dict[_Delivery, None] = {}
         self._progress = Progress()
@@ -167,7 +167,7 @@ class Share:
         for message in messages:
             await self._give(message)
 
-    def next_for(self, message: Message) -> tuple[Connection, Due] | None:
+    def next_for(self, message: Message) -> tuple[Connection, OutgoingMessage] | None:
         """Choose the next client for a message with QoS 0, without waiting for room."""
         for client in list(self.members):
             held = self.members.pop(client)
@@ -175,7 +175,7 @@ class Share:
             if not client.is_ended:
                 identifiers = (held.identifier,) if held.identifier else ()
                 retain = message.retain and held.subscription.retain_as_published
-                return client, Due(message, 0, retain, identifiers)
+                return client, OutgoingMessage(message, 0, retain, identifiers)
         return None
 
     # --- offsets ------------------------------------------------------------------------------------------
@@ -240,7 +240,7 @@ class Shares:
         """The shared subscriptions that this hub's clients have."""
         return self._shares.keys()
 
-    async def subscribe(self, client: Connection, held: Held) -> Answer:
+    async def subscribe(self, client: Connection, held: HeldSubscription) -> Answer:
         """Add a client to a shared subscription. Raises MillpondError."""
         name = held.subscription.filter
         shared = shared_of(name)
@@ -311,7 +311,7 @@ def needle_of(name: str) -> bytes:
     return json.dumps(name, ensure_ascii=False).encode()
 
 
-def _publish_for(message: Message, held: Held) -> Publish | None:
+def _publish_for(message: Message, held: HeldSubscription) -> Publish | None:
     """The message as one client gets it, or None if it has expired."""
     left_s = message.expires_in_s(now_ms())
     if left_s is not None and left_s < 1:

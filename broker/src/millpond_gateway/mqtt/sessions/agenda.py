@@ -8,7 +8,7 @@ from typing import Final
 OUTDATED_MIN: Final = 1000
 
 
-class Agenda:
+class DeadlineQueue:
     """A priority queue with one deadline for each name. Setting a deadline replaces the earlier one."""
 
     def __init__(self) -> None:

@@ -12,7 +12,7 @@ from typing import Final
 
 from millpond.errors import MillpondError
 from millpond_gateway.mqtt.peers import Peers
-from millpond_gateway.mqtt.sessions.agenda import Agenda
+from millpond_gateway.mqtt.sessions.agenda import DeadlineQueue
 from millpond_gateway.mqtt.sessions.stored import StoredSession
 from millpond_gateway.mqtt.sessions.table import CLIENT, HUB, TOGETHER, WITH_HUB, Sessions, now_ms
 
@@ -26,13 +26,13 @@ SLICE: Final = 1000
 _log: Final = logging.getLogger("millpond")
 
 
-class Keeper:
+class SessionKeeper:
     """Maintains the offline sessions for one hub."""
 
     def __init__(self, sessions: Sessions, peers: Peers) -> None:
         self._sessions = sessions
         self._peers = peers
-        self._agenda = Agenda()
+        self._agenda = DeadlineQueue()
 
     async def read(self) -> None:
         """Schedule the wills and expiries of the sessions that are already in the table."""

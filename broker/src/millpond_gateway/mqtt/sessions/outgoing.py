@@ -20,7 +20,7 @@ SENT_MAX: Final = 128
 
 
 @dataclass(slots=True, eq=False)
-class Due:
+class OutgoingMessage:
     """A message for a client, as its subscriptions ask for it."""
 
     message: Message
@@ -42,8 +42,8 @@ class Outgoing:
 
     def __init__(self) -> None:
         self.receive_max = SENT_MAX
-        self.waiting: deque[Due] = deque()
-        self.sent: dict[int, Due] = {}
+        self.waiting: deque[OutgoingMessage] = deque()
+        self.sent: dict[int, OutgoingMessage] = {}
         """The messages in flight by packet id, in the order in which they were sent."""
         self.reserved: set[int] = set()
         """Packet ids of messages that were sent on an earlier connection, and will be sent again."""
@@ -65,12 +65,12 @@ class Outgoing:
         """Whether the client takes another message now. [MQTT-3.3.4-9], [MQTT-4.9.0-1] and -2."""
         return len(self.sent) < self.receive_max
 
-    def add(self, due: Due) -> None:
+    def add(self, due: OutgoingMessage) -> None:
         """Queue a message."""
         self.waiting.append(due)
         self._waiting_bytes += len(due.message.payload)
 
-    def next(self) -> Due | None:
+    def next(self) -> OutgoingMessage | None:
         """Take the next queued message and give it a packet id, if the client has room."""
         if not self.waiting or not self.has_credit:
             return None
@@ -79,7 +79,7 @@ class Outgoing:
         self.begin(due)
         return due
 
-    def begin(self, due: Due) -> None:
+    def begin(self, due: OutgoingMessage) -> None:
         """Put a message in flight, with an unused packet id or the one that it had on an earlier connection.
 
         [MQTT-2.2.1-4], [MQTT-4.3.2-1], [MQTT-4.3.3-1], [MQTT-4.4.0-1].
@@ -94,13 +94,13 @@ class Outgoing:
             self._last_id = due.packet_id = packet_id
         self.sent[due.packet_id] = due
 
-    def dropped(self, due: Due) -> None:
+    def dropped(self, due: OutgoingMessage) -> None:
         """Take a message out of flight that was not sent after all, because it had expired or was too
         large.
         """
         self.sent.pop(due.packet_id, None)
 
-    def on_puback(self, packet_id: int) -> Due | None:
+    def on_puback(self, packet_id: int) -> OutgoingMessage | None:
         """Handle a PUBACK. Returns the message that it settles, or None for an unknown packet id."""
         due = self.sent.get(packet_id)
         if due is None:
@@ -109,7 +109,7 @@ class Outgoing:
             raise Malformed("PUBACK for a message with QoS 2", ReasonCode.PROTOCOL_ERROR)  # [MQTT-3.3.4-1]
         return self.sent.pop(packet_id)
 
-    def on_pubrec(self, packet_id: int, reason: ReasonCode) -> tuple[Pubrel | None, Due | None]:
+    def on_pubrec(self, packet_id: int, reason: ReasonCode) -> tuple[Pubrel | None, OutgoingMessage | None]:
         """Return the answer, and the message if the client has refused it. [MQTT-4.3.3-4], [MQTT-4.4.0-2]."""
         due = self.sent.get(packet_id)
         if due is None:
@@ -121,7 +121,7 @@ class Outgoing:
         due.is_released = True  # [MQTT-4.3.3-6]: its PUBLISH is not sent again
         return Pubrel(packet_id), None
 
-    def on_pubcomp(self, packet_id: int) -> Due | None:
+    def on_pubcomp(self, packet_id: int) -> OutgoingMessage | None:
         """Handle a PUBCOMP. Returns the message that it settles, or None for an unknown packet id."""
         due = self.sent.get(packet_id)
         return self.sent.pop(packet_id) if due is not None and due.is_released else None

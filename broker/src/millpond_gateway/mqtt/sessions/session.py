@@ -24,11 +24,11 @@ from millpond_gateway.mqtt.packets import (
     Version,
 )
 from millpond_gateway.mqtt.packets.fields import Malformed
-from millpond_gateway.mqtt.routing.routes import Wanted
+from millpond_gateway.mqtt.routing.routes import Route
 from millpond_gateway.mqtt.sessions.incoming import Incoming
-from millpond_gateway.mqtt.sessions.outgoing import SENT_MAX, Due, Outgoing
+from millpond_gateway.mqtt.sessions.outgoing import SENT_MAX, Outgoing, OutgoingMessage
 from millpond_gateway.mqtt.sessions.progress import Progress
-from millpond_gateway.mqtt.sessions.stored import Held, Sent, StoredSession
+from millpond_gateway.mqtt.sessions.stored import HeldSubscription, Sent, StoredSession
 from millpond_gateway.mqtt.sessions.writer import Writer
 
 V3_EXPIRY_SECONDS: Final = 30 * 24 * 3600
@@ -66,10 +66,12 @@ class Session:
         self.received: Final[dict[int, str]] = {} if before is None else dict(before.received)
         """The idempotency keys of unreleased messages with QoS 2, by packet id."""
         self.incoming: Final = Incoming(limits=self.is_v5)
-        self.subscriptions: Final[dict[str, Held]] = {} if before is None else dict(before.subscriptions)
+        self.subscriptions: Final[dict[str, HeldSubscription]] = (
+            {} if before is None else dict(before.subscriptions)
+        )
         """Changed only by `hold` and `drop`."""
         self._subscribed_bytes = sum(map(_size_of, self.subscriptions.values()))
-        self._owed: deque[Held] = deque()
+        self._owed: deque[HeldSubscription] = deque()
         """Subscriptions whose retained messages are still to be sent, in the order in which they came."""
         self._owed_bytes = 0
         self.progress: Final = Progress(() if before is None else before.done)
@@ -92,7 +94,7 @@ class Session:
     def _resume(self, sent: Sequence[Sent]) -> None:
         for each in sent:
             if each.is_released:
-                due = Due(_nothing(), 2, packet_id=each.packet_id, is_released=True)
+                due = OutgoingMessage(_nothing(), 2, packet_id=each.packet_id, is_released=True)
                 self.outgoing.sent[each.packet_id] = due
                 if each.partition >= 0:
                     self.progress.done.add((each.partition, each.offset))
@@ -120,7 +122,7 @@ class Session:
 
     # --- subscriptions ------------------------------------------------------------------------------------
 
-    def hold(self, held: Held) -> None:
+    def hold(self, held: HeldSubscription) -> None:
         """Add a subscription, or replace the one with the same filter."""
         before = self.subscriptions.get(held.subscription.filter)
         self._subscribed_bytes += _size_of(held) - (0 if before is None else _size_of(before))
@@ -138,11 +140,11 @@ class Session:
         """Whether the subscriptions exceed the limit for a transient session."""
         return self._subscribed_bytes > SUBSCRIBED_BYTES_MAX
 
-    def can_owe_retained(self, held: Held) -> bool:
+    def can_owe_retained(self, held: HeldSubscription) -> bool:
         """Whether this subscription has room among those that wait for retained messages."""
         return self._owed_bytes + _size_of(held) <= OWED_BYTES_MAX
 
-    def owe_retained(self, held: Held) -> None:
+    def owe_retained(self, held: HeldSubscription) -> None:
         """Let a subscription wait for its retained messages."""
         self._owed.append(held)
         self._owed_bytes += _size_of(held)
@@ -152,7 +154,7 @@ class Session:
         """Whether any subscription awaits its retained messages."""
         return bool(self._owed)
 
-    def owed_retained(self) -> Iterator[Held]:
+    def owed_retained(self) -> Iterator[HeldSubscription]:
         """Take the subscriptions that await retained messages, including those added during the iteration."""
         while self._owed:
             held = self._owed.popleft()
@@ -161,7 +163,7 @@ class Session:
 
     # --- messages for the client --------------------------------------------------------------------------
 
-    def offer(self, message: Message, wanted: Wanted[Any]) -> Due | None:
+    def offer(self, message: Message, wanted: Route[Any]) -> OutgoingMessage | None:
         """Offer a message that matches the client's subscriptions. One with QoS 0 is returned, to be sent at
         once. Others are queued for `take`, unless the session is behind.
         """
@@ -173,7 +175,7 @@ class Session:
         self._take_over(due)
         return None
 
-    def catch_up(self, message: Message, wanted: Wanted[Any]) -> None:
+    def catch_up(self, message: Message, wanted: Route[Any]) -> None:
         """Queue a message that was replayed from the log. Those that would have QoS 0 are skipped."""
         partition, offset = message.partition, message.offset
         if offset < self.behind.get(partition, offset + 1) or self.progress.is_done(partition, offset):
@@ -185,7 +187,7 @@ class Session:
             due.packet_id, due.is_duplicate = sent.packet_id, True  # [MQTT-4.4.0-1], [MQTT-3.3.1-1]
         self._take_over(due)
 
-    def _due(self, message: Message, wanted: Wanted[Any]) -> Due | None:
+    def _due(self, message: Message, wanted: Route[Any]) -> OutgoingMessage | None:
         if message.sender == self.id:
             if wanted.own is None:
                 return None  # [MQTT-3.8.3-3]
@@ -195,9 +197,9 @@ class Session:
             return None
         qos = min(message.qos, wanted.qos)  # [MQTT-3.8.4-8]
         retain = message.retain and wanted.retain_as_published  # [MQTT-3.3.1-12] and -13
-        return Due(message, qos, retain, wanted.subscription_ids)
+        return OutgoingMessage(message, qos, retain, wanted.subscription_ids)
 
-    def _take_over(self, due: Due) -> None:
+    def _take_over(self, due: OutgoingMessage) -> None:
         message = due.message
         if self.outgoing.is_full:
             self.behind[message.partition] = message.offset
@@ -206,12 +208,12 @@ class Session:
             self.progress.begun(message.partition, message.offset)
         self.outgoing.add(due)
 
-    def retained(self, message: Message, held: Held) -> Due:
+    def retained(self, message: Message, held: HeldSubscription) -> OutgoingMessage:
         """A retained message for a new subscription ([MQTT-3.3.1-9])."""
         identifiers = (held.identifier,) if held.identifier else ()
-        return Due(message, min(message.qos, held.subscription.qos), True, identifiers)
+        return OutgoingMessage(message, min(message.qos, held.subscription.qos), True, identifiers)
 
-    def take(self, now_ms: int) -> Iterator[tuple[Due, bytes]]:
+    def take(self, now_ms: int) -> Iterator[tuple[OutgoingMessage, bytes]]:
         """The messages with QoS 1 and 2 that can be sent now."""
         while (due := self.outgoing.next()) is not None:
             data = self.writer.message(due, now_ms)
@@ -250,7 +252,7 @@ class Session:
                 due.delivery.acknowledged(reason)
         return answer
 
-    def _settled(self, due: Due) -> None:
+    def _settled(self, due: OutgoingMessage) -> None:
         if due.message.offset >= 0 and self.is_kept:
             self.progress.ended(due.message.partition, due.message.offset)
 
@@ -311,14 +313,14 @@ class Session:
         )
 
 
-def _size_of(held: Held) -> int:
+def _size_of(held: HeldSubscription) -> int:
     properties = sum(
         len(name) + len(value) + PROPERTY_BYTES for name, value in held.properties.user_properties
     )
     return SUBSCRIPTION_BYTES + len(held.subscription.filter) + properties
 
 
-def _sent(due: Due) -> Sent:
+def _sent(due: OutgoingMessage) -> Sent:
     if due.delivery is not None:
         # Its queue or group hands the message out again. But the client has to forget the packet id, or it
         # would take the next message with that id for a repetition, and acknowledge it unseen.

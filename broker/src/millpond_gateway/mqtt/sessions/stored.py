@@ -14,7 +14,7 @@ FOREVER_SECONDS: Final = 0xFFFF_FFFF
 """The expiry interval of a session that does not expire."""
 
 
-class Held(NamedTuple):
+class HeldSubscription(NamedTuple):
     """A subscription of a session. Messages before `since`, an offset for each partition, are not for it."""
 
     subscription: Subscription
@@ -51,7 +51,7 @@ class StoredSession:
     expiry_s: int = 0
     """For how long the session is kept after the connection has ended."""
     away_since_ms: int = 0
-    subscriptions: dict[str, Held] = field(default_factory=dict)
+    subscriptions: dict[str, HeldSubscription] = field(default_factory=dict)
     at: tuple[int, ...] = ()
     """For each partition the first offset that the client may not have."""
     is_apart: bool = False
@@ -120,13 +120,13 @@ class StoredSession:
         )
 
 
-def _held_to_json(held: Held) -> list[Any]:
+def _held_to_json(held: HeldSubscription) -> list[Any]:
     each = held.subscription
     options = each.qos | each.no_local << 2 | each.retain_as_published << 3 | each.retain_handling << 4
     return [each.filter, options, held.identifier, held.properties.user_properties, held.since]
 
 
-def _held_of(found: list[Any]) -> Held:
+def _held_of(found: list[Any]) -> HeldSubscription:
     name, options, identifier, users, since = found
     subscription = Subscription(name, options & 3, options & 4 != 0, options & 8 != 0, options >> 4)
     properties = NO_PROPERTIES
@@ -135,4 +135,4 @@ def _held_of(found: list[Any]) -> Held:
             subscription_ids=(identifier,) if identifier else (),
             user_properties=tuple((key, value) for key, value in users),
         )
-    return Held(subscription, properties, tuple(since))
+    return HeldSubscription(subscription, properties, tuple(since))

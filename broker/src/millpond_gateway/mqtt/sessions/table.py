@@ -17,7 +17,7 @@ from typing import Any, Final, Protocol
 
 import millpond
 from millpond.errors import MillpondError
-from millpond_gateway.mqtt.errors import may_pass, refused_by_cluster
+from millpond_gateway.mqtt.errors import is_transient, refused_by_cluster
 from millpond_gateway.mqtt.messages import Message
 from millpond_gateway.mqtt.packets import Connect
 from millpond_gateway.mqtt.peers import HELLO_SECONDS, Peers
@@ -34,7 +34,7 @@ TAKE: Final = b"t/"
 LOOK: Final = b"l/"
 TAKE_SECONDS: Final = 2.0
 """How long another hub may take to hand over a session. Then it is taken as the cluster knows it."""
-AGAIN_SECONDS: Final = 1.0
+RETRY_SECONDS: Final = 1.0
 OBJECT_MS: Final = 4000
 """How long a hub that was wrongly taken for dead has to claim a client, before its will is sent."""
 SESSION_BYTES_MAX: Final = 900_000
@@ -67,7 +67,7 @@ class Holder(Protocol):
         ...
 
 
-class _Turn:
+class _NamedLock:
     __slots__ = ("lock", "waiting")
 
     def __init__(self) -> None:
@@ -95,7 +95,7 @@ class Sessions:
         self._log = log
         self._publish_will = publish_will
         self._background = background
-        self._turns: dict[str, _Turn] = {}
+        self._turns: dict[str, _NamedLock] = {}
         self._changed: dict[str, asyncio.Event] = {}
         self._looking: asyncio.Task[object] | None = None
         self._saving: dict[str, asyncio.Task[object]] = {}
@@ -148,7 +148,7 @@ class Sessions:
     @asynccontextmanager
     async def _turn(self, name: str) -> AsyncIterator[None]:
         """Hold the lock with this name, which exists only while it is in use."""
-        turn = self._turns.setdefault(name, _Turn())
+        turn = self._turns.setdefault(name, _NamedLock())
         turn.waiting += 1
         try:
             async with turn.lock:
@@ -285,10 +285,10 @@ class Sessions:
                     left.will = None  # [MQTT-3.1.2-10]
                 await self.put(session.id, left if session.is_kept else None)
             except MillpondError as error:
-                if not may_pass(error):
+                if not is_transient(error):
                     _log.warning("the session of MQTT client %r could not be stored: %s", session.id, error)
                     return
-                await asyncio.sleep(AGAIN_SECONDS)
+                await asyncio.sleep(RETRY_SECONDS)
             else:
                 return
 

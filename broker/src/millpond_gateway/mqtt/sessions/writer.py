@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from millpond_gateway.mqtt.packets import NO_PROPERTIES, Connect, Packet, Properties, Publish, Version
 from millpond_gateway.mqtt.packets.codec import encode
-from millpond_gateway.mqtt.sessions.outgoing import Due
+from millpond_gateway.mqtt.sessions.outgoing import OutgoingMessage
 
 ALIASES_MAX: Final = 100
 """How many topic aliases are used for one client, whatever it allows."""
@@ -30,14 +30,14 @@ class Writer:
         """Whether this client can be sent the same bytes as others: it has no size limit and no aliases."""
         self._wants_reasons = properties.request_problem_information != 0
 
-    def message(self, due: Due, now_ms: int) -> bytes | None:
+    def message(self, due: OutgoingMessage, now_ms: int) -> bytes | None:
         """Encode a PUBLISH. Returns None if it is too large for this client, or the message has expired."""
         try:
             return self._message(due, now_ms)
         except (ValueError, OverflowError):  # a field of the message does not fit into a packet
             return None
 
-    def _message(self, due: Due, now_ms: int) -> bytes | None:
+    def _message(self, due: OutgoingMessage, now_ms: int) -> bytes | None:
         message = due.message
         left_s = message.expires_in_s(now_ms)
         if left_s is not None and left_s < 1 and not due.is_duplicate:
@@ -53,7 +53,7 @@ class Writer:
             head = bytes((head[0] | 8,)) + head[1:]
         return head + due.packet_id.to_bytes(2) + tail
 
-    def _own(self, due: Due, left_s: int | None) -> bytes | None:
+    def _own(self, due: OutgoingMessage, left_s: int | None) -> bytes | None:
         """Encode a PUBLISH with this client's own alias, subscription ids or remaining expiry."""
         topic, used = due.message.topic, len(self._aliases)
         alias = self._aliases.get(topic)
@@ -67,7 +67,7 @@ class Writer:
         data = self._publish(due, left_s, topic, None)
         return data if len(data) <= self._bytes_max else None
 
-    def _publish(self, due: Due, left_s: int | None, topic: str, alias: int | None) -> bytes:
+    def _publish(self, due: OutgoingMessage, left_s: int | None, topic: str, alias: int | None) -> bytes:
         message = due.message
         properties = replace(
             message.properties,

@@ -84,10 +84,10 @@ class Setting:
 
     async def join(self, member_id="me", **more):
         said = {"topics": ORDERS, "owned": NOTHING} | more
-        return await self.group.beat(s.Beat(member_id, 0, **said))
+        return await self.group.beat(s.Heartbeat(member_id, 0, **said))
 
     async def beat(self, epoch, member_id="me", **more):
-        return await self.group.beat(s.Beat(member_id, epoch, **more))
+        return await self.group.beat(s.Heartbeat(member_id, epoch, **more))
 
 
 @pytest.fixture
@@ -359,6 +359,6 @@ async def test_a_gateway_that_is_full_takes_no_members_into_groups_that_it_has(m
     monkeypatch.setattr(served_groups, "MEMBERS_MAX", 1)
     groups = served_groups.ServedGroups(None, None, lambda: False)
     group = groups.get("billing", "me", None)
-    group.members["me"] = s.ServedMember(s.Beat("me", 0))
+    group.members["me"] = s.ServedMember(s.Heartbeat("me", 0))
     assert groups.get("billing", "you", None) is None
     assert groups.get("billing", "me", None) is group
