@@ -151,9 +151,10 @@ figures: compare ## measure what docs/about/benchmarks.md has, and write it ther
 	$(BIN)/python -m bench.targets
 	$(BIN)/python -m bench.compare.page
 
-docs: $(VENV)/.installed-dev ## regenerate docs/reference/configuration.md and docs/reference/ from the code
+docs: $(VENV)/.installed-dev ## regenerate the reference from the code, and build the manual into site/; a broken link fails it
 	$(BIN)/python docs/configuration.py
 	$(BIN)/python docs/reference.py
+	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build
 
 proto: $(PROTO_VENV)/.installed ## regenerate the protobuf stubs; a second run leaves no diff
 	cd proto && for stubs in $(STUBS); do root=../$${stubs%%/src/*}/src; \
@@ -182,7 +183,7 @@ grpc-check: $(VENV)/.installed-dev ## both ends of the supported range of grpcio
 	done
 
 clean: ## remove what the other targets made
-	rm -rf $(VENV) .venv-* .kafka .tools .peers build dist bench.json compare.json compare.svg targets.json .coverage .hypothesis .mypy_cache .pytest_cache .ruff_cache
+	rm -rf $(VENV) .venv-* .kafka .tools .peers build dist site bench.json compare.json compare.svg targets.json .coverage .hypothesis .mypy_cache .pytest_cache .ruff_cache
 	find bench client broker tests deploy docs -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # A stamp for each set of packages; an installation that broke off leaves none and is done again.

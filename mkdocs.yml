@@ -1,0 +1,93 @@
+# The manual as a site with search: `make docs` builds it into site/. The pages also read well as plain files.
+site_name: millpond
+site_description: A durable, replicated message log and work queue in Python
+use_directory_urls: false # so that the site also opens from a disk
+strict: true
+validation:
+  nav: { omitted_files: warn, not_found: warn, absolute_links: warn }
+  links: { not_found: warn, anchors: warn, absolute_links: warn, unrecognized_links: warn }
+exclude_docs: |
+  /*.py
+  __pycache__/
+  node_modules/
+not_in_nav: |
+  /operations.md
+  /examples/*/README.md
+
+theme:
+  name: material
+  font: false # the site loads nothing from other hosts
+  features: [content.code.copy, navigation.footer, navigation.indexes, navigation.tabs, search.highlight]
+  palette:
+    - { media: "(prefers-color-scheme: light)", scheme: default, primary: teal }
+    - { media: "(prefers-color-scheme: dark)", scheme: slate, primary: teal }
+markdown_extensions:
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+      slugify: !!python/object/apply:pymdownx.slugs.slugify { kwds: { case: lower } } # as code hosts name headings
+
+nav:
+  - Start:
+      - index.md
+      - start/quickstart.md
+      - start/concepts.md
+      - start/guarantees.md
+  - Use:
+      - use/producing.md
+      - use/consuming.md
+      - use/work-queues.md
+      - use/scheduling.md
+      - use/requests.md
+      - use/tables.md
+      - use/transactions.md
+      - use/schemas.md
+      - use/web.md
+      - use/testing.md
+      - use/embedded.md
+      - use/tracing.md
+      - Examples: [examples/README.md]
+  - Connect:
+      - connect/http.md
+      - connect/mqtt.md
+      - connect/kafka.md
+      - connect/migrating.md
+  - Operate:
+      - operate/deploying.md
+      - operate/kubernetes.md
+      - operate/security.md
+      - operate/rights.md
+      - operate/monitoring.md
+      - operate/runbook.md
+      - operate/scaling.md
+      - operate/backup.md
+  - Reference:
+      - API:
+          - reference/api/README.md
+          - reference/api/client.md
+          - reference/api/producer.md
+          - reference/api/consumer.md
+          - reference/api/worker.md
+          - reference/api/admin.md
+          - reference/api/admin-queues.md
+          - reference/api/admin-rights.md
+          - reference/api/serde.md
+          - reference/api/tracing.md
+          - reference/api/backup.md
+          - reference/api/embedded.md
+          - reference/api/testing.md
+      - reference/cli.md
+      - reference/configuration.md
+      - reference/errors.md
+      - reference/metrics.md
+      - reference/limits.md
+      - reference/formats.md
+  - About:
+      - about/comparison.md
+      - about/benchmarks.md
+  - Internals:
+      - internals/architecture.md
+      - internals/protocol.md
+      - internals/decisions.md
+      - internals/contributing.md
