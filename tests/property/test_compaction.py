@@ -21,7 +21,7 @@ from millpond_broker.core.storage import compaction
 from millpond_broker.core.storage.key_map import KeyMap
 from millpond_broker.core.storage.producer_state import Producers
 from millpond_broker.storage import replacing
-from millpond_broker.storage.log_cleaning import LogCleaning
+from millpond_broker.storage.log import Log
 from millpond_broker.storage.segments import Segments
 from tests.property.compaction_world import DIRECTORY, Violation, World, run
 from tests.sim.disk import SimFiles, SimulatedCrash
@@ -79,11 +79,11 @@ def _keeps_its_greatest_time(header: Any, records: Any, codec: Any, delete_at: A
 _rewritten = compaction.rewritten
 
 
-def _plans_past_what_is_committed(self: LogCleaning, **arguments: Any) -> Any:
+def _plans_past_what_is_committed(self: Log, **arguments: Any) -> Any:
     return _plan(self, **arguments | {"below": self.log_end})
 
 
-_plan = LogCleaning.plan_cleaning
+_plan = Log.plan_cleaning
 
 
 def _forgets_what_was_interrupted(self: Segments) -> None:
@@ -101,10 +101,10 @@ MUTANTS = {
         KeyMap, "latest", _removes_the_latest, ("lost value", "not compacted")
     ),
     "a pass outlives a truncation": Mutant(
-        LogCleaning, "is_current", lambda *_: True, ("lost value", "not compacted")
+        Log, "is_current", lambda *_: True, ("lost value", "not compacted")
     ),
     "what is not committed replaces what is": Mutant(
-        LogCleaning, "plan_cleaning", _plans_past_what_is_committed, ("lost value", "tombstone gone early")
+        Log, "plan_cleaning", _plans_past_what_is_committed, ("lost value", "tombstone gone early")
     ),
     "a new segment gets its name too early": Mutant(replacing, "finish", _renames_first, ("damaged log",)),
     "retries are not recognized any more": Mutant(

@@ -36,7 +36,7 @@ from millpond_broker.core.transactions.log import LogTransactions
 from millpond_broker.replication.partition import Partition
 from millpond_broker.schedules.target_writer import TargetWriter
 from millpond_broker.serving import admin_topics, fetch
-from millpond_broker.storage import log_cleaning
+from millpond_broker.storage import log
 from millpond_broker.transactions.coordinator import Transactions
 from tests.sim.mixed.run import MixedReport, run
 from tests.sim.mixed.stories import (
@@ -443,7 +443,7 @@ COMPACTION: Final = (
     Mutant(
         "nothing bounds how long an old value stays",
         ("not-erased",),
-        ((log_cleaning, "is_sweep_due", lambda *_: False),),
+        ((log, "is_sweep_due", lambda *_: False),),
         story("compaction", seconds=1, writer_rests=0.1, compaction_every=9.0, erases_within=2000),
     ),
     Mutant(

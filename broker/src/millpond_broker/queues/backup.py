@@ -16,8 +16,7 @@ from millpond_broker.core.queues.messages import Request, decode_reply, encode_r
 from millpond_broker.core.queues.restoring import steps_of
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.queues.dispatcher import Dispatchers
-from millpond_broker.replication.partition import Bounds, Partition
-from millpond_broker.replication.partition_port import WaitingCaller
+from millpond_broker.replication.partition import Bounds, Partition, WaitingCaller
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.storage.replica import parse_restored
 

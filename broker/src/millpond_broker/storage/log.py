@@ -15,7 +15,8 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Sequence
-from typing import Final
+from pathlib import Path
+from typing import Final, Self
 
 from millpond.wire.batch import Batch
 from millpond.wire.errors import (
@@ -27,20 +28,26 @@ from millpond.wire.errors import (
 )
 from millpond.wire.frame import FRAME_BYTES, check_frame, pack_frame
 from millpond.wire.header import CRC_START, BatchHeader
+from millpond.wire.record import TopicPartition
+from millpond_broker.core.replication.messages import Position
+from millpond_broker.core.storage.compaction import DIRTY_BYTES_MIN, Rules, is_due, is_sweep_due
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 from millpond_broker.core.storage.producer_state import Producers
 from millpond_broker.core.storage.retention import IsNeeded, nothing_needed
-from millpond_broker.storage.checkpoint import CleanClose
-from millpond_broker.storage.files import DISK_FULL, Buffer, removed
+from millpond_broker.storage.checkpoint import CheckpointFile, CleanClose, Compacted
+from millpond_broker.storage.cleaning import CleanedSegment, CleaningJob, CleaningReport
+from millpond_broker.storage.files import DISK_FULL, Buffer, Files, removed
 from millpond_broker.storage.group_commit import PendingSync
-from millpond_broker.storage.log_cleaning import LogCleaning
+from millpond_broker.storage.health import Health
 from millpond_broker.storage.options import LogOptions
-from millpond_broker.storage.reading import Framed
+from millpond_broker.storage.reading import Framed, LogReader, Readable
+from millpond_broker.storage.recovery import Corruption, Recovery, recover
+from millpond_broker.storage.replacing import output_directory
 from millpond_broker.storage.replica import PushedBatches
-from millpond_broker.storage.salvage import IndexEntry, aside_paths, drop_asides
+from millpond_broker.storage.salvage import IndexEntry, aside_paths, drop_asides, has_asides
 from millpond_broker.storage.scan import BadBatch, StoredBatch
-from millpond_broker.storage.segment import APPEND_BYTES_MAX, RELATIVE_OFFSET_MAX
-from millpond_broker.storage.segments import Appended
+from millpond_broker.storage.segment import APPEND_BYTES_MAX, RELATIVE_OFFSET_MAX, Segment, segment_path
+from millpond_broker.storage.segments import Appended, SegmentInfo, Segments
 from millpond_broker.storage.sidecars import (
     forget_all,
     load_producers,
@@ -55,11 +62,216 @@ LAST_APPEND_BYTES_MAX: Final = 16 << 10
 """Above this, a copy would cost more than a read."""
 
 
-class Log(LogCleaning):
-    """A partition's log in one directory. See the module for its invariants."""
+class Log:
+    """A partition's log in one directory: its segments, its checkpoint, and how much of it is durable."""
 
     last_append: StoredBatch | None = None
     """What `append` wrote last, if it was a single batch of at most LAST_APPEND_BYTES_MAX."""
+    _owed_to = 0
+    """What is below this offset is cleaned as soon as it may be, even if that is not worth a pass."""
+    _swept_ms: int | None = None
+    """When that offset was set."""
+
+    def __init__(self, files: Files, directory: Path, partition: TopicPartition, options: LogOptions) -> None:
+        """Open the log in an existing directory. Use `open`, which creates it and translates errors."""
+        # Whether segments of a damaged copy wait until this one has passed them (rule 48).
+        self.has_asides = has_asides(files, directory)
+        found = recover(files, directory, options.index_interval_bytes)
+        self.directory = directory
+        self.partition = partition
+        self.options = options
+        self.recovery: Recovery = found.report
+        # The exclusive end of what a sync has confirmed. `confirm` and `_sync` advance it, only a truncation
+        # lowers it.
+        self.durable_end = found.durable_end
+        # The leader epoch of the last batch, or None. It is taken from the log, not from the cache of epochs
+        # (rule 4).
+        self.last_epoch = found.report.last_epoch
+        # Incremented by every truncation: syncs that began earlier confirm nothing after it (rule 41).
+        self.generation = 0
+        # The log end after the latest truncation: of the batches appended before, only those below it were
+        # kept.
+        self.generation_start = 0
+        # Compaction may have removed records in favour of later ones below this offset (rule 24). A pass
+        # stores a high watermark that covers it before it replaces anything.
+        self.compacted_to = found.checkpoint.high_watermark if found.checkpoint.may_have_gaps else 0
+        self.epochs = found.epochs
+        self.producers = found.producers
+        self._files = files
+        self._segments = Segments(
+            files,
+            directory,
+            found.segments,
+            index_interval_bytes=options.index_interval_bytes,
+            open_max=options.sealed_segments_open_max,
+            may_have_gaps=found.checkpoint.may_have_gaps,
+        )
+        self._checkpoint = CheckpointFile(files, directory, found.checkpoint)
+        self._health = Health(partition, directory, self._checkpoint, lambda: self.durable_end)
+        self._health.corruption = found.report.corruption
+        self._reader = LogReader(self._segments, self._health, self._readable)
+        # The latest `note_high_watermark`, limited to the durable end at that time and lowered by
+        # truncations.
+        self._noted_high_watermark = found.checkpoint.high_watermark
+        # The offset of an unfinished restart, which `reopen` has to complete.
+        self._restarting_at: int | None = None
+        self._check()
+
+    @classmethod
+    def open(cls, files: Files, directory: Path, partition: TopicPartition, options: LogOptions) -> Self:
+        """Open the log in `directory`, creating it if it is missing. `recovery` repairs it after a crash.
+
+        Everything below the log end is durable when this returns. Raises UnsupportedFormat, StorageFull,
+        StorageFailed, and CorruptBatch if not even the part before the damage can be opened.
+        """
+        try:
+            if not files.exists(directory):
+                files.make_directory(directory)
+                files.sync_directory(directory.parent)
+            return cls(files, directory, partition, options)
+        except OSError as error:
+            if error.errno in DISK_FULL:
+                raise StorageFull(path=str(directory)) from error
+            raise StorageFailed(path=str(directory), reason=str(error)) from error
+
+    def call(self, partition: TopicPartition) -> None:
+        """Set the name that errors use, since the name of the directory may be shortened."""
+        self.partition = self._health.partition = partition
+
+    # --- state ----------------------------------------------------------------------------------------
+
+    @property
+    def log_start(self) -> int:
+        """The first offset that may be read."""
+        return self._checkpoint.current.log_start
+
+    @property
+    def first_offset(self) -> int:
+        """The offset of the first existing batch, which is at or before the log start."""
+        return min(self._segments.first_offset, self.log_start)
+
+    @property
+    def log_end(self) -> int:
+        """The offset of the next record."""
+        return self._segments.last.next_offset
+
+    @property
+    def failure(self) -> StorageFailed | None:
+        """The reason why no appends are accepted, set by a failed sync, write or truncation until `reopen`.
+        Meanwhile, nothing beyond durable_end can be read.
+        """
+        return self._health.failure
+
+    @property
+    def corruption(self) -> Corruption | None:
+        """The point from which the log is damaged, if any. It persists over restarts; only mending and
+        `restart_at` end it. Nothing at or after it can be read, and no appends are accepted (rule 15).
+        """
+        return self._health.corruption
+
+    def position(self) -> Position:
+        """Return the position for replication. A log that is corrupt before its start ends at its start."""
+        start = self.log_start
+        return Position(start, max(start, self.log_end), max(start, self.durable_end), self.last_epoch)
+
+    @property
+    def high_watermark(self) -> int:
+        """The high watermark of the last `note_high_watermark`, or of the checkpoint after a start. Unless
+        the log is corrupt, log_start <= high_watermark <= durable_end (rule 7).
+        """
+        return max(self.log_start, min(self._noted_high_watermark, self.durable_end))
+
+    @property
+    def cuts(self) -> int:
+        """The number of truncations over all starts, by which the inventory recognizes its entry."""
+        return self._checkpoint.current.cuts or 0
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of all segments."""
+        return self._segments.size_bytes
+
+    @property
+    def is_dirty(self) -> bool:
+        """Whether a sync would confirm anything."""
+        return self.durable_end < self.log_end and self.failure is None
+
+    def is_gone(self) -> bool:
+        """Whether the file that takes appends was removed, moved or replaced. Raises OSError."""
+        return self._segments.last.is_gone()
+
+    def segments(self) -> list[SegmentInfo]:
+        """Return the segments, oldest first."""
+        return self._segments.infos()
+
+    def _check(self) -> None:
+        assert self.durable_end <= self.log_end, "only appended records are durable"
+        if self.corruption is None:
+            assert self.log_start <= self.durable_end, "only durable records are trimmed"
+
+    def note_high_watermark(self, offset: int) -> None:
+        """Record the high watermark that this replica knows (rule 7). `checkpoint` stores it."""
+        self._noted_high_watermark = min(offset, self.durable_end)
+
+    def loss_is_told(self, *, is_copied: bool = False) -> None:
+        """A loss was reported (rule 15); `is_copied`: a leader has the records. Raises as `checkpoint`."""
+        now = self._checkpoint.current
+        if now.has_lost or (is_copied and now.next_offset_min):
+            with self._health.safely():
+                self._checkpoint.save(has_lost=False, next_offset_min=0 if is_copied else None)
+
+    def checkpoint(self) -> None:
+        """Store the high watermark if it has moved. Takes two syncs. Raises StorageFailed, StorageFull."""
+        if self.failure is not None or self.corruption is not None:
+            return
+        if self.high_watermark != self._checkpoint.current.high_watermark:
+            with self._health.safely():
+                self._segments.last.check_there()
+                self._save_checkpoint()
+
+    def _save_checkpoint(
+        self, *, log_start: int | None = None, clean: CleanClose | None = None, last_base: int | None = None
+    ) -> None:
+        self._checkpoint.save(
+            log_start=log_start,
+            durable_end=self.durable_end,
+            high_watermark=self.high_watermark,
+            clean=clean,
+            last_base=last_base,
+        )
+
+    def _readable(self) -> Readable:
+        # After a failure, the content beyond the durable end is unknown.
+        served_end = self.log_end if self.failure is None else self.durable_end
+        end = max(self.log_end, self._checkpoint.current.next_offset_min)  # readers may be past a loss
+        return Readable(self.first_offset, self.log_start, end, served_end)
+
+    # --- errors ---------------------------------------------------------------------------------------
+
+    def check_writable(self) -> None:
+        """Raise CorruptBatch or StorageFailed (not written) if the log does not accept changes."""
+        self._health.check_writable()
+
+    def _sync(self, segment: Segment) -> None:
+        """Sync as the owner of the log: everything appended is durable when this returns."""
+        try:
+            segment.sync()
+        except OSError as error:  # of any kind: even a full disk has lost pages if a sync reports it
+            raise self._health.fail(error) from error
+        self.durable_end = self.log_end
+
+    def _roll(self) -> None:
+        """Seal the last segment and start the next. After an OSError, the log continues in the old one."""
+        sealed = self._segments.last
+        self._sync(sealed)
+        sealed.flush_indexes()
+        latest = sealed.max_timestamp()
+        if latest is not None:
+            self.producers.expire(latest)
+        self.producers.transactions.forget_before(self.log_start)
+        save_producers(self._files, self.directory, self.producers, self.log_end)
+        self._save_checkpoint(last_base=self.log_end)
+        self._segments.add()
 
     # --- append ---------------------------------------------------------------------------------------
 
@@ -457,3 +669,171 @@ class Log(LogCleaning):
     def abandon(self) -> None:
         """Close the files without any mark, as a crash would."""
         self._segments.close()
+
+    # --- compaction (rules 34 and 43) -----------------------------------------------------------------
+    # The log decides what to clean and takes the results; `cleaning` does the work while the log goes on.
+    # Only sealed segments are cleaned. A truncation makes the results useless, so they are dropped.
+
+    @property
+    def compacted(self) -> Compacted:
+        """How far compaction has got in this log."""
+        return self._checkpoint.current.compacted
+
+    def plan_cleaning(
+        self,
+        *,
+        below: int,
+        settled_below: int,
+        now_ms: int,
+        unique: str,
+        is_forced: bool = False,
+        is_dry: bool = False,
+    ) -> CleaningJob | None:
+        """Return what to clean now, or None if it is not worth it.
+
+        `below` is the last stable offset, and all replicas have everything below `settled_below`. `unique`
+        is a name for the pass. With `is_forced`, everything is cleaned that may be. Seals the last segment
+        then, if `lag_ms_max` asks for it, or if much of the log is in it.
+
+        Raises StorageFailed, StorageFull, CorruptBatch.
+        """
+        options = self.options.compaction
+        if options is None:
+            return None
+        self.check_writable()
+        is_swept = is_forced or is_sweep_due(self._swept_ms, now_ms, options.lag_ms_min, options.lag_ms_max)
+        if is_swept and not is_dry:
+            if self._segments.last.size_bytes:
+                self._seal()
+            self._owed_to, self._swept_ms = self.log_end, now_ms
+        compacted, last, sealed = self.compacted, self._segments.last, self._segments.sealed
+        end = self._old_enough(min(below, self.durable_end), now_ms - options.lag_ms_min)
+        clean_bytes = sum(at.size_bytes for at in sealed if at.next_offset <= compacted.cleaned_to)
+        # What cannot be cleaned yet does not count, or the next pass would begin where this one ends.
+        dirty_bytes = sum(at.size_bytes for at in sealed if compacted.cleaned_to < at.next_offset <= end)
+        last_bytes = last.size_bytes if last.base_offset < end else 0
+        is_deletion_due = compacted.next_deletion_ms is not None and compacted.next_deletion_ms <= now_ms
+        if not (
+            is_forced
+            or is_dry
+            or is_deletion_due
+            or compacted.cleaned_to < min(self._owed_to, end, last.base_offset)
+            or is_due(clean_bytes, dirty_bytes + last_bytes, options.dirty_percent)
+        ):
+            return None
+        if not is_dry and last_bytes >= DIRTY_BYTES_MIN:
+            self._seal()
+        segments = self._segments.infos()
+        if not is_dry:
+            segments.pop()
+            end = min(end, self._segments.last.base_offset)
+        if end <= self._segments.first_offset:
+            return None
+        return CleaningJob(
+            directory=self.directory,
+            output=output_directory(self.directory, unique),
+            segments=tuple(segments),
+            dirty_from=min(compacted.cleaned_to, end),
+            rules=Rules(
+                clean_end=end,
+                settled_below=min(settled_below, end),
+                now_ms=now_ms,
+                delete_retention_ms=options.delete_retention_ms,
+                remembered=self.producers.remembered(end),
+                aborted=tuple(self.producers.transactions.aborted.within(0, end)),
+            ),
+            segment_bytes=self.options.segment_bytes,
+            index_interval_bytes=self.options.index_interval_bytes,
+            is_dry=is_dry,
+            generation=self.generation,
+        )
+
+    def _old_enough(self, end: int, latest_ms: int) -> int:
+        """Return where the first segment begins that has newer records, or was written to later, at most
+        `end`. Those that were cleaned before are not asked again.
+        """
+        if self.options.compaction is None or not self.options.compaction.lag_ms_min:
+            return end
+        with self._health.safely():
+            for segment in self._segments.as_list():
+                if segment.next_offset <= self.compacted.cleaned_to:
+                    continue
+                if segment.base_offset >= end:
+                    break
+                newest_ms = self._segments.newest_ms(segment, latest_ms)
+                if newest_ms is not None and newest_ms > latest_ms:
+                    return segment.base_offset
+        return end
+
+    def _seal(self) -> None:
+        """Seal the last segment, so that it can be cleaned. On a full disk it stays as it is."""
+        with self._health.safely():
+            try:
+                self._checkpoint.mark_in_use()
+                self._roll()
+            except OSError as error:
+                if error.errno not in DISK_FULL:
+                    raise
+
+    def is_current(self, job: CleaningJob, settled_below: int) -> bool:
+        """Whether the results of a job may still be used: nothing was truncated, and all replicas have what
+        they had when it began.
+        """
+        return (
+            self.generation == job.generation
+            and self.failure is None
+            and self.corruption is None
+            and settled_below >= job.rules.settled_below
+        )
+
+    def put_cleaned(self, job: CleaningJob, cleaned: CleanedSegment) -> bool:
+        """Put a cleaned segment in its place. Return False if the old ones are not there any more. Durable
+        when it returns.
+
+        Raises StorageFailed, StorageFull; if it was interrupted, `reopen` completes it.
+        """
+        compacted, clean_end = self.compacted, job.rules.clean_end
+        settled_below = max(compacted.settled_below, job.rules.settled_below)
+        self._noted_high_watermark = max(self._noted_high_watermark, clean_end)
+        self.compacted_to = max(self.compacted_to, clean_end)
+        with self._health.safely():
+            if (
+                settled_below != compacted.settled_below
+                or not self._segments.may_have_gaps
+                or self._checkpoint.current.high_watermark < clean_end
+            ):
+                # On record first: rule 43 goes by it, recovery would take gaps for damage, and a truncation
+                # below the high watermark must be recognized.
+                compacted = compacted._replace(settled_below=settled_below)
+                self._checkpoint.save(
+                    durable_end=self.durable_end,
+                    high_watermark=self.high_watermark,
+                    may_have_gaps=True,
+                    compacted=compacted,
+                )
+                self._segments.may_have_gaps = True
+        try:
+            with self._health.safely():
+                new = segment_path(job.output, cleaned.base_offset)
+                return self._segments.replace(new, cleaned.next_offset, cleaned.size_bytes)
+        except BaseException as error:  # of any kind; re-raised
+            if self.failure is None:
+                self._health.fail(OSError(errno.EIO, f"the replacement of a segment is unfinished: {error}"))
+            raise
+
+    def note_cleaned(self, report: CleaningReport) -> None:
+        """A pass has ended, and all its results are in place. Raises StorageFailed, StorageFull."""
+        compacted = self.compacted._replace(
+            cleaned_to=report.cleaned_to, next_deletion_ms=report.next_deletion_ms
+        )
+        with self._health.safely():
+            self._checkpoint.save(compacted=compacted)
+        self.producers.transactions.forget_before(report.cleaned_to)
+
+    def adopt_settled(self, settled_below: int) -> None:
+        """The leader's log may lack tombstones below this offset, and this log ends before it: so may this
+        one from now on (rule 43). Durable when it returns. Raises StorageFailed, StorageFull.
+        """
+        if self.log_end < settled_below > self.compacted.settled_below:
+            with self._health.safely():
+                self._checkpoint.save(compacted=self.compacted._replace(settled_below=settled_below))
