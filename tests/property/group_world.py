@@ -30,6 +30,7 @@ from millpond_broker.core.groups.requests import (
 )
 from millpond_broker.core.groups.sessions import Sessions
 from millpond_broker.core.groups.state import Position
+from millpond_broker.core.metadata.commands import FEATURE_LEVEL
 
 SESSION_MS = 10_000
 STEP_MS = 500
@@ -107,7 +108,7 @@ class World:
         self.committed = []
         self.confirmed = []
         self.machine = GroupMachine()
-        self.coordinator = Coordinator(self.machine, self._append)
+        self.coordinator = Coordinator(self.machine, self._append, lambda: FEATURE_LEVEL)
         self.sessions = Sessions(self.machine.state, 0)
 
     @property
@@ -178,7 +179,7 @@ class World:
             self.log = [record for records in slices(self.machine) for record in records]
             self.high_watermark = len(self.log)
             self.ends = [self.high_watermark]
-        self.coordinator = Coordinator(self.machine, self._append)
+        self.coordinator = Coordinator(self.machine, self._append, lambda: FEATURE_LEVEL)
         before = self.sessions
         self.sessions = Sessions(self.machine.state, self.now_ms)
         for member in self.members:

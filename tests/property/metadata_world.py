@@ -144,7 +144,7 @@ class World:
 
     def check_election(self, old: PartitionImage, new: PartitionImage, leader: int) -> None:
         log = self.brokers[leader].log
-        if new.is_recovering:
+        if new.recovering_epoch == new.leader_epoch:
             for cut in old.cuts:
                 if self.is_current(cut.broker_id) and self.has_more(self.brokers[cut.broker_id].log, log):
                     raise Violation("recovered from one that has less than another")

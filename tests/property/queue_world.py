@@ -140,6 +140,7 @@ class World:
             epoch_start=self.end,
             epoch_began=self.now,
             now=self.now,
+            jitter=lambda: 0.5,
             now_ms=self.now_ms,
         )
         self.leader = Leader(epoch, loaded.load, delivery)

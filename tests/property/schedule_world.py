@@ -8,6 +8,7 @@ from random import Random
 from typing import NamedTuple
 
 from millpond_broker.core.coordination import Call, Coordinator
+from millpond_broker.core.metadata.commands import FEATURE_LEVEL
 from millpond_broker.core.schedules.agenda import due_ms_of
 from millpond_broker.core.schedules.events import Opened
 from millpond_broker.core.schedules.machine import Post, Remove, Schedule, ScheduleMachine
@@ -51,7 +52,7 @@ class World:
         self.machine = ScheduleMachine()
         self.machine.next_offset = self.log_start
         self.machine.load([self.log[offset] for offset in range(self.log_start, self.log_end)])
-        self.coordinator = Coordinator(self.machine, self.append)
+        self.coordinator = Coordinator(self.machine, self.append, lambda: FEATURE_LEVEL)
 
     def append(self, events) -> int:
         for data in events:

@@ -216,10 +216,12 @@ def check_partition(old: PartitionImage, new: PartitionImage, image: MetadataIma
     assert new.partition_epoch == old.partition_epoch + 1
     assert new.leader_epoch in (old.leader_epoch, old.leader_epoch + 1)
     keeps = {*new.isr, *new.elr} & {*old.isr, *old.elr}
-    assert keeps or new.is_recovering or new.last_leader is not None, "somebody has what was acknowledged"
+    assert keeps or new.recovering_epoch == new.leader_epoch or new.last_leader is not None, (
+        "somebody has what was acknowledged"
+    )
     if new.leader not in (None, old.leader) or new.leader_epoch > old.leader_epoch:
         assert new.leader_epoch == old.leader_epoch + 1, "one leader for each epoch"
-        assert new.leader in (*old.isr, *old.elr) or new.is_recovering, "rule 14"
+        assert new.leader in (*old.isr, *old.elr) or new.recovering_epoch == new.leader_epoch, "rule 14"
         assert new.leader is not None
         assert image.brokers[new.leader].state is BrokerState.RUNNING
     for joining in set(new.isr) - set(old.isr):

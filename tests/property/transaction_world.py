@@ -49,7 +49,8 @@ class PartitionLog:
         """Whether it is there, by this attempt or an earlier one."""
         try:
             if self.producers.check(batch.header) is None:
-                assert core_log.transaction_of(batch.header) not in self.ended, "a record after its marker"
+                transaction = core_log.Transaction(batch.header.producer_id, batch.header.producer_epoch)
+                assert transaction not in self.ended, "a record after its marker"
                 self.append(batch, value)
         except MillpondError:
             return False

@@ -6,12 +6,20 @@ import uuid
 from pathlib import Path
 from typing import Final
 
-from millpond_broker.core.metadata.commands import ClaimController, Command, RegisterBroker, Voter
+from millpond_broker.core.metadata.commands import (
+    ClaimController,
+    Command,
+    Envelope,
+    InitCluster,
+    RegisterBroker,
+    Voter,
+)
 from millpond_broker.core.metadata.outcomes import NotApplied, Ok
+from millpond_broker.metadata.command_codec import encode
 from millpond_broker.metadata.raft.library import Timing
 from millpond_broker.metadata.raft.voter import VoterOptions
-from millpond_broker.metadata.store import format_joiner
-from millpond_broker.metadata.voter_group import GroupMetadataLog, GroupOptions, format_founder
+from millpond_broker.metadata.store import format_directory, format_joiner
+from millpond_broker.metadata.voter_group import GroupMetadataLog, GroupOptions
 from millpond_broker.storage.files import OsFiles
 from millpond_broker.system import DiskThread
 from tests.integration.consensus.hub import Hub
@@ -41,7 +49,7 @@ class Group:
         self.configured = {founder.broker_id: founder.address for founder in founders}
         for founder in founders:
             directory = self.directory(founder.broker_id)
-            format_founder(OsFiles(), directory, cluster_id=CLUSTER, voters=founders)
+            format_founder(directory, CLUSTER, founders)
 
     def directory(self, broker_id: int) -> Path:
         """Of that voter, made if it is not there."""
@@ -114,3 +122,9 @@ def registration(broker_id: int) -> RegisterBroker:
     return RegisterBroker(
         broker_id, uuid.uuid4().bytes, f"disk-{broker_id}", "a:1", f"broker-{broker_id}:7071", "", "0"
     )
+
+
+def format_founder(directory, cluster_id, voters):
+    """Create the metadata of one of the first voters, as a broker does once the founders have met."""
+    first = encode(Envelope(cluster_id, 1, 0, InitCluster(cluster_id, voters)))
+    format_directory(OsFiles(), directory, first, term=1, vote=str(voters[0].broker_id))

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from millpond.wire.errors import BrokerNotReady, NotADataDirectory, StorageFailed
+from millpond.wire.errors import BrokerNotReady, StorageFailed
 from millpond_broker.core.metadata.apply import MetadataImage
 from millpond_broker.core.metadata.commands import (
     AddVoter,
@@ -25,7 +25,7 @@ from millpond_broker.metadata.log import PROPOSALS_IN_FLIGHT_MAX
 from millpond_broker.metadata.raft.compaction import CompactionOptions
 from millpond_broker.metadata.raft.voter import VoterOptions
 from millpond_broker.metadata.single_voter import SoloMetadataLog
-from millpond_broker.metadata.voter_group import GroupOptions, format_founder
+from millpond_broker.metadata.voter_group import GroupOptions
 from millpond_broker.storage.files import OsFiles
 from tests.integration.consensus.groups import CLUSTER, SECONDS_MAX, STEADY, Group, registration, voter
 from tests.support.waiting import until
@@ -201,10 +201,8 @@ async def test_a_blank_disk_does_not_become_an_old_voter(tmp_path: Path) -> None
     group.disk.close()
 
 
-async def test_metadata_are_formatted_once_and_belong_to_a_disk(tmp_path: Path) -> None:
+async def test_metadata_belong_to_a_disk(tmp_path: Path) -> None:
     group = Group(tmp_path, 1)
-    with pytest.raises(NotADataDirectory):
-        format_founder(OsFiles(), group.directory(1), cluster_id=CLUSTER, voters=(voter(1),))
     journal = group.directory(1) / "metadata" / "journal"
     data = bytearray(journal.read_bytes())
     data[40] ^= 1

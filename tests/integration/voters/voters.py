@@ -16,8 +16,8 @@ from typing import Any, Final
 from millpond._local.ports import free_ports
 from millpond_broker.core.metadata.commands import Voter
 from millpond_broker.metadata.store import format_joiner
-from millpond_broker.metadata.voter_group import format_founder
 from millpond_broker.storage.files import OsFiles
+from tests.integration.consensus.groups import format_founder
 from tests.support.waiting import until
 
 SECRET: Final = "a secret that only these tests know"
@@ -148,7 +148,7 @@ class Voters:
             self.addresses[broker_id] = f"127.0.0.1:{port}"
         founders = tuple(self.record(broker_id) for broker_id in self.addresses)
         for founder in founders:
-            format_founder(OsFiles(), self._directory(founder.broker_id), cluster_id=CLUSTER, voters=founders)
+            format_founder(self._directory(founder.broker_id), CLUSTER, founders)
             self._make(founder.broker_id)
 
     def record(self, broker_id: int) -> Voter:

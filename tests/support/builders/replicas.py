@@ -170,7 +170,7 @@ def said(state: PartitionImage) -> str:
     words += [f"elr {names(state.elr)}"] if state.elr else []
     words += [f"last {state.last_leader}"] if state.last_leader is not None else []
     words += [f"cut {names(cut.broker_id for cut in state.cuts)}"] if state.cuts else []
-    words += ["recovering"] if state.is_recovering else []
+    words += ["recovering"] if state.recovering_epoch == state.leader_epoch else []
     words += ["offline"] if state.is_offline else []
     words += [f"adding {names(state.adding)}"] if state.adding else []
     words += [f"removing {names(state.removing)}"] if state.removing else []

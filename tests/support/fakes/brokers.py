@@ -182,6 +182,7 @@ class Node:
             metrics=BrokerMetrics(),
             metadata=self,
             has_lease=lambda: self.has_lease,
+            lacks_descriptors=lambda: False,
             streams=self,  # type: ignore[arg-type]  # as far as it is used
         )
         self.recovered = await self.partitions.recover()

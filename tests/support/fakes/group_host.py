@@ -6,6 +6,7 @@ from millpond.wire.errors import MillpondError
 from millpond_broker.core.coordination import Call, Coordinator, load, slices
 from millpond_broker.core.groups.machine import GroupMachine
 from millpond_broker.core.groups.requests import Confirm, Join, Rebalance, Topic, Topics
+from millpond_broker.core.metadata.commands import FEATURE_LEVEL
 
 
 def topics(version=1, /, **partitions):
@@ -30,7 +31,7 @@ class Host:
         self.records = []
         self.told = []
         self.now_ms = 1_000_000
-        self._coordinator = Coordinator(self.machine, self._append)
+        self._coordinator = Coordinator(self.machine, self._append, lambda: FEATURE_LEVEL)
 
     def _append(self, records):
         self.records += records

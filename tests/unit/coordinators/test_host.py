@@ -23,6 +23,7 @@ from millpond_broker.coordinators.topic import Coordinators
 from millpond_broker.core import coordination
 from millpond_broker.core.cluster.internal_topics import GROUPS, InternalTopic
 from millpond_broker.core.metadata.commands import CreateTopic, FenceBroker
+from millpond_broker.core.storage.retention import nothing_needed
 from millpond_broker.serving.admin_topics import _accept_losses
 from millpond_broker.system import SystemClock
 from tests.support.fakes.brokers import TOPIC, brokers, recovering
@@ -200,7 +201,7 @@ async def test_a_coordinator_whose_log_is_lost_begins_anew_once_that_is_accepted
         node = cluster.nodes[1]
         async with serving(cluster) as made:
             await made.ask(Add("a"))
-        await node.partitions.upkeep()
+        await node.partitions.upkeep(nothing_needed)
         await node.crash()
         node.lose_disk()
         await node.up()

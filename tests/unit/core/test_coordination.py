@@ -17,6 +17,7 @@ from millpond_broker.core.coordination import (
     load,
     slices,
 )
+from millpond_broker.core.metadata.commands import FEATURE_LEVEL
 from tests.unit.coordinators import counter
 from tests.unit.coordinators.counter import Forget, Forgotten, NewerCounter
 
@@ -94,7 +95,7 @@ class Log:
 
 def served(*requests):
     log, machine = Log(), Counter()
-    coordinator = Coordinator(machine, log.append)
+    coordinator = Coordinator(machine, log.append, lambda: FEATURE_LEVEL)
     for request in requests:
         coordinator.serve([Call("before", request)], 0)
     coordinator.committed(log.end)

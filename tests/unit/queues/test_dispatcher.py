@@ -12,9 +12,11 @@ from millpond.v1 import queues_pb2 as pb
 from millpond.wire.errors import BrokerNotReady, CorruptBatch
 from millpond.wire.ranges import Range
 from millpond.wire.record import TopicPartition
+from millpond_broker.core.metadata.commands import FEATURE_LEVEL
 from millpond_broker.core.queues.leases import Settlement, Verdict
 from millpond_broker.core.queues.machine import LoadProgress, QueueMachine, StoreProgress
 from millpond_broker.core.queues.progress import Change, Redelivery
+from millpond_broker.core.queues.settings import DEFAULTS
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 from millpond_broker.queues import dispatcher as module
 from millpond_broker.queues import worker_stream as work
@@ -100,7 +102,18 @@ async def broker():
 
     made = SimpleNamespace(has_lease=True)
     partitions = SimpleNamespace(find=lambda *_: partition, has_lease=lambda: made.has_lease)
-    made.deliveries = Dispatchers(partitions, ask, None, SystemClock())
+    made.deliveries = Dispatchers(
+        partitions,
+        ask,
+        None,
+        SystemClock(),
+        settings=lambda *_: DEFAULTS,
+        level=lambda: FEATURE_LEVEL,
+        rates=None,
+        count=lambda _: 1,
+        has_letters=lambda _: True,
+        died=lambda *_: None,
+    )
     running = asyncio.create_task(made.deliveries.run())
     await asyncio.sleep(0)
     yield made
@@ -140,7 +153,7 @@ async def test_settled_messages_do_not_come_again_after_a_time_without_workers(b
     ],
 )
 async def test_an_outcome_is_stored_sooner_if_something_depends_on_it(broker, verdict, awaited, hurries):
-    session = WorkSession(broker.deliveries, SystemClock())
+    session = WorkSession(broker.deliveries, SystemClock(), lambda *_: False)
     session.begin(WorkerOptions("g", "w"))
     session.start(1, TOPIC, 0)
     session.grant(10)
@@ -222,7 +235,7 @@ async def test_a_broker_that_has_its_lease_again_goes_on_where_it_was(broker):
 
 
 async def test_a_batch_is_read_and_sent_once_however_few_messages_a_worker_takes(broker):
-    session = WorkSession(broker.deliveries, SystemClock())
+    session = WorkSession(broker.deliveries, SystemClock(), lambda *_: False)
     session.begin(WorkerOptions("g", "w"))
     session.start(1, TOPIC, 0)
     found = []
@@ -237,7 +250,7 @@ async def test_a_batch_is_read_and_sent_once_however_few_messages_a_worker_takes
 
 
 async def test_what_cannot_be_read_takes_no_credit_from_other_partitions(broker):
-    session = WorkSession(broker.deliveries, SystemClock())
+    session = WorkSession(broker.deliveries, SystemClock(), lambda *_: False)
     session.begin(WorkerOptions("g", "w"))
     session.start(1, TOPIC, 0)
     session.grant(5)
@@ -255,7 +268,7 @@ async def test_what_cannot_be_read_takes_no_credit_from_other_partitions(broker)
 
 
 async def test_partitions_that_wait_for_the_same_credit_are_offered_to_others(broker):
-    session = WorkSession(broker.deliveries, SystemClock())
+    session = WorkSession(broker.deliveries, SystemClock(), lambda *_: False)
     session.grant(1)
     first, second = (SimpleNamespace(is_ready=False) for _ in range(2))
     assert [session.ready(first), session.ready(second)] == [1, 0]
@@ -263,7 +276,7 @@ async def test_partitions_that_wait_for_the_same_credit_are_offered_to_others(br
 
 async def test_outcomes_that_wait_for_a_state_have_a_bound(broker, monkeypatch):
     monkeypatch.setattr(work, "UNREAD_MAX", 2)
-    session = WorkSession(broker.deliveries, SystemClock())
+    session = WorkSession(broker.deliveries, SystemClock(), lambda *_: False)
     session.begin(WorkerOptions("g", "w"))
     session.start(1, TOPIC, 0)
     for offset in range(2):

@@ -28,7 +28,9 @@ class Partition:
     """Worker `a` has it and has begun five messages, and `b` is to have it."""
 
     def __init__(self):
-        self.delivery = LeaseTable(Progress(), load=1, epoch_start=0, epoch_began=0.0, now=0.0, is_quiet=True)
+        self.delivery = LeaseTable(
+            Progress(), load=1, epoch_start=0, epoch_began=0.0, now=0.0, jitter=lambda: 0.5, is_quiet=True
+        )
         self.delivery.advance(0, 100)
         self.a, self.b = Wants("a"), Wants("b")
         number = next(number for number in range(100) if preferred("ab", number, 100) == "b")

@@ -19,6 +19,7 @@ from millpond_broker.core.metadata.commands import (
 from millpond_broker.core.replication.follower_progress import Followers
 from millpond_broker.core.replication.leader import Acks, Leader
 from millpond_broker.core.storage import compaction
+from millpond_broker.core.storage.retention import nothing_needed
 from millpond_broker.replication.cleaner import PassResult
 from millpond_broker.storage.cleaning import CleaningJob
 from millpond_broker.storage.segment import segment_path
@@ -197,7 +198,7 @@ async def test_a_segment_that_was_removed_while_it_is_open_is_mended_and_cleaned
         node.files.unlink(segment_path(log.directory, log.segments()[1].base_offset))
         with pytest.raises(CorruptBatch, match="missing"):
             await clean(node)
-        await node.partitions.upkeep()
+        await node.partitions.upkeep(nothing_needed)
         await until(lambda: node.partition().log is not None and node.log().corruption is None)
         await cluster.settled()
         await clean(node)

@@ -103,7 +103,7 @@ async def test_unclean_elections_change_only_partitions_without_a_leader() -> No
     c.fence(1)
     assert c.partition("orders").leader is None
     assert (await Replicas(Local(c)).elect("orders", (), unclean=True))[0] == [LedPartition("orders", 0, 2)]
-    assert c.partition("orders").is_recovering
+    assert c.partition("orders").recovering_epoch == c.partition("orders").leader_epoch
 
 
 async def test_moving_to_where_it_is_changes_nothing() -> None:

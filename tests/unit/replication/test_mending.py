@@ -11,6 +11,7 @@ import pytest
 from millpond.wire.errors import CorruptBatch
 from millpond_broker.core.cluster.troubles import TroubleKind
 from millpond_broker.core.metadata.commands import LENDING_LEVEL
+from millpond_broker.core.storage.retention import nothing_needed
 from millpond_broker.replication import mender
 from tests.support.fakes.brokers import Brokers, Node, brokers
 from tests.support.waiting import until
@@ -132,7 +133,7 @@ async def test_beside_older_brokers_a_replica_copies_and_keeps_what_the_copy_has
         spoil(follower, 1)
         notice(follower, 1)
         await until(lambda: cluster.state().is_offline)
-        await follower.partitions.upkeep()
+        await follower.partitions.upkeep(nothing_needed)
         assert position_of(follower, VALUES[13], ".aside") is not None
 
 
@@ -143,7 +144,7 @@ async def test_segments_that_were_set_aside_go_once_the_copy_is_in_sync() -> Non
         notice(follower, 1)
         await is_whole_again(cluster)
         assert files_of(follower, ".aside")
-        await follower.partitions.upkeep()
+        await follower.partitions.upkeep(nothing_needed)
         assert not files_of(follower, ".aside")
 
 

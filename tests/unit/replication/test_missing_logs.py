@@ -8,6 +8,7 @@ import pytest
 
 from millpond.wire.errors import StorageFailed
 from millpond_broker.core.metadata.commands import CreateTopic
+from millpond_broker.core.storage.retention import nothing_needed
 from millpond_broker.replication.troubles import Troubles
 from millpond_broker.storage.inventory import Inventory, LostRange
 from millpond_broker.storage.missing import OFFSETS_UNSEEN
@@ -48,19 +49,19 @@ async def test_the_only_replica_goes_on_without_its_log_and_gives_no_offset_out_
         for number in range(3):
             await cluster.send(b"%d" % number)
         node = cluster.nodes[1]
-        await node.partitions.upkeep()
+        await node.partitions.upkeep(nothing_needed)
         await node.crash()
         node.lose_disk()
         await node.up()
         await recovering(cluster)
         assert await cluster.send(b"after") == 3 + OFFSETS_UNSEEN
-        await node.partitions.upkeep()
+        await node.partitions.upkeep(nothing_needed)
         await node.crash()
         await node.up()
         await cluster.led()
         assert node.partition().lost_records == (LostRange(0, 3),), "until an administrator takes note of it"
         node.partition().trim(3)
-        await node.partitions.upkeep()
+        await node.partitions.upkeep(nothing_needed)
         await node.crash()
         await node.up()
         await cluster.led()
@@ -124,7 +125,7 @@ async def test_a_log_that_is_removed_under_a_running_broker_is_copied_anew() -> 
         leader.lose_disk()
         with pytest.raises(StorageFailed, match="the file was removed"):
             await cluster.send(b"into a removed file")
-        await leader.partitions.upkeep()
+        await leader.partitions.upkeep(nothing_needed)
         await until(lambda: cluster.state().leader not in (None, leader.broker_id))
         await cluster.led()
         await cluster.send(b"under another leader")
@@ -148,7 +149,7 @@ async def test_the_only_replica_goes_on_when_its_log_is_removed_while_it_leads(h
         else:
             node.files.unlink(node.segment())
             node.files.open(node.segment(), create=True)
-        await node.partitions.upkeep()
+        await node.partitions.upkeep(nothing_needed)
         await until(lambda: bool(node.partition().lost_records))
         await cluster.led()
         assert await cluster.send(b"after") == 1

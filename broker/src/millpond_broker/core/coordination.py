@@ -16,7 +16,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
 from millpond.wire.errors import BrokerNotReady, UnsupportedFormat
-from millpond_broker.core.metadata.commands import FEATURE_LEVEL
 from millpond_broker.core.replication.pending_acks import Waiters
 
 Event = tuple[Any, ...]
@@ -136,7 +135,7 @@ class Coordinator:
         self,
         machine: StateMachine,
         append: Callable[[Sequence[bytes]], int],
-        feature_level: Callable[[], int] = lambda: FEATURE_LEVEL,
+        feature_level: Callable[[], int],
     ) -> None:
         self.machine = machine
         self._append = append

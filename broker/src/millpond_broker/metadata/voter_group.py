@@ -19,14 +19,12 @@ from typing import Final, TypeVar
 
 from millpond.wire.errors import (
     BrokerNotReady,
-    NotADataDirectory,
     OperationTimeout,
     StorageFailed,
     StorageFull,
 )
 from millpond_broker.core.metadata.apply import MetadataImage
-from millpond_broker.core.metadata.commands import Barrier, Command, Envelope, InitCluster
-from millpond_broker.core.metadata.commands import Voter as VoterRecord
+from millpond_broker.core.metadata.commands import Barrier, Command, Envelope
 from millpond_broker.core.metadata.outcomes import NotApplied, Ok, ProposeOutcome, Unknown
 from millpond_broker.metadata.command_codec import CommandTooLarge, encode, encode_snapshot
 from millpond_broker.metadata.journal import JournalFailed
@@ -37,7 +35,7 @@ from millpond_broker.metadata.raft.thread import Progress, VoterThread
 from millpond_broker.metadata.raft.voter import Voter, VoterFailed, VoterOptions
 from millpond_broker.metadata.single_voter import RunBlocking
 from millpond_broker.metadata.snapshots import Snapshot
-from millpond_broker.metadata.store import Store, format_directory, is_formatted
+from millpond_broker.metadata.store import Store
 from millpond_broker.peers.voter_port import PeerEvents, PeerLinks
 from millpond_broker.storage.files import DISK_FULL, Files
 
@@ -58,18 +56,6 @@ class GroupOptions:
     snapshot."""
     hand_over_seconds: float = 1.0
     """How long a stopping broker waits for another voter to lead."""
-
-
-def format_founder(
-    files: Files, directory: Path, *, cluster_id: bytes, voters: tuple[VoterRecord, ...]
-) -> None:
-    """Create the metadata of one of the first voters of a cluster, durably. It must be called with the same
-    voters for each of them. Raises NotADataDirectory if there are metadata already, and OSError.
-    """
-    if is_formatted(files, directory):
-        raise NotADataDirectory(path=str(directory), reason="it already contains metadata")
-    first = encode(Envelope(cluster_id, 1, 0, InitCluster(cluster_id, voters)))
-    format_directory(files, directory, first, term=1, vote=str(voters[0].broker_id))
 
 
 class GroupMetadataLog:

@@ -14,14 +14,14 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from millpond.wire.errors import BrokerNotReady, MillpondError, NotLeader, Outcome
-from millpond_broker.core.metadata.commands import FEATURE_LEVEL, LETTERS_LEVEL, RECEIPTS_LEVEL
+from millpond_broker.core.metadata.commands import LETTERS_LEVEL, RECEIPTS_LEVEL
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.machine import Key, Loaded, LoadProgress, ReadProgress, StoreProgress
 from millpond_broker.core.queues.messages import Request
 from millpond_broker.core.queues.pending_changes import Death
 from millpond_broker.core.queues.progress import Change
 from millpond_broker.core.queues.rate import Bucket
-from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings
+from millpond_broker.core.queues.settings import QueueSettings
 from millpond_broker.observe.logs import event
 from millpond_broker.queues.batches import Keys
 from millpond_broker.queues.counters import QueueCounters
@@ -62,16 +62,16 @@ class Dispatcher:
         letters: DeadLetters,
         clock: Clock,
         *,
-        has_lease: Callable[[], bool] = lambda: True,
-        settings: Callable[[], QueueSettings] = lambda: DEFAULTS,
-        level: Callable[[], int] = lambda: FEATURE_LEVEL,
-        bucket: Callable[[float, float], tuple[Bucket, float]] = lambda rate, now: (Bucket(now), rate),
-        count: Callable[[], int] = lambda: 1,
-        unleased_from: int | None = None,
-        is_quiet: bool = False,
-        has_letters: bool = True,
-        moved: QueueCounters | None = None,
-        died: Died = lambda _partition, _group, _deaths: None,
+        has_lease: Callable[[], bool],
+        settings: Callable[[], QueueSettings],
+        level: Callable[[], int],
+        bucket: Callable[[float, float], tuple[Bucket, float]],
+        count: Callable[[], int],
+        unleased_from: int | None,
+        is_quiet: bool,
+        has_letters: bool,
+        moved: QueueCounters,
+        died: Died,
     ) -> None:
         """Create the dispatcher; `run` loads its state.
 
@@ -110,7 +110,7 @@ class Dispatcher:
         self._has_room_at = 0.0
         """When the bucket has tokens again."""
         self._turns: Final = Turns(partition.name.partition, self._takers, count)
-        self.moved: Final = moved or QueueCounters()
+        self.moved: Final = moved
         self._died = died
         self._has_letters = has_letters
         self.unleased_from = self.leader.epoch_start if unleased_from is None else unleased_from
@@ -440,15 +440,15 @@ class Dispatchers:
         letters: DeadLetters,
         clock: Clock,
         *,
-        settings: Callable[[bytes, str], QueueSettings] = lambda _topic_id, _group: DEFAULTS,
-        level: Callable[[], int] = lambda: FEATURE_LEVEL,
-        rates: Rates | None = None,
-        count: Callable[[bytes], int] = lambda _topic_id: 1,
-        has_letters: Callable[[bytes], bool] = lambda _topic_id: True,
-        died: Died = lambda _partition, _group, _deaths: None,
+        settings: Callable[[bytes, str], QueueSettings],
+        level: Callable[[], int],
+        rates: Rates,
+        count: Callable[[bytes], int],
+        has_letters: Callable[[bytes], bool],
+        died: Died,
     ) -> None:
         """`settings`: returns the current settings of a topic's group. `level`: returns the cluster's feature
-        level. `rates`: None for no rate limits. `count`: returns a topic's number of partitions.
+        level. `count`: returns a topic's number of partitions.
         `has_letters`, `died`: as in `Dispatcher`.
         """
         self._has_letters = has_letters
@@ -512,16 +512,13 @@ class Dispatchers:
         if found is not None and found.leader is leader:
             return found
         unleased_from, is_quiet = self.unleased_from.get(leader, {}).get(group, (None, False))
-        rates, more = self._rates, {}
-        if rates is not None:
-            more["bucket"] = lambda rate, now: rates.find(group, topic_id, rate, now)
         return Dispatcher(
             partition,
             group,
             self._ask,
             self._letters,
             self._clock,
-            **more,
+            bucket=lambda rate, now: self._rates.find(group, topic_id, rate, now),
             has_lease=self._partitions.has_lease,
             settings=lambda: self._settings(topic_id, group),
             count=lambda: self._count(topic_id),
@@ -530,7 +527,7 @@ class Dispatchers:
             unleased_from=unleased_from,
             is_quiet=is_quiet,
             has_letters=self._has_letters(topic_id),
-            moved=self.moved.get((group, topic_id, number)),
+            moved=self.moved.get((group, topic_id, number)) or QueueCounters(),
         )
 
     def __iter__(self) -> Iterator[Dispatcher]:

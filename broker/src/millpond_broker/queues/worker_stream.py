@@ -157,7 +157,7 @@ class WorkSession:
         self,
         deliveries: Dispatchers,
         clock: Clock,
-        is_redriven: Callable[[str, bytes], bool] = lambda _group, _topic_id: False,
+        is_redriven: Callable[[str, bytes], bool],
     ) -> None:
         """`is_redriven`: whether dead letters of a topic were redriven for a group."""
         self.clock = clock

@@ -112,7 +112,7 @@ class ReplicaManager:
         streams: PeerStreams | None,
         troubles: Troubles | None = None,
         cleaning: Cleaning | None = None,
-        lacks_descriptors: Callable[[], bool] = lambda: False,
+        lacks_descriptors: Callable[[], bool],
     ) -> None:
         """`cleaning` does the work of compaction; by default, that takes turns with other calls of `disk`.
         While it `lacks_descriptors`, the broker closes the files of idle logs.
@@ -683,7 +683,7 @@ class ReplicaManager:
         else:
             self._repair_log(partition)
 
-    async def upkeep(self, is_needed: IsNeeded = lambda *_: False) -> None:
+    async def upkeep(self, is_needed: IsNeeded) -> None:
         """Apply retention, write checkpoints and retry failed logs, with turns for other tasks in between."""
         await self._upkeep.run(is_needed)
 

@@ -138,7 +138,7 @@ class ProduceSession:
         backlog: Backlog,
         clock: Clock,
         metrics: BrokerMetrics,
-        check_room: Callable[[Partition, bytes], None] = lambda _partition, _batch: None,
+        check_room: Callable[[Partition, bytes], None],
     ) -> None:
         """`check_room`: raises QueueFull if a work queue of the topic has too large a backlog (rule Q13)."""
         self._partitions = partitions

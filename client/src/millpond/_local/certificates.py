@@ -31,7 +31,6 @@ CA: Final = "ca"
 CA_DAYS: Final = 3650
 DAYS: Final = 365
 """How long certificates of brokers and clients are valid. They are renewed without a restart."""
-DAYS_MAX: Final = CA_DAYS
 COMMON_NAME_CHARACTERS_MAX: Final = 64  # the limit of X.509
 THIS_MACHINE: Final = ("localhost", "127.0.0.1", "::1")
 """Every broker's certificate has these, so that commands on the broker's own machine can connect to it."""

@@ -49,7 +49,9 @@ def test_after_a_restart_a_retry_waits_and_only_what_workers_name_is_leased():
     queue.connect(retries_s=(3600.0,))
     (failed,), (held,) = queue.take(), queue.take(messages=2)
     queue.settle(failed, Verdict.NACK)
-    queue.delivery = LeaseTable(queue.progress.copy(), load=2, epoch_start=150, epoch_began=0.0, now=0.0)
+    queue.delivery = LeaseTable(
+        queue.progress.copy(), load=2, epoch_start=150, epoch_began=0.0, now=0.0, jitter=lambda: 0.5
+    )
     queue.delivery.advance(0, 150)
     assert describe(queue.delivery, MS)[:3] == (149, 0, 1)
     assert (offsets(queue, State.WAITING), offsets(queue, State.READY, limit=1)) == ([0], [1])
@@ -80,7 +82,9 @@ def test_settled_messages_come_again_once_they_are_opened():
     assert queue.progress.head == 2
     queue.store()
     assert taken(queue) == [2, 3, 6, 7]
-    successor = LeaseTable(queue.progress.copy(), load=2, epoch_start=10, epoch_began=0.0, now=0.0)
+    successor = LeaseTable(
+        queue.progress.copy(), load=2, epoch_start=10, epoch_began=0.0, now=0.0, jitter=lambda: 0.5
+    )
     successor.connect("a", [(first.ticket, first.records)], 0.0)
     assert (
         successor.workers["a"].held[first.ticket].left == queue.delivery.workers["a"].held[first.ticket].left

@@ -24,7 +24,9 @@ class Queue:
     """A delivery whose changes are stored at once."""
 
     def __init__(self, messages: int = 100, **options) -> None:
-        self.delivery = LeaseTable(Progress(), load=1, epoch_start=0, epoch_began=0.0, now=0.0, **options)
+        self.delivery = LeaseTable(
+            Progress(), load=1, epoch_start=0, epoch_began=0.0, now=0.0, jitter=lambda: 0.5, **options
+        )
         self.delivery.advance(0, messages)
         self.now = 0.0
         self.progress = self.delivery._progress

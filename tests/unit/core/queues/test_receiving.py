@@ -42,6 +42,7 @@ def after_a_fail_over(queue):
         epoch_began=queue.now,
         now=queue.now,
         now_ms=now_ms(queue),
+        jitter=lambda: 0.5,
     )
     queue.delivery.follow(QueueSettings(retries_ms=(0,)))
     queue.progress = queue.delivery.book.progress

@@ -139,11 +139,6 @@ class PartitionImage:
         """The replicas after the current reassignment, or the current ones."""
         return tuple(member for member in self.replicas if member not in self.removing)
 
-    @property
-    def is_recovering(self) -> bool:
-        """Whether followers may have to truncate below their high watermark in this epoch (rule 5)."""
-        return self.recovering_epoch == self.leader_epoch
-
 
 @dataclass(frozen=True, slots=True)
 class TopicImage:

@@ -51,7 +51,7 @@ class LeaseTable:
         epoch_began: float,
         now: float,
         now_ms: int = 0,
-        jitter: Callable[[], float] = lambda: 0.5,
+        jitter: Callable[[], float],
         has_letters: bool = True,
         is_quiet: bool = False,
     ) -> None:

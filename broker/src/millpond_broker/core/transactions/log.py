@@ -45,13 +45,6 @@ class Transaction(NamedTuple):
     epoch: int
 
 
-def transaction_of(header: BatchHeader) -> Transaction | None:
-    """Return the transaction that a batch belongs to or that a marker ends, or None if there is none."""
-    if not header.attributes & Attributes.TRANSACTIONAL:
-        return None
-    return Transaction(header.producer_id, header.producer_epoch)
-
-
 def marker(transaction: Transaction, *, is_committed: bool) -> Batch:
     """Return the batch that ends a transaction in a log."""
     header = _NO_BATCH._replace(

@@ -40,9 +40,8 @@ PAUSE_SECONDS: Final = 2.0
 """A longer gap between two checks means that this gateway was paused, and could hear nobody."""
 MEMBERS_MAX: Final = 1000
 """The limit of members in one group, as on brokers."""
-LEAVES: Final = -1
 LEAVES_FOR_A_WHILE: Final = -2
-"""The epochs with which members leave. A static member uses the second if it will return."""
+"""The epoch with which a static member leaves and will come back. Other members leave with -1."""
 ASSIGNORS: Final[Mapping[str | None, str]] = {None: "balanced", "uniform": "balanced", "range": "range"}
 """The cluster's assignor for each of Kafka's."""
 

@@ -39,7 +39,6 @@ _SPECIAL: Final = re.compile(
     """,
     re.VERBOSE,
 )
-_REPLACED: Final = re.compile(r"--|-\.([0-9a-f.]+)-")
 
 
 class BadName(ValueError):
@@ -137,21 +136,6 @@ def topic_of(queue: str) -> str:
 
 def _replaced(found: re.Match[str]) -> str:
     return f"-.{'.'.join(f'{ord(character):x}' for character in found[0])}-"
-
-
-def queue_of(topic: str) -> str | None:
-    """Return the queue whose messages a topic holds, or None if no queue maps to this topic."""
-
-    def original(found: re.Match[str]) -> str:
-        if found[1] is None:
-            return "/"
-        return "".join(chr(int(code, 16)) for code in found[1].split("."))
-
-    try:
-        queue = _REPLACED.sub(original, topic)
-        return queue if topic_of(queue) == topic else None
-    except (ValueError, OverflowError):  # no such characters, or no name of a queue
-        return None
 
 
 def group_of(client_id: str) -> str:
