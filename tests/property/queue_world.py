@@ -57,7 +57,7 @@ class Worker:
 class Leader:
     epoch: int
     load: int
-    delivery: LeaseTable
+    table: LeaseTable
     serves_until: float = float("inf")
     step: int = 0
     change: object = None
@@ -134,7 +134,7 @@ class World:
         epoch = len(self.epochs) + 1
         self.epochs.append((epoch, self.end))
         loaded = self.ask(LoadProgress(KEY, tuple(self.epochs), self.end))
-        delivery = LeaseTable(
+        table = LeaseTable(
             loaded.progress,
             load=loaded.load,
             epoch_start=self.end,
@@ -143,7 +143,7 @@ class World:
             jitter=lambda: 0.5,
             now_ms=self.now_ms,
         )
-        self.leader = Leader(epoch, loaded.load, delivery)
+        self.leader = Leader(epoch, loaded.load, table)
 
     @property
     def now_ms(self):
@@ -153,12 +153,12 @@ class World:
         return [leader for leader in (self.before, self.leader) if leader and leader.serves_until > self.now]
 
     def lead(self, leader):
-        delivery, now_ms = leader.delivery, MS + round(self.now * 1000)
-        delivery.advance(0, self.end if leader is self.leader else self.epochs[leader.epoch][1])
-        delivery.tick(self.now, now_ms)
-        self.post(delivery)
+        table, now_ms = leader.table, MS + round(self.now * 1000)
+        table.advance(0, self.end if leader is self.leader else self.epochs[leader.epoch][1])
+        table.tick(self.now, now_ms)
+        self.post(table)
         if leader.change is None:
-            leader.change = delivery.changes()
+            leader.change = table.next_change()
             leader.step += leader.change is not None
         if leader.change is None or self.random.random() < 0.2:
             return  # nothing to store, or the coordinator cannot be reached
@@ -169,13 +169,13 @@ class World:
         if self.random.random() < 0.2:
             return  # the answer was lost
         leader.change = None
-        delivery.stored(self.now, now_ms)
-        while delivery.book.answers:
-            self.settled(delivery.book.answers.popleft())
+        table.stored(self.now, now_ms)
+        while table.changes.answers:
+            self.settled(table.changes.answers.popleft())
 
-    def post(self, delivery):
+    def post(self, table):
         """Post a dead letter, as an idempotent producer does."""
-        letters = delivery.letters
+        letters = table.letters
         found = letters.next()
         if not found or self.random.random() < 0.2:
             return
@@ -198,11 +198,11 @@ class World:
 
     def administrate(self):
         """Settle some records, or open them again. One change is awaited before the next one."""
-        book = self.leader.delivery.book
-        if any(isinstance(answer, Changed) for step in book.unstored() for answer in step.answers):
+        changes = self.leader.table.changes
+        if any(isinstance(answer, Changed) for step in changes.unstored() for answer in step.answers):
             return
         start = self.random.randrange(RECORDS)
-        end = min(self.leader.delivery.high_watermark, start + self.random.randrange(1, 20))
+        end = min(self.leader.table.high_watermark, start + self.random.randrange(1, 20))
         records = Range(start, max(start, end))
         if self.random.random() < 0.5:
             self.maybe_purged |= set(range(*records))
@@ -210,7 +210,7 @@ class World:
             self.owed -= self.maybe_purged
             purged = set(range(*records))
             caller = lambda _answer: self.purged.update(purged)  # noqa: E731 - it is short
-            change(self.leader.delivery, caller, [records], [], self.now)
+            change(self.leader.table, caller, [records], [], self.now)
         else:
             done = self.done & set(range(*records))
             self.done -= done
@@ -221,7 +221,7 @@ class World:
             def opened(_answer):
                 self.owed |= done - self.maybe_purged
 
-            change(self.leader.delivery, opened, [], [records], self.now)
+            change(self.leader.table, opened, [], [records], self.now)
 
     def is_done(self, offset, answer):
         """An acknowledgement is durable. It may be one from before the record was opened again."""
@@ -245,15 +245,15 @@ class World:
         if self.random.random() < 0.3:
             times = {"now": self.now, "now_ms": self.now_ms}
             receiving.receive(
-                leader.delivery, take, self.random.randrange(1, 4), RECEIPT_SECONDS, end=RECORDS, **times
+                leader.table, take, self.random.randrange(1, 4), RECEIPT_SECONDS, end=RECORDS, **times
             )
         for offset, receipt in list(self.out.items()):
             if receipt.outcome is None and self.now >= receipt.deadline:
                 del self.out[offset]
             elif self.now >= receipt.decides_at:
-                self.tell(leader.delivery, offset, receipt)
+                self.tell(leader.table, offset, receipt)
 
-    def tell(self, delivery, offset, receipt):
+    def tell(self, table, offset, receipt):
         if receipt.outcome is None:
             receipt.outcome = self.random.choice([Verdict.ACK, Verdict.ACK, Verdict.NACK])
             if receipt.outcome is Verdict.ACK:
@@ -269,7 +269,7 @@ class World:
                 raise Violation(f"the receipt of record {offset} was void before its time")
 
         settlement = Settlement(told, receipt.ticket, Range(offset, offset + 1), receipt.outcome)
-        receiving.settle(delivery, [settlement], self.now_ms)
+        receiving.settle(table, [settlement], self.now_ms)
 
     # --- workers --------------------------------------------------------------------------------------
 
@@ -302,12 +302,12 @@ class World:
                 }
             terms = Terms(retries_s=(1.0, 5.0), order="strict" if self.in_order else "none")
             holds = [(work.ticket, Range(offset, offset + 1)) for offset, work in worker.work.items()]
-            worker.leader.delivery.connect(worker.name, holds, self.now, terms)
+            worker.leader.table.connect(worker.name, holds, self.now, terms)
             for work in worker.work.values():
                 work.until = min(work.until, self.now)  # what was sent without an answer is sent again
         worker.in_touch_at = self.now
-        delivery = worker.leader.delivery
-        delivery.renew(worker.name, self.now)
+        table = worker.leader.table
+        table.renew(worker.name, self.now)
         for offset, work in list(worker.work.items()):
             if work.until > self.now:
                 continue
@@ -323,8 +323,8 @@ class World:
             work.until = float("inf")
             caller = (worker, offset, work)
             settlement = Settlement(caller, work.ticket, Range(offset, offset + 1), work.outcome)
-            delivery.settle(worker.name, settlement, MS + round(self.now * 1000))
-        for lease in delivery.take(worker.name, self.random.randrange(0, 6), self.now):
+            table.settle(worker.name, settlement, MS + round(self.now * 1000))
+        for lease in table.take(worker.name, self.random.randrange(0, 6), self.now):
             for offset in range(*lease.records):
                 self.got(worker, offset, lease)
 
@@ -374,12 +374,12 @@ class World:
         match self.random.randrange(40):
             case 0:  # it dies; another one starts
                 if worker.leader is not None:
-                    worker.leader.delivery.disconnect(worker.name, self.now)
+                    worker.leader.table.disconnect(worker.name, self.now)
                 self.workers[self.workers.index(worker)] = Worker(f"{worker.name}+")
             case 1 | 2:
                 worker.is_cut = not worker.is_cut
                 if worker.leader is not None:
-                    worker.leader.delivery.disconnect(worker.name, self.now)
+                    worker.leader.table.disconnect(worker.name, self.now)
                     worker.leader = None
 
     def step(self, *, with_faults):

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import pytest
 
 from millpond_broker.core.coordination import Decision
-from millpond_broker.core.queues import lease_table as delivery
+from millpond_broker.core.queues import lease_table as table
 from millpond_broker.core.queues.lease_table import LeaseTable
 from millpond_broker.core.queues.leases import Settled
 from millpond_broker.core.queues.machine import QueueMachine, StoreProgress, changed
@@ -75,7 +75,7 @@ def void_tickets_count(self, worker, ticket, records):
 def answers_do_not_wait_until_they_are_stored(self, worker, settlement, now_ms):
     """Rule H4."""
     _settle(self, worker, settlement, now_ms)
-    self.book.answers.append(Settled(settlement.caller))
+    self.changes.answers.append(Settled(settlement.caller))
 
 
 def letters_go_under_a_new_id_after_each_election(self, progress, **others):
@@ -100,9 +100,9 @@ def partitions_pass_on_before_failures_are_stored(_self):
     return False
 
 
-def receipts_are_forgotten_by_the_next_leader(self, book, now, now_ms, **others):
+def receipts_are_forgotten_by_the_next_leader(self, changes, now, now_ms, **others):
     """Rule Q2."""
-    _receipts_init(self, book, now, now_ms, **others)
+    _receipts_init(self, changes, now, now_ms, **others)
     self._out.clear()
 
 
@@ -133,7 +133,7 @@ BUGS = [
         "worked on before",
         in_order=True,
     ),
-    Bug(delivery, "AWAY_SECONDS", 1.0, "by two"),
+    Bug(table, "AWAY_SECONDS", 1.0, "by two"),
 ]
 
 

@@ -443,8 +443,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
                 told = on_change(key, value)
                 if told is not None and inspect.isawaitable(told):
                     await told
-            # The program's error must not stop the table.
-            except (Exception, asyncio.CancelledError) as error:
+            except (Exception, asyncio.CancelledError) as error:  # a callback's error must not stop it
                 task = asyncio.current_task()
                 if isinstance(error, asyncio.CancelledError) and (task is None or task.cancelling()):
                     raise  # this task itself was cancelled, not just something that `on_change` awaited

@@ -13,26 +13,26 @@ from millpond_broker.queues.counters import QueueCounters
 
 def test_what_retention_takes_from_a_queue_without_workers_is_counted(monkeypatch) -> None:
     """Rule Q12."""
-    moved, state = {}, SimpleNamespace(book=SimpleNamespace(progress=Progress(head=2)))
+    counters, state = {}, SimpleNamespace(changes=SimpleNamespace(progress=Progress(head=2)))
     clock = SimpleNamespace(now_ms=lambda: 100 * 24 * 3_600_000)
-    backlogs = Backlogs(None, None, SimpleNamespace(moved=moved), clock)
+    backlogs = Backlogs(None, None, SimpleNamespace(counters=counters), clock)
     partition = SimpleNamespace(topic_id=b"t", name=SimpleNamespace(partition=0))
     groups = {"gone": QueueSettings(seen_day=1), "here": QueueSettings(seen_day=99)}
     monkeypatch.setattr(backlogs, "groups_of", lambda _topic_id: groups.items())
     monkeypatch.setattr(backlogs, "state", lambda _group, _partition: state)
     monkeypatch.setattr(queue_backlogs, "hidden_in", lambda _partition: lambda _start, _end: 0)
     assert backlogs.is_needed(partition, 10, is_cut=False)
-    assert not moved
+    assert not counters
     del groups["here"]
     assert not backlogs.is_needed(partition, 10, is_cut=False)
-    assert moved["gone", b"t", 0].cut == 8
+    assert counters["gone", b"t", 0].cut == 8
 
 
 def test_nothing_is_kept_of_topics_that_were_deleted() -> None:
-    moved = {("g", b"here"): QueueCounters(), ("g", b"deleted"): QueueCounters()}
+    counters = {("g", b"here"): QueueCounters(), ("g", b"deleted"): QueueCounters()}
     metadata = SimpleNamespace(image=SimpleNamespace(topics={b"here": None}))
-    backlogs = Backlogs(metadata, None, SimpleNamespace(moved=moved), None)
+    backlogs = Backlogs(metadata, None, SimpleNamespace(counters=counters), None)
     backlogs._cut_to = {("g", b"here", 0): 5, ("g", b"deleted", 0): 5}
     backlogs._forget()
-    assert list(moved) == [("g", b"here")]
+    assert list(counters) == [("g", b"here")]
     assert list(backlogs._cut_to) == [("g", b"here", 0)]

@@ -74,13 +74,13 @@ class Partition:
 class Taker:
     worker, credit = "w", 0
 
-    def __init__(self, delivery) -> None:
-        self.delivery, self.is_connected, self.answers, self.error = delivery, False, [], None
+    def __init__(self, table) -> None:
+        self.table, self.is_connected, self.answers, self.error = table, False, [], None
 
     def ready(self):
         if not self.is_connected:
             self.is_connected = True
-            self.delivery.delivery.connect(self.worker, (), time.monotonic())
+            self.table.table.connect(self.worker, (), time.monotonic())
         return 0
 
     def settled(self, answer):
@@ -102,7 +102,7 @@ async def broker():
 
     made = SimpleNamespace(has_lease=True)
     partitions = SimpleNamespace(find=lambda *_: partition, has_lease=lambda: made.has_lease)
-    made.deliveries = Dispatchers(
+    made.dispatchers = Dispatchers(
         partitions,
         ask,
         None,
@@ -114,7 +114,7 @@ async def broker():
         has_letters=lambda _: True,
         died=lambda *_: None,
     )
-    running = asyncio.create_task(made.deliveries.run())
+    running = asyncio.create_task(made.dispatchers.run())
     await asyncio.sleep(0)
     yield made
     running.cancel()
@@ -124,23 +124,23 @@ async def broker():
 async def test_settled_messages_do_not_come_again_after_a_time_without_workers(broker, monkeypatch):
     """One that waits for its retry lies before them."""
     monkeypatch.setattr(module, "IDLE_SECONDS", 0.01)
-    first = broker.deliveries.of("g", TOPIC, 0)
+    first = broker.dispatchers.of("g", TOPIC, 0)
     taker = Taker(first)
     first.join(taker)
-    await until(lambda: first.delivery is not None and first.delivery.available(0.0))
-    (lease,) = first.delivery.take("w", 10, 0.0)
+    await until(lambda: first.table is not None and first.table.available(0.0))
+    (lease,) = first.table.take("w", 10, 0.0)
     for offset in range(10):
         verdict = Verdict.ACK if offset else Verdict.NACK
         records = type(lease.records)(offset, offset + 1)
-        first.delivery.settle("w", Settlement((taker, offset), lease.ticket, records, verdict, 3600.0), 0)
+        first.table.settle("w", Settlement((taker, offset), lease.ticket, records, verdict, 3600.0), 0)
     first.wake()
     await until(lambda: len(taker.answers) == 10)
     first.leave(taker, is_done=True)
-    await until(lambda: first.delivery is None and not broker.deliveries._running)
-    second = broker.deliveries.of("g", TOPIC, 0)
+    await until(lambda: first.table is None and not broker.dispatchers._running)
+    second = broker.dispatchers.of("g", TOPIC, 0)
     second.join(Taker(second))
-    await until(lambda: second.delivery is not None)
-    assert second.delivery.next_offset == 10
+    await until(lambda: second.table is not None)
+    assert second.table.next_offset == 10
 
 
 @pytest.mark.parametrize(
@@ -153,14 +153,14 @@ async def test_settled_messages_do_not_come_again_after_a_time_without_workers(b
     ],
 )
 async def test_an_outcome_is_stored_sooner_if_something_depends_on_it(broker, verdict, awaited, hurries):
-    session = WorkSession(broker.deliveries, SystemClock(), lambda *_: False)
+    session = WorkSession(broker.dispatchers, SystemClock(), lambda *_: False)
     session.begin(WorkerOptions("g", "w"))
     session.start(1, TOPIC, 0)
     session.grant(10)
     async with asyncio.timeout(WAIT_SECONDS):
         (leased,) = (await session.take()).leased
         asked = set()
-        broker.deliveries.of("g", TOPIC, 0).gathering.hurry = asked.add
+        broker.dispatchers.of("g", TOPIC, 0).flush_timer.hurry = asked.add
         outcome = pb.Settlement(number=7, handle=1, ticket=leased.lease.ticket, end=1, verdict=verdict)
         rpc._take(session, pb.WorkRequest(settlements=[outcome], awaited=awaited), "", "")
         assert asked == hurries
@@ -171,71 +171,71 @@ async def test_an_outcome_is_stored_sooner_if_something_depends_on_it(broker, ve
 async def test_a_step_that_holds_up_other_messages_is_stored_sooner(broker, what):
     pending = SimpleNamespace(again={}, leased_to=0, posting=None)
     state = SimpleNamespace(is_urgent=False, is_in_order=False, is_full=False)
-    state.book = SimpleNamespace(pending=pending)
-    delivery, asked = broker.deliveries.of("g", TOPIC, 0), []
-    delivery.gathering.hurry = asked.append
-    delivery._store_soon(state)
+    state.changes = SimpleNamespace(pending=pending)
+    table, asked = broker.dispatchers.of("g", TOPIC, 0), []
+    table.flush_timer.hurry = asked.append
+    table._store_soon(state)
     assert asked == []
     setattr(state if hasattr(state, what) else pending, what, 1)
-    delivery._store_soon(state)
+    table._store_soon(state)
     assert asked == [NEEDED_MS]
 
 
 async def test_a_new_leader_waits_until_it_knows_what_is_committed(broker, monkeypatch):
     """It could not read what was leased before."""
     monkeypatch.setattr(Leader, "epoch_start", 10)
-    delivery = broker.deliveries.of("g", TOPIC, 0)
-    bounds, delivery.partition.bounds = delivery.partition.bounds, lambda: Bounds(0, 7, 10)
-    taker = Taker(delivery)
-    delivery.join(taker)
+    table = broker.dispatchers.of("g", TOPIC, 0)
+    bounds, table.partition.bounds = table.partition.bounds, lambda: Bounds(0, 7, 10)
+    taker = Taker(table)
+    table.join(taker)
     await asyncio.sleep(0)
     assert not taker.is_connected
-    delivery.partition.bounds = bounds
-    delivery.wake()
+    table.partition.bounds = bounds
+    table.wake()
     await until(lambda: taker.is_connected)
 
 
 async def test_a_broker_that_lost_its_lease_delivers_nothing(broker):
     """Rule Q3: another one may lead by now."""
-    delivery = broker.deliveries.of("g", TOPIC, 0)
-    taker = Taker(delivery)
-    delivery.join(taker)
+    table = broker.dispatchers.of("g", TOPIC, 0)
+    taker = Taker(table)
+    table.join(taker)
     await until(lambda: taker.is_connected)
     broker.has_lease = False
-    delivery.wake()
+    table.wake()
     await until(lambda: taker.error is not None)
     assert isinstance(taker.error, BrokerNotReady)
     with pytest.raises(BrokerNotReady):
-        broker.deliveries.of("g", TOPIC, 0)
+        broker.dispatchers.of("g", TOPIC, 0)
 
 
 async def test_a_broker_that_has_its_lease_again_goes_on_where_it_was(broker):
     """Rule Q3: nobody else has led, so that only what was in work waits for its worker."""
-    delivery = broker.deliveries.of("g", TOPIC, 0)
-    first = Taker(delivery)
-    delivery.join(first)
-    await until(lambda: first.is_connected and delivery.delivery.available(0.0))
-    (lease,) = delivery.delivery.take("w", 3, time.monotonic())
+    table = broker.dispatchers.of("g", TOPIC, 0)
+    first = Taker(table)
+    table.join(first)
+    await until(lambda: first.is_connected and table.table.available(0.0))
+    (lease,) = table.table.take("w", 3, time.monotonic())
     broker.has_lease = False
-    delivery.wake()
+    table.wake()
     await until(lambda: first.error is not None)
     broker.has_lease = True
-    assert broker.deliveries.of("g", TOPIC, 0) is delivery
-    second = Taker(delivery)
+    assert broker.dispatchers.of("g", TOPIC, 0) is table
+    second = Taker(table)
     second.worker = "another"
-    delivery.join(second)
+    table.join(second)
     await until(lambda: second.is_connected)
     now = time.monotonic()
-    assert delivery.delivery.take("another", 9, now)[0].records == (3, 10)
-    delivery.delivery.connect("w", [(lease.ticket, lease.records)], now)
-    delivery.delivery.settle("w", Settlement((first, 0), lease.ticket, lease.records, Verdict.ACK), 0)
-    delivery.wake()
+    assert table.table.take("another", 9, now)[0].records == (3, 10)
+    table.table.connect("w", [(lease.ticket, lease.records)], now)
+    table.table.settle("w", Settlement((first, 0), lease.ticket, lease.records, Verdict.ACK), 0)
+    table.wake()
     await until(lambda: first.answers)
     assert not first.answers[0].lost
 
 
 async def test_a_batch_is_read_and_sent_once_however_few_messages_a_worker_takes(broker):
-    session = WorkSession(broker.deliveries, SystemClock(), lambda *_: False)
+    session = WorkSession(broker.dispatchers, SystemClock(), lambda *_: False)
     session.begin(WorkerOptions("g", "w"))
     session.start(1, TOPIC, 0)
     found = []
@@ -245,16 +245,16 @@ async def test_a_batch_is_read_and_sent_once_however_few_messages_a_worker_takes
             found += (await session.take()).leased
     assert [each.lease.records.start for each in found] == list(range(10))
     assert [each.batches for each in found] == [b"ten records"] + [b""] * 9
-    assert broker.deliveries.of("g", TOPIC, 0).partition.reads == 1
+    assert broker.dispatchers.of("g", TOPIC, 0).partition.reads == 1
     session.close()
 
 
 async def test_what_cannot_be_read_takes_no_credit_from_other_partitions(broker):
-    session = WorkSession(broker.deliveries, SystemClock(), lambda *_: False)
+    session = WorkSession(broker.dispatchers, SystemClock(), lambda *_: False)
     session.begin(WorkerOptions("g", "w"))
     session.start(1, TOPIC, 0)
     session.grant(5)
-    partition = broker.deliveries.of("g", TOPIC, 0).partition
+    partition = broker.dispatchers.of("g", TOPIC, 0).partition
 
     def read(*_):
         raise CorruptBatch(reason="a test")
@@ -268,7 +268,7 @@ async def test_what_cannot_be_read_takes_no_credit_from_other_partitions(broker)
 
 
 async def test_partitions_that_wait_for_the_same_credit_are_offered_to_others(broker):
-    session = WorkSession(broker.deliveries, SystemClock(), lambda *_: False)
+    session = WorkSession(broker.dispatchers, SystemClock(), lambda *_: False)
     session.grant(1)
     first, second = (SimpleNamespace(is_ready=False) for _ in range(2))
     assert [session.ready(first), session.ready(second)] == [1, 0]
@@ -276,7 +276,7 @@ async def test_partitions_that_wait_for_the_same_credit_are_offered_to_others(br
 
 async def test_outcomes_that_wait_for_a_state_have_a_bound(broker, monkeypatch):
     monkeypatch.setattr(work, "UNREAD_MAX", 2)
-    session = WorkSession(broker.deliveries, SystemClock(), lambda *_: False)
+    session = WorkSession(broker.dispatchers, SystemClock(), lambda *_: False)
     session.begin(WorkerOptions("g", "w"))
     session.start(1, TOPIC, 0)
     for offset in range(2):
@@ -292,10 +292,10 @@ async def test_outcomes_that_wait_for_a_state_have_a_bound(broker, monkeypatch):
 async def test_dead_letters_that_a_leader_could_not_post_do_not_wait_for_a_worker(broker):
     """Rule Q9: whoever looks at the queue has them posted."""
     key = ("g", TOPIC.hex(), 0)
-    loaded = await broker.deliveries._ask(LoadProgress(key, ((1, 0),), 10))
-    assert await broker.deliveries.view("g", TOPIC, 0) is not None
-    assert not broker.deliveries._running
+    loaded = await broker.dispatchers._ask(LoadProgress(key, ((1, 0),), 10))
+    assert await broker.dispatchers.view("g", TOPIC, 0) is not None
+    assert not broker.dispatchers._running
     dead = Change(again=((3, Redelivery(5, reason="no", is_dead=True)),), leased_to=10)
-    await broker.deliveries._ask(StoreProgress(key, loaded.load, 1, dead))
-    await broker.deliveries.view("g", TOPIC, 0)
-    assert list(broker.deliveries._running) == [key]
+    await broker.dispatchers._ask(StoreProgress(key, loaded.load, 1, dead))
+    await broker.dispatchers.view("g", TOPIC, 0)
+    assert list(broker.dispatchers._running) == [key]

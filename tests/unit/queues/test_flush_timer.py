@@ -21,12 +21,12 @@ def due_at_ms(*hurries, steps=1):
     async def main():
         loop, clock = asyncio.get_running_loop(), LoopClock()
         await asyncio.sleep((1200 - clock.now_ms() % 1200) / 1000)
-        gathering, began_ms, found = FlushTimer(clock), clock.now_ms(), []
+        flush_timer, began_ms, found = FlushTimer(clock), clock.now_ms(), []
         for at_ms, interval_ms in hurries:
-            loop.call_later(at_ms / 1000, gathering.hurry, interval_ms)
+            loop.call_later(at_ms / 1000, flush_timer.hurry, interval_ms)
         await asyncio.sleep(0.013)
         for _ in range(steps):
-            await gathering.wait()
+            await flush_timer.wait()
             found.append(clock.now_ms() - began_ms)
         return found
 

@@ -28,25 +28,25 @@ class Partition:
     """Worker `a` has it and has begun five messages, and `b` is to have it."""
 
     def __init__(self):
-        self.delivery = LeaseTable(
+        self.table = LeaseTable(
             Progress(), load=1, epoch_start=0, epoch_began=0.0, now=0.0, jitter=lambda: 0.5, is_quiet=True
         )
-        self.delivery.advance(0, 100)
+        self.table.advance(0, 100)
         self.a, self.b = Wants("a"), Wants("b")
         number = next(number for number in range(100) if preferred("ab", number, 100) == "b")
         self.turns = Turns(number, {"a": self.a, "b": self.b}, lambda: 100)
-        self.delivery.connect("a", (), 0.0, Terms(order="strict", retries_s=(0.0,)))
+        self.table.connect("a", (), 0.0, Terms(order="strict", retries_s=(0.0,)))
         self.store(0.0)
-        (self.lease,) = self.delivery.take("a", 5, 0.0)
-        self.delivery.connect("b", (), 0.0, Terms(order="strict"))
+        (self.lease,) = self.table.take("a", 5, 0.0)
+        self.table.connect("b", (), 0.0, Terms(order="strict"))
 
     def store(self, now):
-        while self.delivery.changes() is not None:
-            self.delivery.stored(now, 0)
+        while self.table.next_change() is not None:
+            self.table.stored(now, 0)
 
     def settle(self, start, end, verdict):
         settlement = Settlement(None, self.lease.ticket, Range(start, end), verdict)
-        self.delivery.settle("a", settlement, 0)
+        self.table.settle("a", settlement, 0)
         self.store(1.0)
 
 
@@ -56,33 +56,33 @@ def partition():
 
 
 def test_it_goes_once_its_owner_has_finished(partition):
-    may_take, delivery = partition.turns.may_take, partition.delivery
-    assert not may_take(delivery, partition.a, 1.0)
+    may_take, table = partition.turns.may_take, partition.table
+    assert not may_take(table, partition.a, 1.0)
     partition.settle(0, 5, Verdict.ACK)
-    assert not may_take(delivery, partition.a, 1.0)
-    assert may_take(delivery, partition.b, 1.0)
-    assert delivery.take("b", 5, 1.0)[0].records == (5, 10)
-    assert may_take(delivery, partition.b, 1.0)
+    assert not may_take(table, partition.a, 1.0)
+    assert may_take(table, partition.b, 1.0)
+    assert table.take("b", 5, 1.0)[0].records == (5, 10)
+    assert may_take(table, partition.b, 1.0)
 
 
 def test_an_owner_that_does_not_finish_keeps_it_however_often_the_other_one_asks(partition):
-    may_take, delivery = partition.turns.may_take, partition.delivery
+    may_take, table = partition.turns.may_take, partition.table
     for second in range(int(YIELD_SECONDS)):
-        assert not may_take(delivery, partition.a, second)
-        may_take(delivery, partition.b, second)
-        assert delivery.take("b", 5, second) == []
-    assert may_take(delivery, partition.a, YIELD_SECONDS)
+        assert not may_take(table, partition.a, second)
+        may_take(table, partition.b, second)
+        assert table.take("b", 5, second) == []
+    assert may_take(table, partition.a, YIELD_SECONDS)
 
 
 def test_an_owner_gets_what_its_other_messages_wait_for(partition):
     """It cannot finish them before the one that has failed."""
     partition.settle(0, 1, Verdict.NACK)
-    assert partition.turns.may_take(partition.delivery, partition.a, 1.0)
-    assert partition.delivery.take("a", 1, 1.0)[0].records == (0, 1)
-    assert not partition.turns.may_take(partition.delivery, partition.a, 1.0)
+    assert partition.turns.may_take(partition.table, partition.a, 1.0)
+    assert partition.table.take("a", 1, 1.0)[0].records == (0, 1)
+    assert not partition.turns.may_take(partition.table, partition.a, 1.0)
 
 
 def test_an_owner_keeps_it_if_the_other_one_does_not_come(partition):
     partition.settle(0, 5, Verdict.ACK)
-    assert not partition.turns.may_take(partition.delivery, partition.a, 1.0)
-    assert partition.turns.may_take(partition.delivery, partition.a, 1.0 + OFFER_SECONDS)
+    assert not partition.turns.may_take(partition.table, partition.a, 1.0)
+    assert partition.turns.may_take(partition.table, partition.a, 1.0 + OFFER_SECONDS)

@@ -48,7 +48,7 @@ class _Read(NamedTuple):
     """A state as the coordinator had it, during one leadership."""
 
     leader: object
-    delivery: LeaseTable
+    table: LeaseTable
     read_at: float
 
 
@@ -68,11 +68,11 @@ class Backlogs:
     """Tracks the progress of queues, and answers retention and depth checks. `run` is its task."""
 
     def __init__(
-        self, metadata: Proposing, partitions: ReplicaManager, deliveries: Dispatchers, clock: Clock
+        self, metadata: Proposing, partitions: ReplicaManager, dispatchers: Dispatchers, clock: Clock
     ) -> None:
         self._metadata = metadata
         self._partitions = partitions
-        self._deliveries = deliveries
+        self._dispatchers = dispatchers
         self._clock = clock
         self._read: dict[Place, _Read] = {}
         self._wanted: dict[Place, None] = {}
@@ -106,7 +106,7 @@ class Backlogs:
     def _forget(self) -> None:
         """Drop what is known of topics that were deleted."""
         topics = self._metadata.image.topics
-        tables: tuple[dict[Any, Any], ...] = (self._read, self._cut_to, self._deliveries.moved)
+        tables: tuple[dict[Any, Any], ...] = (self._read, self._cut_to, self._dispatchers.counters)
         for known in tables:
             for key in [key for key in known if key[1] not in topics]:
                 del known[key]
@@ -114,15 +114,15 @@ class Backlogs:
     async def _read_one(self, place: Place) -> None:
         _, topic_id, number = place
         leader = self._partitions.find(topic_id, number).leader
-        delivery = await self._deliveries.view(*place)
-        self._read[place] = _Read(leader, delivery, self._clock.monotonic())
+        table = await self._dispatchers.view(*place)
+        self._read[place] = _Read(leader, table, self._clock.monotonic())
 
     async def _note_workers(self) -> None:
         """Record in the metadata, once a day, that a group has workers. This also registers groups that began
         before the metadata had queues.
         """
         today = day_of(self._clock.now_ms())
-        for group, topic_id in self._deliveries.with_workers():
+        for group, topic_id in self._dispatchers.with_workers():
             image = self._metadata.image
             topic = queue_topic(image, topic_id, group)
             if topic is None or image.feature_level < QUEUE_SETTINGS_LEVEL:
@@ -135,7 +135,7 @@ class Backlogs:
         seconds is read again in the background.
         """
         place = (group, partition.topic_id, partition.name.partition)
-        running = self._deliveries.running(*place)
+        running = self._dispatchers.running(*place)
         if running is not None:
             self._read.pop(place, None)
             return running
@@ -148,8 +148,8 @@ class Backlogs:
             self._is_missing.set()
             return None
         bounds = partition.stable_bounds()
-        found.delivery.advance(bounds.log_start, bounds.high_watermark)
-        return found.delivery
+        found.table.advance(bounds.log_start, bounds.high_watermark)
+        return found.table
 
     # --- retention ------------------------------------------------------------------------------------
 
@@ -162,10 +162,10 @@ class Backlogs:
         for group, settings in self.groups_of(partition.topic_id):
             is_given_up = today - settings.seen_day > UNATTENDED_DAYS
             state = self.state(group, partition)
-            if state is None or state.book.progress.head < end:
+            if state is None or state.changes.progress.head < end:
                 found = found or state is None or not is_given_up
                 if state is not None:
-                    behind.append((group, state.book.progress))
+                    behind.append((group, state.changes.progress))
         if is_cut or not found:
             for group, progress in behind:
                 self._count_cut(group, partition, progress, end)
@@ -179,7 +179,7 @@ class Backlogs:
         if lost := sum(
             part.end - part.start - hidden(*part) for part in progress.settled.missing(start, end)
         ):
-            self._deliveries.moved.setdefault(place, QueueCounters()).cut += lost
+            self._dispatchers.counters.setdefault(place, QueueCounters()).cut += lost
             event(_log, logging.WARNING, "messages_cut", group=group, log=str(partition.name), messages=lost)
 
     def groups_of(self, topic_id: bytes) -> Iterator[tuple[str, QueueSettings]]:
@@ -235,5 +235,5 @@ class Backlogs:
         state = self.state(group, partition)
         if state is None:
             return 0
-        progress, bounds = state.book.progress, partition.bounds()
+        progress, bounds = state.changes.progress, partition.bounds()
         return max(0, bounds.log_end - max(progress.head, bounds.log_start) - progress.settled.count)

@@ -25,18 +25,18 @@ BATCHES_MAX: Final = 1000
 
 
 class Restoring:
-    """See the module."""
+    """Writes a backup's records and queue states into the partitions that this broker leads."""
 
     def __init__(
         self,
         partitions: ReplicaManager,
         ask: Callable[[Request], Awaitable[Loaded | None]],
-        deliveries: Dispatchers,
+        dispatchers: Dispatchers,
     ) -> None:
         """`ask`: the coordinators of work queues."""
         self._partitions = partitions
         self._ask = ask
-        self._deliveries = deliveries
+        self._dispatchers = dispatchers
 
     # --- records --------------------------------------------------------------------------------------
 
@@ -119,7 +119,7 @@ class Restoring:
         loaded = await self._ask(LoadProgress(key, tuple(epochs), log.log_end))
         assert loaded is not None and wanted is not None, "both are states"  # noqa: PT018 - one fact
         # As if the records had been leased and settled in this leadership.
-        self._deliveries.unleased_from.setdefault(leader, {})[key[0]] = log.log_end, True
+        self._dispatchers.unleased_from.setdefault(leader, {})[key[0]] = log.log_end, True
         if loaded.progress.leased_to:
             return
         for step, change in enumerate(steps_of(wanted.progress, log.log_end), 1):

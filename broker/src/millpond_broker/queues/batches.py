@@ -33,13 +33,13 @@ class SentBatches:
         self._read = Range(0, 0)
         self._fresh = b""
 
-    def read(self, delivery: LeaseTable, now: float, bytes_max: int) -> int:
+    def read(self, table: LeaseTable, now: float, bytes_max: int) -> int:
         """Read messages that were never leased, and return the offset up to which they may be leased now."""
-        first = end = delivery.next_offset
+        first = end = table.next_offset
         self._fresh = b""
-        if first in self._sent and not delivery.has_due(now):
+        if first in self._sent and not table.has_due(now):
             end = self._sent.end  # the caller has these batches
-        elif delivery.available(now) and (
+        elif table.available(now) and (
             stored := self._partition.read(first, bytes_max, self._partition.stable_end)
         ):
             end = stored[-1].batch.header.next_offset

@@ -168,31 +168,31 @@ class DeadLetterWriter:
         """Wake the writer: there are dead letters to post."""
         self._has_some.set()
 
-    async def run(self, delivery: LeaseTable) -> None:
+    async def run(self, table: LeaseTable) -> None:
         """Post until cancelled. Failures are retried, since the dead-letter topic may be about to open."""
         retry_s = RETRY_SECONDS
         while True:
             await self._has_some.wait()
             self._has_some.clear()
-            found = delivery.letters.next()
+            found = table.letters.next()
             if not found:
                 continue
             try:
-                await self._post(delivery, found)
+                await self._post(table, found)
             except (MillpondError, TimeoutError) as error:
                 log_name = str(self._partition.name)
                 level = logging.WARNING if retry_s >= 1 else logging.DEBUG
                 event(_log, level, "dead_letter_waits", log=log_name, error=str(error))
                 if isinstance(error, MillpondError) and not error.retriable:
-                    delivery.letters.refused(found)
+                    table.letters.refused(found)
                 await asyncio.sleep(retry_s)
                 retry_s = min(2 * retry_s, RETRY_SECONDS_MAX)
             else:
                 retry_s = RETRY_SECONDS
             self._wake()
 
-    async def _post(self, delivery: LeaseTable, found: Sequence[Letter]) -> None:
-        letters, posting = delivery.letters, delivery.letters.posting
+    async def _post(self, table: LeaseTable, found: Sequence[Letter]) -> None:
+        letters, posting = table.letters, table.letters.posting
         if posting is not None:
             try:
                 await self._letters.post(self._partition, self._group, found, posting)

@@ -70,7 +70,7 @@ class Dispatcher:
         unleased_from: int | None,
         is_quiet: bool,
         has_letters: bool,
-        moved: QueueCounters,
+        counters: QueueCounters,
         died: Died,
     ) -> None:
         """Create the dispatcher; `run` loads its state.
@@ -86,10 +86,10 @@ class Dispatcher:
         """
         self.partition: Final = partition
         self.leader: Final = partition.leading()[1]
-        self.delivery: LeaseTable | None = None
+        self.table: LeaseTable | None = None
         self.key: Final[Key] = (group, partition.topic_id.hex(), partition.name.partition)
         self._ask = ask
-        self._postman = DeadLetterWriter(
+        self._letter_writer = DeadLetterWriter(
             partition, group, letters, wake=self.wake, may_join=lambda: level() >= LETTERS_LEVEL
         )
         self._clock = clock
@@ -100,7 +100,7 @@ class Dispatcher:
         self._wake = asyncio.Event()
         self._has_changes = asyncio.Event()
         self._is_superseded = False
-        self.gathering: Final = FlushTimer(clock)
+        self.flush_timer: Final = FlushTimer(clock)
         self._has_lease = has_lease
         self._level = level
         self._settings = settings
@@ -110,7 +110,7 @@ class Dispatcher:
         self._has_room_at = 0.0
         """When the bucket has tokens again."""
         self._turns: Final = Turns(partition.name.partition, self._takers, count)
-        self.moved: Final = moved
+        self.counters: Final = counters
         self._died = died
         self._has_letters = has_letters
         self.unleased_from = self.leader.epoch_start if unleased_from is None else unleased_from
@@ -127,7 +127,7 @@ class Dispatcher:
             older.end(BrokerNotReady(reason="a newer stream of this worker has replaced this one"))
         self._takers[taker.worker] = taker
         self._has_room_at = 0.0  # the worker may specify another rate
-        if self.delivery is not None:
+        if self.table is not None:
             taker.ready()
         self._wake.set()
 
@@ -136,20 +136,20 @@ class Dispatcher:
         if self._takers.get(taker.worker) is taker:
             del self._takers[taker.worker]
             self._has_room_at = 0.0
-            if self.delivery is not None and is_done:
-                self.delivery.leave(taker.worker, self._clock.now_ms())
-            elif self.delivery is not None:
-                self.delivery.disconnect(taker.worker, self._clock.monotonic())
+            if self.table is not None and is_done:
+                self.table.leave(taker.worker, self._clock.now_ms())
+            elif self.table is not None:
+                self.table.disconnect(taker.worker, self._clock.monotonic())
             self._wake.set()
 
     def interrupt(self) -> None:
         """Disconnect workers that have lost messages to an administrator or to retention. They must reconnect
         and report what they hold, because other messages may wait behind the lost ones (rule Q7).
         """
-        if self.delivery is None:
+        if self.table is None:
             return
-        for worker in list(self.delivery.interrupted):
-            del self.delivery.interrupted[worker]
+        for worker in list(self.table.interrupted):
+            del self.table.interrupted[worker]
             if (taker := self._takers.get(worker)) is not None:
                 taker.end(BrokerNotReady(reason="an administrator has changed the queue or its messages"))
                 self.leave(taker)
@@ -169,19 +169,19 @@ class Dispatcher:
         """Note that there may be changes to store. They free no message for a worker until they are
         stored.
         """
-        delivery = self.delivery
-        if delivery is None or delivery.is_in_order or delivery.is_full:
+        table = self.table
+        if table is None or table.is_in_order or table.is_full:
             self._wake.set()
-        elif delivery.book.has_changes:
-            self._store_soon(delivery)
+        elif table.changes.has_changes:
+            self._store_soon(table)
 
-    def _store_soon(self, delivery: LeaseTable) -> None:
+    def _store_soon(self, table: LeaseTable) -> None:
         self._has_changes.set()
-        pending = delivery.book.pending
-        if delivery.is_urgent or pending.again:
-            self.gathering.hurry(AWAITED_MS)
-        elif delivery.is_in_order or delivery.is_full or pending.leased_to or pending.posting is not None:
-            self.gathering.hurry(NEEDED_MS)
+        pending = table.changes.pending
+        if table.is_urgent or pending.again:
+            self.flush_timer.hurry(AWAITED_MS)
+        elif table.is_in_order or table.is_full or pending.leased_to or pending.posting is not None:
+            self.flush_timer.hurry(NEEDED_MS)
 
     # --- life -----------------------------------------------------------------------------------------
 
@@ -205,9 +205,9 @@ class Dispatcher:
 
     def _stop(self) -> None:
         """Stop leasing messages."""
-        if self.delivery is not None:
-            self.unleased_from = self.delivery.next_offset
-            self.delivery = None
+        if self.table is not None:
+            self.unleased_from = self.table.next_offset
+            self.table = None
 
     @property
     def _is_leading(self) -> bool:
@@ -242,7 +242,7 @@ class Dispatcher:
                 continue
             assert loaded is not None, "it was a request to load"
             self._load = loaded.load
-            self.delivery = self.make(loaded)
+            self.table = self.make(loaded)
             self.is_quiet = False
             for taker in self._takers.values():
                 taker.ready()
@@ -251,7 +251,7 @@ class Dispatcher:
 
     def make(self, loaded: Loaded) -> LeaseTable:
         """Build the lease table from the coordinator's state."""
-        delivery = LeaseTable(
+        table = LeaseTable(
             loaded.progress,
             load=loaded.load,
             epoch_start=self.unleased_from,
@@ -263,61 +263,61 @@ class Dispatcher:
             has_letters=self._has_letters,
             is_quiet=self.is_quiet,
         )
-        delivery.key_of = Keys(self.partition).find
-        delivery.follow(self._settings())
-        return delivery
+        table.key_of = Keys(self.partition).find
+        table.follow(self._settings())
+        return table
 
     async def _deliver(self) -> None:
-        delivery = self.delivery
-        assert delivery is not None, "it was loaded"
+        table = self.table
+        assert table is not None, "it was loaded"
         async with asyncio.TaskGroup() as tasks:
             working = [
-                tasks.create_task(self._store(delivery), name="store"),
-                tasks.create_task(self._postman.run(delivery), name="post"),
+                tasks.create_task(self._store(table), name="store"),
+                tasks.create_task(self._letter_writer.run(table), name="post"),
             ]
             idle_since = self._clock.monotonic()
             while self._is_leading and self.partition.log is not None:
                 if not self._has_lease():
-                    await self._wait_for_lease(delivery)
+                    await self._wait_for_lease(table)
                     continue
                 now, bounds = self._clock.monotonic(), self.partition.stable_bounds()
                 settings = self._settings()
-                if delivery.settings.since and settings.since != delivery.settings.since:
+                if table.settings.since and settings.since != table.settings.since:
                     break  # the queue was deleted, and its next worker starts from scratch
-                if settings != delivery.settings:
-                    delivery.follow(settings)
+                if settings != table.settings:
+                    table.follow(settings)
                     self._has_room_at = 0.0
-                delivery.advance(bounds.log_start, bounds.high_watermark)
+                table.advance(bounds.log_start, bounds.high_watermark)
                 self.interrupt()
-                delivery.tick(now, self._clock.now_ms())
-                has_letters = delivery.letters.has_next
-                if self._takers or delivery.book.has_changes or has_letters or len(delivery.receipts):
+                table.tick(now, self._clock.now_ms())
+                has_letters = table.letters.has_next
+                if self._takers or table.changes.has_changes or has_letters or len(table.receipts):
                     idle_since = now
                 elif now - idle_since >= IDLE_SECONDS:
-                    self.is_quiet = not delivery.workers and not delivery.doubtful
+                    self.is_quiet = not table.workers and not table.doubtful
                     break
-                if delivery.book.has_changes:
-                    self._store_soon(delivery)
+                if table.changes.has_changes:
+                    self._store_soon(table)
                 if has_letters:
-                    self._postman.call()
+                    self._letter_writer.call()
                 if self._has_room_at <= now:
-                    self._offer(delivery, delivery.available(now), now)
+                    self._offer(table, table.available(now), now)
                 self.partition.watch(self)
-                has_offered = self._takers and delivery.available(now)
+                has_offered = self._takers and table.available(now)
                 latest = now + (OFFER_SECONDS if has_offered else IDLE_SECONDS)
                 if settings.is_paused and self._takers:
                     latest = now + OFFER_SECONDS  # to check whether the queue is still paused
                 if self._has_room_at > now:
                     latest = min(latest, self._has_room_at)
-                wait_s = max(0.001, min(delivery.wake_at(now) or latest, latest) - now)
+                wait_s = max(0.001, min(table.wake_at(now) or latest, latest) - now)
                 await self._sleep(wait_s)
                 if (late_s := self._clock.monotonic() - now - wait_s) >= LATE_SECONDS:
-                    delivery.stood_still(late_s)
+                    table.stood_still(late_s)
             self._stop()  # a worker that connects while the tasks end gets no messages
             for task in working:
                 task.cancel()
 
-    async def _wait_for_lease(self, delivery: LeaseTable) -> None:
+    async def _wait_for_lease(self, table: LeaseTable) -> None:
         """Lease nothing until a controller answers this broker again. If the leadership lasts, no other
         broker has led meanwhile, and the state here is still true (rule Q3). Workers reconnect and report
         what they hold.
@@ -328,7 +328,7 @@ class Dispatcher:
             self.leave(taker)
         while self._is_leading and not self._has_lease():
             await self._sleep(LEASE_POLL_SECONDS)
-        delivery.stood_still(self._clock.monotonic() - began)
+        table.stood_still(self._clock.monotonic() - began)
 
     async def _sleep(self, seconds: float) -> None:
         """Sleep for `seconds`, or until `wake` is called."""
@@ -339,12 +339,12 @@ class Dispatcher:
             timer.cancel()
         self._wake.clear()
 
-    def _offer(self, delivery: LeaseTable, messages: int, now: float) -> None:
+    def _offer(self, table: LeaseTable, messages: int, now: float) -> None:
         """Wake workers round-robin until their credit covers the messages. In an ordered queue, one gets
         all.
         """
-        in_order = delivery.is_in_order
-        if messages > 0 and in_order and self._turns.offer(delivery, now):
+        in_order = table.is_in_order
+        if messages > 0 and in_order and self._turns.offer(table, now):
             return
         for worker in list(self._takers):
             if messages <= 0:
@@ -359,10 +359,10 @@ class Dispatcher:
         """Return how many messages a worker may take now. `rate`: the group's messages per second, as the
         worker specifies it.
         """
-        delivery, now = self.delivery, self._clock.monotonic()
-        if delivery is None or (delivery.is_in_order and not self._turns.may_take(delivery, taker, now)):
+        table, now = self.table, self._clock.monotonic()
+        if table is None or (table.is_in_order and not self._turns.may_take(table, taker, now)):
             return 0
-        rate = rate or delivery.settings.rate or 0.0
+        rate = rate or table.settings.rate or 0.0
         if rate <= 0:
             self._bucket = None
             return taker.credit
@@ -379,28 +379,28 @@ class Dispatcher:
         if self._bucket is not None:
             self._bucket.take(messages)
 
-    async def _store(self, delivery: LeaseTable) -> None:
+    async def _store(self, table: LeaseTable) -> None:
         """Store the changes in steps, one at a time. Each step is retried until its outcome is known (rule
         Q1).
         """
-        settled = self.moved.settled
+        settled = self.counters.settled
         while self._is_leading:
             await self._has_changes.wait()
             self._has_changes.clear()
-            last, settled = self.moved.settled - settled, self.moved.settled
+            last, settled = self.counters.settled - settled, self.counters.settled
             if last >= BUSY_MESSAGES:
-                self.gathering.hurry(BUSY_MS)
-            if not delivery.is_urgent:
-                await self.gathering.wait()
-            change = delivery.changes()
+                self.flush_timer.hurry(BUSY_MS)
+            if not table.is_urgent:
+                await self.flush_timer.wait()
+            change = table.next_change()
             if change is not None and self._level() < RECEIPTS_LEVEL:
                 change = change._replace(expired=0, dead=())  # older brokers have no field for them
             if change is None or not await self._is_stored(change):
                 continue
-            self.moved.count(change)
-            if deaths := delivery.stored(self._clock.monotonic(), self._clock.now_ms()):
+            self.counters.count(change)
+            if deaths := table.stored(self._clock.monotonic(), self._clock.now_ms()):
                 self._died(self.partition, self.key[0], deaths)
-            answers = delivery.book.answers
+            answers = table.changes.answers
             while answers:
                 answer = answers.popleft()
                 caller: Any = answer.caller
@@ -462,7 +462,7 @@ class Dispatchers:
         self._letters = letters
         self._clock = clock
         self._running: dict[Key, Dispatcher] = {}
-        self.moved: Final[dict[tuple[str, bytes, int], QueueCounters]] = {}
+        self.counters: Final[dict[tuple[str, bytes, int], QueueCounters]] = {}
         """The counters, by group, topic id and partition."""
         self.unleased_from: WeakKeyDictionary[object, dict[str, tuple[int, bool]]] = WeakKeyDictionary()
         """By leadership and group: where a dispatcher has ended, and whether no worker held a message then.
@@ -482,7 +482,7 @@ class Dispatchers:
         if self._running.get(found.key) is not found:
             assert self._tasks is not None, "the broker runs"
             self._running[found.key] = found
-            self.moved.setdefault((group, topic_id, number), found.moved)
+            self.counters.setdefault((group, topic_id, number), found.counters)
             self._tasks.create_task(self._run(found), name=f"deliver {found.partition.name} to {group}")
         return found
 
@@ -491,15 +491,15 @@ class Dispatchers:
         that the previous leader could not post. Raises as `of`.
         """
         found = self._find(group, topic_id, number)
-        if found.delivery is not None:
-            return found.delivery
+        if found.table is not None:
+            return found.table
         loaded = await self._ask(ReadProgress(found.key))
         assert loaded is not None, "it was a request to read"
-        delivery, bounds = found.make(loaded), found.partition.stable_bounds()
-        delivery.advance(bounds.log_start, bounds.high_watermark)
-        if len(delivery.letters):
+        table, bounds = found.make(loaded), found.partition.stable_bounds()
+        table.advance(bounds.log_start, bounds.high_watermark)
+        if len(table.letters):
             self.of(group, topic_id, number)
-        return delivery
+        return table
 
     def _find(self, group: str, topic_id: bytes, number: int) -> Dispatcher:
         """Return the running dispatcher, or a new one that is not started."""
@@ -527,7 +527,7 @@ class Dispatchers:
             unleased_from=unleased_from,
             is_quiet=is_quiet,
             has_letters=self._has_letters(topic_id),
-            moved=self.moved.get((group, topic_id, number)) or QueueCounters(),
+            counters=self.counters.get((group, topic_id, number)) or QueueCounters(),
         )
 
     def __iter__(self) -> Iterator[Dispatcher]:
@@ -536,21 +536,21 @@ class Dispatchers:
     def running(self, group: str, topic_id: bytes, number: int) -> LeaseTable | None:
         """Return the lease table, if a dispatcher is running and has loaded it."""
         found = self._running.get((group, topic_id.hex(), number))
-        return None if found is None else found.delivery
+        return None if found is None else found.table
 
     def with_workers(self) -> list[tuple[str, bytes]]:
         """Return the groups that have workers on this broker, with their topic ids."""
-        found = {key[:2]: None for key, delivery in self._running.items() if delivery.has_workers}
+        found = {key[:2]: None for key, dispatcher in self._running.items() if dispatcher.has_workers}
         return [(group, bytes.fromhex(topic_id)) for group, topic_id in found]
 
-    async def _run(self, delivery: Dispatcher) -> None:
+    async def _run(self, dispatcher: Dispatcher) -> None:
         try:
-            await delivery.run()
+            await dispatcher.run()
         except Exception as error:  # a fault in one dispatcher must not end the broker, which has others
-            log = str(delivery.partition.name)
+            log = str(dispatcher.partition.name)
             event(_log, logging.ERROR, "delivery_failed", log=log, error=repr(error), trace=error)
         finally:
-            groups = self.unleased_from.setdefault(delivery.leader, {})
-            groups[delivery.key[0]] = delivery.unleased_from, delivery.is_quiet
-            if self._running.get(delivery.key) is delivery:
-                del self._running[delivery.key]
+            groups = self.unleased_from.setdefault(dispatcher.leader, {})
+            groups[dispatcher.key[0]] = dispatcher.unleased_from, dispatcher.is_quiet
+            if self._running.get(dispatcher.key) is dispatcher:
+                del self._running[dispatcher.key]

@@ -32,19 +32,19 @@ Name = tuple[str, str]
 class QueueGauges:
     """Computes the metrics of work queues at each scrape."""
 
-    def __init__(self, backlogs: Backlogs, partitions: ReplicaManager, deliveries: Dispatchers) -> None:
+    def __init__(self, backlogs: Backlogs, partitions: ReplicaManager, dispatchers: Dispatchers) -> None:
         self._backlogs = backlogs
         self._partitions = partitions
-        self._deliveries = deliveries
+        self._dispatchers = dispatchers
         self._oldest: dict[tuple[str, Partition], tuple[int, int]] = {}
         """The offset of the first unsettled message, and since when it has waited, in ms since 1970."""
 
     def gauges(self, image: MetadataImage, now_ms: int) -> Iterator[Gauge]:
         """Yield the metrics of all queues that have a partition here."""
-        moved: dict[Name, Counter[str]] = {}
-        for (group, topic_id, _), counted in self._deliveries.moved.items():
+        counters: dict[Name, Counter[str]] = {}
+        for (group, topic_id, _), counted in self._dispatchers.counters.items():
             if (main := queue_topic(image, topic_id, group)) is not None:
-                counts = moved.setdefault((main.name, group), Counter())
+                counts = counters.setdefault((main.name, group), Counter())
                 counts["settled"] += counted.settled
                 counts["redelivered"] += counted.redelivered
                 counts["cut"] += counted.cut
@@ -56,7 +56,7 @@ class QueueGauges:
                 yield f"queue_{name}", labels, counts[name]
             yield "queue_oldest_seconds", labels, counts["oldest_ms"] / 1000
             yield "queue_unattended_days", labels, counts["unattended_days"]
-            counts.update(moved.get((topic, group), {}))
+            counts.update(counters.get((topic, group), {}))
             for name in ("settled", "redelivered", "dead", "expired", "cut"):
                 yield f"queue_{name}_total", labels, counts[name]
 
@@ -78,8 +78,10 @@ class QueueGauges:
                 labels = _labels(main.name, group, partition)
                 yield "queue_partition_ready", labels, described.ready
                 yield "queue_partition_leased", labels, described.leased
-                moved = self._deliveries.moved.get((group, partition.topic_id, partition.name.partition))
-                yield "queue_partition_settled_total", labels, 0 if moved is None else moved.settled
+                counters = self._dispatchers.counters.get(
+                    (group, partition.topic_id, partition.name.partition)
+                )
+                yield "queue_partition_settled_total", labels, 0 if counters is None else counters.settled
                 counts["full"] += described.is_full
                 counts["workers"] = max(counts["workers"], len(described.workers))
                 counts["unattended_days"] = day_of(now_ms) - settings.seen_day

@@ -58,35 +58,35 @@ class Turns:
         self._stays_until = 0.0
         """Until when the owner keeps the partition, because the last attempt to move it took too long."""
 
-    def offer(self, delivery: LeaseTable, now: float) -> bool:
+    def offer(self, table: LeaseTable, now: float) -> bool:
         """Wake the preferred worker and the owner. Return False if neither wants messages, or if the
         preferred worker has not taken the free partition in time.
         """
         if self._free_since is not None and now - self._free_since >= OFFER_SECONDS:
             return False
-        wanted = self._preferred(delivery), self._takers.get(delivery.owner or "")
+        wanted = self._preferred(table), self._takers.get(table.owner or "")
         credit = [taker.ready() for taker in wanted if taker is not None]
         return any(credit)
 
-    def _preferred(self, delivery: LeaseTable) -> Taker | None:
+    def _preferred(self, table: LeaseTable) -> Taker | None:
         """Return the worker that should own the partition, if it is connected."""
-        if delivery.members != self._chosen_of:
-            self._chosen_of = delivery.members
+        if table.members != self._chosen_of:
+            self._chosen_of = table.members
             partitions = max(self._count(), self._number + 1)
-            self._chosen = preferred(delivery.workers, self._number, partitions) or ""
+            self._chosen = preferred(table.workers, self._number, partitions) or ""
         return self._takers.get(self._chosen)
 
-    def may_take(self, delivery: LeaseTable, taker: Taker, now: float) -> bool:
+    def may_take(self, table: LeaseTable, taker: Taker, now: float) -> bool:
         """Whether a worker may take messages. It must yield to the preferred worker if that one has
         credit.
         """
-        first = self._preferred(delivery)
-        if first is taker and delivery.owner != taker.worker and not delivery.is_free:
+        first = self._preferred(table)
+        if first is taker and table.owner != taker.worker and not table.is_free:
             return True  # it gets nothing yet, and the owner's time to finish keeps running
         if first is None or first is taker or first.credit <= 0 or now < self._stays_until:
             self._yields_since = self._free_since = None
             return True
-        if delivery.is_free:
+        if table.is_free:
             if self._free_since is None:
                 self._free_since = now
             first.ready()
@@ -94,7 +94,7 @@ class Turns:
         self._free_since = None
         if self._yields_since is None:
             self._yields_since = now
-        if now - self._yields_since < YIELD_SECONDS and not delivery.has_waiting(now + YIELD_SECONDS):
-            return delivery.is_held_up(taker.worker)  # the owner finishes what it holds
+        if now - self._yields_since < YIELD_SECONDS and not table.has_waiting(now + YIELD_SECONDS):
+            return table.is_held_up(taker.worker)  # the owner finishes what it holds
         self._yields_since, self._stays_until = None, now + STAY_SECONDS
         return True

@@ -19,36 +19,36 @@ _numbers: Final = count(1)
 class ReceiptCall:
     """Acts as a `Taker` of the dispatcher inside an `async with` block. The caller sets the deadline."""
 
-    def __init__(self, delivery: Dispatcher, messages_max: int = 0) -> None:
+    def __init__(self, dispatcher: Dispatcher, messages_max: int = 0) -> None:
         """`messages_max`: how many messages the call waits for."""
         self.worker = f"call #{next(_numbers)}"
         self.caller: Final = (self, 0)
         """Identifies this call in the changes to store, so that their answers come back here."""
-        self._delivery = delivery
+        self._dispatcher = dispatcher
         self.credit = messages_max
         self._answers: list[Answer] = []
         self._error: MillpondError | None = None
-        self._moved = asyncio.Event()
+        self._changed = asyncio.Event()
 
     async def __aenter__(self) -> Self:
-        self._delivery.join(self)
+        self._dispatcher.join(self)
         return self
 
     async def __aexit__(
         self, _kind: type[BaseException] | None, _error: BaseException | None, _trace: TracebackType | None
     ) -> None:
-        self._delivery.leave(self)
+        self._dispatcher.leave(self)
 
     async def loaded(self) -> LeaseTable:
         """Wait until the dispatcher has loaded its lease table, and return the table."""
-        while self._delivery.delivery is None:
+        while self._dispatcher.table is None:
             await self.move()
-        return self._delivery.delivery
+        return self._dispatcher.table
 
     async def answers(self, count: int = 1) -> list[Answer]:
         """Wait until `count` changes made with `caller` are stored, and return their answers."""
-        self._delivery.gathering.hurry(AWAITED_MS)
-        self._delivery.wake()
+        self._dispatcher.flush_timer.hurry(AWAITED_MS)
+        self._dispatcher.wake()
         while len(self._answers) < count:
             await self.move()
         return self._answers
@@ -57,21 +57,21 @@ class ReceiptCall:
         """Wait for the next notification from the dispatcher. Raises the error that has ended the call."""
         if self._error is not None:
             raise self._error
-        self._moved.clear()
-        await self._moved.wait()
+        self._changed.clear()
+        await self._changed.wait()
         if self._error is not None:
             raise self._error
 
     # --- called by the dispatcher ---------------------------------------------------------------------
 
     def ready(self) -> int:
-        self._moved.set()
+        self._changed.set()
         return self.credit
 
     def settled(self, answer: Answer) -> None:
         self._answers.append(answer)
-        self._moved.set()
+        self._changed.set()
 
     def end(self, error: MillpondError) -> None:
         self._error = error
-        self._moved.set()
+        self._changed.set()

@@ -73,7 +73,7 @@ class Wanted(NamedTuple):
     wait_s: float = 0.0
     redriven_only: bool = False
     """From a dead-letter topic, take only the messages that were redriven."""
-    may_bury: bool = True
+    may_dead_letter: bool = True
     """Whether the caller has the right to dead-letter messages."""
 
 
@@ -110,7 +110,7 @@ class WorkQueues:
         """The queue groups of all topics, and their settings."""
         letters = DeadLetters(metadata, outbox, clock, new_id=new_id, new_producer_id=new_producer_id)
         self._webhooks = Webhooks(metadata, clock, new_id=new_id, networks=webhook_networks)
-        self._deliveries = Dispatchers(
+        self._dispatchers = Dispatchers(
             partitions,
             self.registry.ask,
             letters,
@@ -122,12 +122,12 @@ class WorkQueues:
             has_letters=lambda topic_id: not is_dead_letters(metadata.image, topic_id),
             died=self._webhooks.died,
         )
-        self._joined = JoinedMessages(self._deliveries, clock, ask_transactions)
-        self.restoring: Final = Restoring(partitions, self.registry.ask, self._deliveries)
+        self._joined = JoinedMessages(self._dispatchers, clock, ask_transactions)
+        self.restoring: Final = Restoring(partitions, self.registry.ask, self._dispatchers)
         """Reads and restores queues for backups."""
-        self.backlogs = Backlogs(metadata, partitions, self._deliveries, clock)
+        self.backlogs = Backlogs(metadata, partitions, self._dispatchers, clock)
         """The progress of the queues in this broker's partitions."""
-        self._gauges = QueueGauges(self.backlogs, partitions, self._deliveries)
+        self._gauges = QueueGauges(self.backlogs, partitions, self._dispatchers)
 
     def _count_partitions(self, topic_id: bytes) -> int:
         topic = self._metadata.image.topics.get(topic_id)
@@ -137,7 +137,7 @@ class WorkQueues:
         """Coordinate and deliver until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._coordinators.run(), name="coordinators of queues")
-            tasks.create_task(self._deliveries.run(), name="deliveries")
+            tasks.create_task(self._dispatchers.run(), name="deliveries")
             tasks.create_task(self._joined.run(), name="messages of transactions")
             tasks.create_task(self.backlogs.run(), name="backlogs of queues")
             tasks.create_task(chore(self._clock, self._webhooks.run), name="webhooks")
@@ -151,9 +151,9 @@ class WorkQueues:
     async def describe(self, queue: Queue, end: int | None = None) -> Description:
         """Return a group's progress in a partition that this broker leads."""
         self._check_level()
-        delivery = await self._deliveries.view(*queue)
+        table = await self._dispatchers.view(*queue)
         partition = self._partitions.find(queue.topic_id, queue.number)
-        return describe(delivery, self._clock.now_ms(), end, count_hidden=hidden_in(partition))
+        return describe(table, self._clock.now_ms(), end, count_hidden=hidden_in(partition))
 
     async def list_records(
         self, queue: Queue, state: State, start: int, limit: int, *, reason: str
@@ -162,22 +162,22 @@ class WorkQueues:
         `reason`.
         """
         self._check_level()
-        delivery = await self._deliveries.view(*queue)
-        return list_records(delivery, state, self._clock.now_ms(), start, limit, reason=reason)
+        table = await self._dispatchers.view(*queue)
+        return list_records(table, state, self._clock.now_ms(), start, limit, reason=reason)
 
     async def change(self, queue: Queue, settle: Sequence[Range], reopen: Sequence[Range]) -> Changed:
         """Settle messages, and reopen settled ones. The change is durable when this returns."""
         self._check_level()
         if len(settle) + len(reopen) > RANGES_MAX:
             raise InvalidRequest(reason=f"more than {RANGES_MAX} ranges in one request")
-        found = self._deliveries.of(*queue)
-        async with ReceiptCall(found) as visit:
-            await visit.loaded()  # loading claims the name for the group
+        found = self._dispatchers.of(*queue)
+        async with ReceiptCall(found) as call:
+            await call.loaded()  # loading claims the name for the group
             if reopen and is_dead_letters(self._metadata.image, queue.topic_id):
                 await self._tell_workers(queue.group, queue.topic_id)
-            change(await visit.loaded(), visit.caller, settle, reopen, self._clock.monotonic())
+            change(await call.loaded(), call.caller, settle, reopen, self._clock.monotonic())
             found.interrupt()
-            (answer,) = await visit.answers()
+            (answer,) = await call.answers()
             assert isinstance(answer, Changed), "it was a change"
             return answer
 
@@ -198,44 +198,44 @@ class WorkQueues:
     async def receive(self, queue: Queue, wanted: Wanted) -> tuple[list[Leased], bool]:
         """Lease messages to a caller without a stream. Return them, and whether there may be more."""
         self._check_level()
-        found = self._deliveries.of(*queue)
-        async with ReceiptCall(found, max(1, wanted.messages_max)) as visit:
+        found = self._dispatchers.of(*queue)
+        async with ReceiptCall(found, max(1, wanted.messages_max)) as call:
             until = self._clock.monotonic() + wanted.wait_s
-            (await visit.loaded()).look_ahead(self._clock.monotonic())
+            (await call.loaded()).look_ahead(self._clock.monotonic())
             found.wake()
             while True:
-                delivery, now = await visit.loaded(), self._clock.monotonic()
-                if delivery.is_in_order:
+                table, now = await call.loaded(), self._clock.monotonic()
+                if table.is_in_order:
                     raise InvalidRequest(reason="messages of a queue with an order go to workers only")
-                is_admitted = delivery.admit(redriven_only=wanted.redriven_only)
-                visit.credit = max(1, wanted.messages_max) if is_admitted else 0
-                if is_admitted and delivery.available(now) and (room := found.room(visit, 0.0)):
+                is_admitted = table.admit(redriven_only=wanted.redriven_only)
+                call.credit = max(1, wanted.messages_max) if is_admitted else 0
+                if is_admitted and table.available(now) and (room := found.room(call, 0.0)):
                     if not wanted.messages_max:
                         return [], True
-                    if leased := await self._hand_out(found, delivery, visit, room, wanted):
-                        return leased, delivery.available(self._clock.monotonic()) > 0
+                    if leased := await self._hand_out(found, table, call, room, wanted):
+                        return leased, table.available(self._clock.monotonic()) > 0
                 if now >= until:
                     return [], False
                 with suppress(TimeoutError):
                     async with asyncio.timeout(until - now):
-                        await visit.move()
+                        await call.move()
 
     async def _hand_out(
-        self, found: Dispatcher, delivery: LeaseTable, visit: ReceiptCall, room: int, wanted: Wanted
+        self, found: Dispatcher, table: LeaseTable, call: ReceiptCall, room: int, wanted: Wanted
     ) -> list[Leased]:
         now, now_ms, sent = self._clock.monotonic(), self._clock.now_ms(), SentBatches(found.partition)
-        lease_s, leased = wanted.lease_s or delivery.lease_s, list[Leased]()
+        lease_s, leased = wanted.lease_s or table.lease_s, list[Leased]()
 
         def take(count: int, end: int) -> int:
             leases = receiving.receive(
-                delivery,
-                visit.caller,
+                table,
+                call.caller,
                 count,
                 lease_s,
                 now=now,
                 now_ms=now_ms,
                 end=end,
-                may_bury=wanted.may_bury,
+                may_dead_letter=wanted.may_dead_letter,
             )
             for lease in leases:
                 found.took(lease.records.end - lease.records.start)
@@ -245,56 +245,54 @@ class WorkQueues:
 
         answers = 0
         try:
-            if delivery.has_due(now):
+            if table.has_due(now):
                 sent.read_nothing()
-                first = delivery.next_offset
+                first = table.next_offset
                 while len(leased) < min(room, DUE_MAX) and take(1, first):
                     answers += 1
                     if sum(len(each.batches) for each in leased) >= DUE_BYTES:
                         break
-            if not leased and take(room, sent.read(delivery, now, CHUNK_BYTES)):
+            if not leased and take(room, sent.read(table, now, CHUNK_BYTES)):
                 answers = 1
             if leased:
-                await visit.answers(answers)
+                await call.answers(answers)
         except BaseException:  # the caller gets nothing: release the leases for other workers
             back = [
-                Settlement((visit, 0), each.lease.ticket, each.lease.records, Verdict.RELEASE)
+                Settlement((call, 0), each.lease.ticket, each.lease.records, Verdict.RELEASE)
                 for each in leased
             ]
-            receiving.settle(delivery, back, now_ms)
+            receiving.settle(table, back, now_ms)
             raise
         return leased
 
     async def settle(self, queue: Queue, settlements: Sequence[Settlement]) -> list[Settled]:
         """Apply the outcomes of received messages. They are durable when this returns."""
         self._check_level()
-        async with ReceiptCall(self._deliveries.of(*queue)) as visit:
-            named = [each._replace(caller=(visit, each.caller)) for each in settlements]
-            receiving.settle(await visit.loaded(), named, self._clock.now_ms())
-            return [each for each in await visit.answers(len(named)) if isinstance(each, Settled)]
+        async with ReceiptCall(self._dispatchers.of(*queue)) as call:
+            named = [each._replace(caller=(call, each.caller)) for each in settlements]
+            receiving.settle(await call.loaded(), named, self._clock.now_ms())
+            return [each for each in await call.answers(len(named)) if isinstance(each, Settled)]
 
     async def begin(self, queue: Queue, offset: int) -> None:
         """Make a group that is new to the partition begin at this offset. Durable when this returns."""
         self._check_level()
-        async with ReceiptCall(self._deliveries.of(*queue)) as visit:
-            delivery = await visit.loaded()
+        async with ReceiptCall(self._dispatchers.of(*queue)) as call:
+            table = await call.loaded()
             bounds = self._partitions.find(queue.topic_id, queue.number).stable_bounds()
-            delivery.advance(bounds.log_start, bounds.high_watermark)
-            begin(delivery, visit.caller, offset)
-            await visit.answers()
+            table.advance(bounds.log_start, bounds.high_watermark)
+            begin(table, call.caller, offset)
+            await call.answers()
 
     async def extend(
         self, queue: Queue, held: Sequence[tuple[int, Range]], lease_s: float
     ) -> Sequence[Range]:
         """Extend the leases of received messages. Return the ranges that the caller no longer held."""
         self._check_level()
-        async with ReceiptCall(self._deliveries.of(*queue)) as visit:
-            delivery = await visit.loaded()
+        async with ReceiptCall(self._dispatchers.of(*queue)) as call:
+            table = await call.loaded()
             now, now_ms = self._clock.monotonic(), self._clock.now_ms()
-            receiving.extend(
-                delivery, visit.caller, held, lease_s or delivery.lease_s, now=now, now_ms=now_ms
-            )
-            (answer,) = await visit.answers()
+            receiving.extend(table, call.caller, held, lease_s or table.lease_s, now=now, now_ms=now_ms)
+            (answer,) = await call.answers()
             assert isinstance(answer, Settled), "it names what was lost"
             return answer.lost
 
@@ -304,7 +302,7 @@ class WorkQueues:
         """Make messages part of a transaction. Return the ranges that the caller no longer held."""
         if self._metadata.image.feature_level < TRANSACTIONS_LEVEL:
             raise BrokerNotReady(reason="transactions are available once all brokers have been upgraded")
-        return await self._joined.join(self._deliveries.of(*queue), transaction, held)
+        return await self._joined.join(self._dispatchers.of(*queue), transaction, held)
 
     async def end_transaction(self, marker: Marker) -> None:
         """Settle the messages that are part of a transaction, or release them. Durable when this returns."""
@@ -314,7 +312,7 @@ class WorkQueues:
 
     def session(self) -> WorkSession:
         """Return the session for a worker's new stream."""
-        return WorkSession(self._deliveries, self._clock, self._is_redriven)
+        return WorkSession(self._dispatchers, self._clock, self._is_redriven)
 
     def _is_redriven(self, group: str, topic_id: bytes) -> bool:
         """Whether dead letters of a topic were redriven for the group."""

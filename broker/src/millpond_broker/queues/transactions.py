@@ -27,8 +27,8 @@ class JoinedMessages:
     whose end has not been reported.
     """
 
-    def __init__(self, deliveries: Dispatchers, clock: Clock, ask: Ask) -> None:
-        self._deliveries = deliveries
+    def __init__(self, dispatchers: Dispatchers, clock: Clock, ask: Ask) -> None:
+        self._dispatchers = dispatchers
         self._clock = clock
         self._undecided = TransactionInquiry(clock, ask)
 
@@ -36,25 +36,25 @@ class JoinedMessages:
         self, found: Dispatcher, transaction: Transaction, held: Sequence[tuple[int, Range]]
     ) -> Sequence[Range]:
         """Make messages part of a transaction. Return the ranges that the caller no longer held."""
-        async with ReceiptCall(found) as visit:
-            joining.join(await visit.loaded(), visit.caller, transaction, held)
-            (answer,) = await visit.answers()
+        async with ReceiptCall(found) as call:
+            joining.join(await call.loaded(), call.caller, transaction, held)
+            (answer,) = await call.answers()
             assert isinstance(answer, Settled), "it names what was lost"
             return answer.lost
 
     async def end(self, marker: Marker) -> None:
         """Apply the end of a transaction to a group's queue. Returns when that is stored."""
         assert marker.group, "it is about messages"
-        async with ReceiptCall(self._deliveries.of(marker.group, marker.topic_id, marker.partition)) as visit:
+        async with ReceiptCall(self._dispatchers.of(marker.group, marker.topic_id, marker.partition)) as call:
             answers = joining.end(
-                await visit.loaded(),
-                visit.caller,
+                await call.loaded(),
+                call.caller,
                 marker.transaction,
                 self._clock.now_ms(),
                 is_committed=marker.is_committed,
             )
             if answers:
-                await visit.answers(answers)
+                await call.answers(answers)
 
     async def run(self) -> None:
         """Release the messages of aborted transactions, until cancelled."""
@@ -62,9 +62,9 @@ class JoinedMessages:
             await asyncio.sleep(POLL_SECONDS)
             found = [
                 Inquiry(transaction, 0, each.key[1], each.key[2], each.key[0])
-                for each in self._deliveries
-                if each.delivery is not None and each.delivery.receipts.joined
-                for transaction in joining.joined(each.delivery)
+                for each in self._dispatchers
+                if each.table is not None and each.table.receipts.joined
+                for transaction in joining.joined(each.table)
             ]
             for aborted in await self._undecided.find_aborted(found):
                 topic_id = bytes.fromhex(aborted.topic_id)

@@ -36,7 +36,7 @@ the limit, reading of requests pauses.
 """
 
 
-MayBury = Callable[[bytes, bool], bool]
+MayDeadLetter = Callable[[bytes, bool], bool]
 """Whether the caller may dead-letter messages of the topic with this id. The second argument says that a
 message has failed, so that a refusal is logged.
 """
@@ -93,22 +93,28 @@ class PartitionWork:
     """A worker's subscription to one partition. Implements `Taker`."""
 
     def __init__(
-        self, session: WorkSession, handle: int, delivery: Dispatcher, start: Start, *, may_bury: bool
+        self,
+        session: WorkSession,
+        handle: int,
+        dispatcher: Dispatcher,
+        start: Start,
+        *,
+        may_dead_letter: bool,
     ) -> None:
         self.session = session
-        self.may_bury = may_bury
+        self.may_dead_letter = may_dead_letter
         """Whether the worker could dead-letter messages when it subscribed. This applies if the worker is
         lost.
         """
         self.handle = handle
-        self.delivery = delivery
+        self.dispatcher = dispatcher
         self.worker = session.options.worker
         self._start = start
         self.is_connected = False
         self.is_ready = False
         self.knows_redriven = False
         """Whether the worker has been notified that dead letters were redriven."""
-        self.sent: Final = SentBatches(delivery.partition)
+        self.sent: Final = SentBatches(dispatcher.partition)
 
     @property
     def credit(self) -> int:
@@ -120,16 +126,16 @@ class PartitionWork:
         return self.session.ready(self)
 
     def _connect(self) -> None:
-        delivery, options = self.delivery.delivery, self.session.options
-        assert delivery is not None, "it has loaded its state"
+        table, options = self.dispatcher.table, self.session.options
+        assert table is not None, "it has loaded its state"
         now, (held, begin, redriven_only) = self.session.clock.monotonic(), self._start
-        log = self.delivery.partition.log
+        log = self.dispatcher.partition.log
         if begin is not None and log is not None:
             begin = min(begin, log.log_end)
-        elif log is not None and delivery.is_new and delivery.has_letters:
-            self._tell_missed(log.log_start - delivery.book.progress.head)
-        terms = options.terms._replace(may_bury=self.may_bury)
-        delivery.connect(self.worker, held, now, terms, begin=begin, redriven_only=redriven_only)
+        elif log is not None and table.is_new and table.has_letters:
+            self._tell_missed(log.log_start - table.changes.progress.head)
+        terms = options.terms._replace(may_dead_letter=self.may_dead_letter)
+        table.connect(self.worker, held, now, terms, begin=begin, redriven_only=redriven_only)
         self.is_connected, self._start = True, Start()
         self.session.connected(self)
 
@@ -138,7 +144,7 @@ class PartitionWork:
         it does not know (rule Q12).
         """
         if messages > 0:
-            group, name = self.session.options.group, str(self.delivery.partition.name)
+            group, name = self.session.options.group, str(self.dispatcher.partition.name)
             event(_log, logging.WARNING, "messages_missed", group=group, log=name, messages=messages)
             self.session.missed(self, messages)
 
@@ -155,7 +161,7 @@ class WorkSession:
 
     def __init__(
         self,
-        deliveries: Dispatchers,
+        dispatchers: Dispatchers,
         clock: Clock,
         is_redriven: Callable[[str, bytes], bool],
     ) -> None:
@@ -163,8 +169,8 @@ class WorkSession:
         self.clock = clock
         self.admit: Callable[[bytes], None] | None = None
         """Raises Forbidden unless the caller may read the topic. None allows all topics."""
-        self.may_bury: MayBury = lambda _topic_id, _is_needed: True
-        self._deliveries = deliveries
+        self.may_dead_letter: MayDeadLetter = lambda _topic_id, _is_needed: True
+        self._dispatchers = dispatchers
         self._options: WorkerOptions | None = None
         self._works: dict[int, PartitionWork] = {}
         self._ready: deque[PartitionWork] = deque()
@@ -208,14 +214,16 @@ class WorkSession:
         try:
             if self.admit is not None:
                 self.admit(topic_id)
-            may_bury = self.may_bury(topic_id, False)
-            delivery = self._deliveries.of(self.options.group, topic_id, number)
+            may_dead_letter = self.may_dead_letter(topic_id, False)
+            dispatcher = self._dispatchers.of(self.options.group, topic_id, number)
         except MillpondError as error:
             self._ended.append((handle, error))
             self._wake.set()
             return
-        work = self._works[handle] = PartitionWork(self, handle, delivery, start, may_bury=may_bury)
-        delivery.join(work)
+        work = self._works[handle] = PartitionWork(
+            self, handle, dispatcher, start, may_dead_letter=may_dead_letter
+        )
+        dispatcher.join(work)
 
     def revoke(self) -> None:
         """Revoke all credit. The worker gets only what it grants from now on."""
@@ -226,8 +234,8 @@ class WorkSession:
         self.credit = min(self.credit + credit, CREDIT_MAX)
         now = self.clock.monotonic()
         for work in self._works.values():
-            delivery = work.delivery.delivery
-            if work.is_connected and delivery is not None and delivery.available(now):
+            table = work.dispatcher.table
+            if work.is_connected and table is not None and table.available(now):
                 self.ready(work)
         if self._ready:
             self._wake.set()
@@ -237,44 +245,44 @@ class WorkSession:
         work = self._works.get(handle)
         if work is None:
             return  # the worker is notified, or has been, that the partition is led elsewhere
-        settlement = with_right(settlement, work.delivery.partition.topic_id, self.may_bury)
+        settlement = with_right(settlement, work.dispatcher.partition.topic_id, self.may_dead_letter)
         if not work.is_connected:
             self._early.setdefault(handle, []).append(settlement)
             return
         self._settle(work, settlement)
-        work.delivery.changed()
+        work.dispatcher.changed()
 
     def _settle(self, work: PartitionWork, settlement: Settlement) -> None:
-        delivery = work.delivery.delivery
-        if delivery is None:
+        table = work.dispatcher.table
+        if table is None:
             return  # the dispatcher is ending: the worker is notified, and sends the outcome again
         settlement = settlement._replace(caller=(work, settlement.caller))
-        delivery.settle(work.worker, settlement, self.clock.now_ms())
+        table.settle(work.worker, settlement, self.clock.now_ms())
 
     def hurry(self, interval_ms: int) -> None:
         """Flush sooner, because the worker may be waiting for its outcomes to be stored; see
         `FlushTimer.hurry`.
         """
         for work in self._works.values():
-            delivery = work.delivery.delivery
-            if delivery is not None and delivery.book.pending:
-                work.delivery.gathering.hurry(interval_ms)
+            table = work.dispatcher.table
+            if table is not None and table.changes.pending:
+                work.dispatcher.flush_timer.hurry(interval_ms)
 
     def ping(self, number: int) -> None:
         """Answer a ping, which renews the leases of the messages that the worker holds."""
         self._pong = number
         now = self.clock.monotonic()
         for work in list(self._works.values()):
-            delivery = work.delivery.delivery
-            topic_id = work.delivery.partition.topic_id
+            table = work.dispatcher.table
+            topic_id = work.dispatcher.partition.topic_id
             if not work.knows_redriven and self._is_redriven(self.options.group, topic_id):
                 work.knows_redriven = True
                 self._redriven.append(work.handle)
-            if not work.is_connected or delivery is None:
+            if not work.is_connected or table is None:
                 continue
-            if not work.delivery.may_lease:
-                work.delivery.wake()  # so that the dispatcher disconnects its workers
-            elif not delivery.renew(work.worker, now):
+            if not work.dispatcher.may_lease:
+                work.dispatcher.wake()  # so that the dispatcher disconnects its workers
+            elif not table.renew(work.worker, now):
                 self._leave(work, BrokerNotReady(reason="the worker was silent for too long"))
         self._wake.set()
 
@@ -305,7 +313,7 @@ class WorkSession:
         """Leave all dispatchers after the stream has ended."""
         works, self._works = self._works, {}
         for work in works.values():
-            work.delivery.leave(work, is_done=self._is_done)
+            work.dispatcher.leave(work, is_done=self._is_done)
 
     # --- called by dispatchers ------------------------------------------------------------------------
 
@@ -347,7 +355,7 @@ class WorkSession:
     def _leave(self, work: PartitionWork, error: MillpondError) -> None:
         """Drop a subscription. The worker has to subscribe again, and report what it holds."""
         self.end(work, error)
-        work.delivery.leave(work)
+        work.dispatcher.leave(work)
 
     # --- answers --------------------------------------------------------------------------------------
 
@@ -386,51 +394,51 @@ class WorkSession:
 
     def _take(self, work: PartitionWork) -> list[Leased]:
         """Lease messages of one partition, at most as many as one read returns."""
-        delivery = work.delivery.delivery
-        if delivery is None or not work.delivery.may_lease:
-            work.delivery.wake()
+        table = work.dispatcher.table
+        if table is None or not work.dispatcher.may_lease:
+            work.dispatcher.wake()
             return []
-        room = work.delivery.room(work, self.options.terms.rate)
+        room = work.dispatcher.room(work, self.options.terms.rate)
         if room <= 0:
             return []
         now, found, credit = self.clock.monotonic(), list[Leased](), self.credit
         try:
-            if delivery.has_due(now):
+            if table.has_due(now):
                 work.sent.read_nothing()
-                size, first = 0, delivery.next_offset
+                size, first = 0, table.next_offset
                 while size < DUE_BYTES and len(found) < min(room, DUE_MAX):
-                    leases = delivery.take(work.worker, 1, now, first)
+                    leases = table.take(work.worker, 1, now, first)
                     if not leases:
                         break
-                    found += self._leased(work, delivery, leases)
+                    found += self._leased(work, table, leases)
                     size += len(found[-1].batches)
             if not found:
-                end = work.sent.read(delivery, now, CHUNK_BYTES if room >= SMALL_CREDIT else 1)
-                found = self._leased(work, delivery, delivery.take(work.worker, room, now, end))
+                end = work.sent.read(table, now, CHUNK_BYTES if room >= SMALL_CREDIT else 1)
+                found = self._leased(work, table, table.take(work.worker, room, now, end))
         except MillpondError as error:
             self.credit = credit  # none of these messages is sent
             self._leave(work, error)
             return []
         if found:
-            work.delivery.changed()
-            if delivery.available(now):
+            work.dispatcher.changed()
+            if table.available(now):
                 self.ready(work)
-                work.delivery.wake()  # other workers may take the rest
+                work.dispatcher.wake()  # other workers may take the rest
         return found
 
-    def _leased(self, work: PartitionWork, delivery: LeaseTable, leases: Sequence[Lease]) -> list[Leased]:
+    def _leased(self, work: PartitionWork, table: LeaseTable, leases: Sequence[Lease]) -> list[Leased]:
         found = []
-        ttl_ms = delivery.settings.ttl_ms if delivery.has_letters else None  # dead letters do not expire
+        ttl_ms = table.settings.ttl_ms if table.has_letters else None  # dead letters do not expire
         for lease in leases:
             messages = lease.records.end - lease.records.start
             self.credit -= messages
-            work.delivery.took(messages)
+            work.dispatcher.took(messages)
             found.append(Leased(work.handle, lease, work.sent.of(lease), ttl_ms or 0))
         return found
 
 
-def with_right(settlement: Settlement, topic_id: bytes, may_bury: MayBury) -> Settlement:
+def with_right(settlement: Settlement, topic_id: bytes, may_dead_letter: MayDeadLetter) -> Settlement:
     """Note in the settlement of a failure whether its caller may dead-letter messages."""
     if settlement.verdict not in (Verdict.NACK, Verdict.REJECT):
         return settlement
-    return settlement._replace(may_bury=may_bury(topic_id, True))
+    return settlement._replace(may_dead_letter=may_dead_letter(topic_id, True))

@@ -30,8 +30,10 @@ IsNeeded = Callable[[Partition, int, bool], bool]
 
 
 class Upkeep:
-    """See the module. The callbacks are those of the replica manager: `corrupt` handles damage that a leader
-    has found, `log_failed` a log that is out of service, and `place_again` gives a replica its role again.
+    """Runs rounds of upkeep over all partitions.
+
+    The callbacks are the replica manager's: `corrupt` handles damage that a leader has found, `log_failed` a
+    log that is out of service, and `place_again` gives a replica its role again.
     """
 
     def __init__(

@@ -116,7 +116,7 @@ class Gate:
         if caller.meter is not None and self._row.each is Operation.WRITE:
             caller.meter.check_stored(self._broker.metadata())
 
-    def may_bury(self, topic_id: bytes, is_needed: bool) -> bool:
+    def may_dead_letter(self, topic_id: bytes, is_needed: bool) -> bool:
         """Whether the caller may dead-letter messages of a topic, which needs the right to write to the topic
         or to its dead-letter topic. A refusal is logged if the right `is_needed` now.
         """
@@ -238,12 +238,12 @@ def topics_admitted() -> Callable[[bytes], None] | None:
     return None if its is None else its.admit_topic
 
 
-def may_bury(topic_id: bytes, is_needed: bool) -> bool:
+def may_dead_letter(topic_id: bytes, is_needed: bool) -> bool:
     """Whether the caller may dead-letter messages of a topic. A refusal is logged if the right
     `is_needed`.
     """
     its = gate()
-    return its is None or its.may_bury(topic_id, is_needed)
+    return its is None or its.may_dead_letter(topic_id, is_needed)
 
 
 def meter() -> Meter | None:

@@ -33,7 +33,7 @@ from millpond_broker.rpc.convert import error_detail
 from millpond_broker.rpc.gate import (
     gate,
     has_read,
-    may_bury,
+    may_dead_letter,
     read_wait_seconds,
     reading_paced,
     topics_admitted,
@@ -99,7 +99,7 @@ class QueueService:
     async def _work(self, context: Context) -> None:
         async with self._broker.work_stream() as session:
             session.admit = topics_admitted()
-            session.may_bury = may_bury
+            session.may_dead_letter = may_dead_letter
             session.hold.wait_seconds = reading_paced()
             client = current().client_id, unquote(context.peer()).partition(":")[2]
             reader = read_all(
@@ -164,7 +164,7 @@ class QueueService:
             min(request.lease_ms / 1000, LEASE_SECONDS_MAX),
             min(request.wait_ms / 1000, WAIT_SECONDS_MAX if gate() is None else GATED_WAIT_SECONDS_MAX),
             request.redriven_only,
-            may_bury(request.topic_id, False),
+            may_dead_letter(request.topic_id, False),
         )
         if seconds := read_wait_seconds():
             await asyncio.sleep(seconds)
@@ -174,7 +174,7 @@ class QueueService:
 
     async def _settle(self, request: pb.SettleRequest) -> pb.SettleResponse:
         settlements = [
-            with_right(_settlement(each), request.topic_id, may_bury) for each in request.settlements
+            with_right(_settlement(each), request.topic_id, may_dead_letter) for each in request.settlements
         ]
         if request.begin:
             await self._broker.queues().begin(_queue(request), request.begin)

@@ -173,7 +173,7 @@ class Group:
         self._is_closing = False
         self._has_trouble = False
         self.failure: BaseException | None = None
-        self._deliveries = self._load(home.lanes.messages, self.running.found, terms)
+        self._tables = self._load(home.lanes.messages, self.running.found, terms)
         """The lease table of each place."""
         self._thread = threading.Thread(target=self._work, name="millpond-work", daemon=True)
         self._thread.start()
@@ -196,9 +196,9 @@ class Group:
             for each in begun
             if each.partition in loaded and _is_at(loaded[each.partition].progress, each)
         ][: terms.concurrency]  # the rest were taken, but not started
-        deliveries = {}
+        tables = {}
         for number, found in loaded.items():
-            delivery = LeaseTable(
+            table = LeaseTable(
                 found.progress,
                 load=found.load,
                 epoch_start=ends[number],
@@ -209,13 +209,13 @@ class Group:
             )
             offsets = [each.offset for each in at_work if each.partition == number]
             if offsets:  # the last process died while handling these
-                holds = [(delivery.book.new_ticket(), Range(offset, offset + 1)) for offset in offsets]
-                delivery.connect("before", holds, now, terms)
-                delivery.disconnect("before", now)
+                holds = [(table.changes.new_ticket(), Range(offset, offset + 1)) for offset in offsets]
+                table.connect("before", holds, now, terms)
+                table.disconnect("before", now)
             # No earlier worker can reconnect, so skip the wait for that.
-            delivery.tick(now + LEADER_LEASE_SECONDS + AWAY_SECONDS, now_ms)
-            deliveries[number] = delivery
-        return deliveries
+            table.tick(now + LEADER_LEASE_SECONDS + AWAY_SECONDS, now_ms)
+            tables[number] = table
+        return tables
 
     def _key(self, number: int) -> tuple[str, str, int]:
         return self._name, self._home.topic_id, number
@@ -283,7 +283,7 @@ class Group:
 
     def _pause_s(self) -> float:
         now = time.monotonic()
-        due = [at for delivery in self._deliveries.values() if (at := delivery.wake_at(now)) is not None]
+        due = [at for table in self._tables.values() if (at := table.wake_at(now)) is not None]
         return max(0.0, min([now + POLL_SECONDS, *due]) - now)
 
     def _step(self) -> bool:
@@ -302,13 +302,13 @@ class Group:
             self._disconnect(taker, now_ms)
         has_news = home.intake.look()
         self._add_new_lanes(now)
-        for number, delivery in self._deliveries.items():
+        for number, table in self._tables.items():
             partition = home.lanes.at(number)
             with partition.lock:
-                delivery.advance(partition.log.log_start, partition.readable_end)
+                table.advance(partition.log.log_start, partition.readable_end)
             for taker in self._takers:
-                delivery.renew(taker.name, now)
-            delivery.tick(now, now_ms)
+                table.renew(taker.name, now)
+            table.tick(now, now_ms)
         has_given = [self._give(taker, now) for taker in self._takers if taker.is_idle or not is_wanted]
         is_busy = any((self._store(), self._post_letters(), has_news, *has_given))
         unreadable, self._unreadable = self._unreadable, None
@@ -320,18 +320,18 @@ class Group:
         while self._joining:
             taker = self._joining.popleft()
             self._takers.append(taker)
-            for delivery in self._deliveries.values():
-                delivery.connect(taker.name, (), now, taker.terms)
+            for table in self._tables.values():
+                table.connect(taker.name, (), now, taker.terms)
 
     def _add_new_lanes(self, now: float) -> None:
         """Load lease tables for logs that the first message of a priority has created meanwhile."""
         logs = self._home.lanes.messages
-        if len(logs) > len(self._deliveries):
-            new = {number: log for number, log in logs.items() if number not in self._deliveries}
-            for number, delivery in self._load(new, (), Terms()).items():
-                self._deliveries[number] = delivery
+        if len(logs) > len(self._tables):
+            new = {number: log for number, log in logs.items() if number not in self._tables}
+            for number, table in self._load(new, (), Terms()).items():
+                self._tables[number] = table
                 for taker in self._takers:
-                    delivery.connect(taker.name, (), now, taker.terms)
+                    table.connect(taker.name, (), now, taker.terms)
 
     def _take_back(self, taker: Taker) -> None:
         """Release the messages that a worker has not started."""
@@ -341,16 +341,16 @@ class Group:
 
     def _disconnect(self, taker: Taker, now_ms: int) -> None:
         self._takers.remove(taker)
-        for delivery in self._deliveries.values():
-            delivery.leave(taker.name, now_ms)
-            delivery.book.pending.answers.append(Settled(taker))
+        for table in self._tables.values():
+            table.leave(taker.name, now_ms)
+            table.changes.pending.answers.append(Settled(taker))
 
     def _take_outcome(self, taker: Taker, ticket: int, job: Job, now_ms: int) -> None:
         assert job.outcome is not None, "it was settled"
         records = Range(job.offset, job.offset + 1)
         verdict = Verdict[job.outcome.name]
         settlement = Settlement((taker, job), ticket, records, verdict, job.delay, job.reason)
-        self._deliveries[job.lease.place].settle(taker.name, settlement, now_ms)
+        self._tables[job.lease.place].settle(taker.name, settlement, now_ms)
 
     # --- messages -------------------------------------------------------------------------------------
 
@@ -359,7 +359,7 @@ class Group:
         room, count = taker.room(now), len(self._home.lanes.partitions)
         self._turn += 1
         places = {"normal": [(self._turn + step) % count for step in range(count)]}
-        places |= {priority_at(number): [number] for number in self._deliveries if number >= count}
+        places |= {priority_at(number): [number] for number in self._tables if number >= count}
         places = {name: numbers for name, numbers in places.items() if name in taker.turns.weights}
         if len(places) == 1:
             jobs = self._lease(taker, next(iter(places.values())), room, now)
@@ -376,17 +376,17 @@ class Group:
         return bool(jobs)
 
     def _available(self, places: Sequence[int], now: float) -> int:
-        deliveries = [self._deliveries[number] for number in places if number not in self._damaged]
-        for delivery in deliveries:
-            delivery.look_ahead(now)
-        return sum(delivery.available(now) for delivery in deliveries)
+        tables = [self._tables[number] for number in places if number not in self._damaged]
+        for table in tables:
+            table.look_ahead(now)
+        return sum(table.available(now) for table in tables)
 
     def _lease(self, taker: Taker, places: Sequence[int], count: int, now: float) -> list[Job]:
         """Up to `count` messages, from the first places that have some."""
         jobs: list[Job] = []
         for number in places:
             if len(jobs) < count and number not in self._damaged:
-                for lease in self._deliveries[number].take(taker.name, count - len(jobs), now):
+                for lease in self._tables[number].take(taker.name, count - len(jobs), now):
                     jobs += self._jobs(taker, number, lease)
         return jobs
 
@@ -405,7 +405,7 @@ class Group:
                 # released.
                 verdict = Verdict.ACK if offset < unread_from else Verdict.RELEASE
                 settlement = Settlement(None, lease.ticket, Range(offset, offset + 1), verdict)
-                self._deliveries[number].settle(taker.name, settlement, 0)
+                self._tables[number].settle(taker.name, settlement, 0)
         return jobs
 
     def _read(self, number: int, records: Range) -> tuple[list[RawRecord], int]:
@@ -444,8 +444,8 @@ class Group:
 
     def _store(self) -> bool:
         """Store the next step of each partition, all with one sync, and wake the waiting workers."""
-        for number, delivery in self._deliveries.items():
-            if number not in self._storing and (change := delivery.changes()) is not None:
+        for number, table in self._tables.items():
+            if number not in self._storing and (change := table.next_change()) is not None:
                 self._steps[number] += 1
                 key, load, step = self._key(number), self._loads[number], self._steps[number]
                 self._storing[number] = StoreProgress(key, load, step, change)
@@ -456,10 +456,10 @@ class Group:
         now, now_ms = time.monotonic(), _now_ms()
         told: dict[Taker, None] = {}
         for number in stored:
-            delivery = self._deliveries[number]
-            delivery.stored(now, now_ms)
-            while delivery.book.answers:
-                answer = delivery.book.answers.popleft()
+            table = self._tables[number]
+            table.stored(now, now_ms)
+            while table.changes.answers:
+                answer = table.changes.answers.popleft()
                 assert isinstance(answer, Settled), "nobody asks for anything else"
                 if isinstance(answer.caller, tuple):
                     taker, job = answer.caller
@@ -475,8 +475,8 @@ class Group:
     def _post_letters(self) -> bool:
         """Post the next dead letter of each partition."""
         is_busy = False
-        for number, delivery in self._deliveries.items():
-            letters = delivery.letters
+        for number, table in self._tables.items():
+            letters = table.letters
             found = letters.next()
             if not found or number in self._damaged:
                 continue

@@ -11,14 +11,14 @@ from tests.unit.core.queues.test_lease_table import MS, Queue
 
 
 def changed(queue, settle=(), reopen=()):
-    change(queue.delivery, None, settle, reopen, queue.now)
+    change(queue.table, None, settle, reopen, queue.now)
     (answer,) = queue.store()
     assert isinstance(answer, Changed)
     return answer[1:]
 
 
 def offsets(queue, state, start=0, limit=100):
-    return [each.offset for each in list_records(queue.delivery, state, MS, start, limit)]
+    return [each.offset for each in list_records(queue.table, state, MS, start, limit)]
 
 
 def taken(queue, messages=100):
@@ -31,11 +31,11 @@ def test_each_message_counts_where_it_is():
     (lease,) = queue.take(messages=6)
     for offset, verdict in enumerate((Verdict.ACK, Verdict.NACK, Verdict.REJECT, Verdict.EXPIRE)):
         queue.settle(lease._replace(records=Range(offset, offset + 1)), verdict, reason=verdict.name)
-    found = describe(queue.delivery, MS)
+    found = describe(queue.table, MS)
     assert (found.ready, found.leased, found.waiting, found.dead, found.expired) == (14, 2, 1, 1, 1)
     assert (found.oldest_offset, found.reasons) == (1, {"NACK": 1, "REJECT": 1})
     assert [(each.leased, each.terms.client_id) for each in found.workers] == [(2, "mailer")]
-    assert describe(queue.delivery, MS, end=8).ready == 2
+    assert describe(queue.table, MS, end=8).ready == 2
     assert [offsets(queue, state) for state in (State.LEASED, State.WAITING, State.DEAD)] == [
         [4, 5],
         [1],
@@ -49,14 +49,14 @@ def test_after_a_restart_a_retry_waits_and_only_what_workers_name_is_leased():
     queue.connect(retries_s=(3600.0,))
     (failed,), (held,) = queue.take(), queue.take(messages=2)
     queue.settle(failed, Verdict.NACK)
-    queue.delivery = LeaseTable(
+    queue.table = LeaseTable(
         queue.progress.copy(), load=2, epoch_start=150, epoch_began=0.0, now=0.0, jitter=lambda: 0.5
     )
-    queue.delivery.advance(0, 150)
-    assert describe(queue.delivery, MS)[:3] == (149, 0, 1)
+    queue.table.advance(0, 150)
+    assert describe(queue.table, MS)[:3] == (149, 0, 1)
     assert (offsets(queue, State.WAITING), offsets(queue, State.READY, limit=1)) == ([0], [1])
     queue.connect(holds=[(held.ticket, held.records)])
-    assert describe(queue.delivery, MS)[:3] == (147, 2, 1)
+    assert describe(queue.table, MS)[:3] == (147, 2, 1)
 
 
 def test_purged_messages_are_settled_whoever_has_them():
@@ -86,16 +86,14 @@ def test_settled_messages_come_again_once_they_are_opened():
         queue.progress.copy(), load=2, epoch_start=10, epoch_began=0.0, now=0.0, jitter=lambda: 0.5
     )
     successor.connect("a", [(first.ticket, first.records)], 0.0)
-    assert (
-        successor.workers["a"].held[first.ticket].left == queue.delivery.workers["a"].held[first.ticket].left
-    )
+    assert successor.workers["a"].held[first.ticket].left == queue.table.workers["a"].held[first.ticket].left
 
 
 def test_of_dead_letters_a_group_gets_what_was_opened_again_until_it_has_settled_it():
     """Rule Q10."""
     queue = Queue(messages=10, has_letters=False)
     queue.connect(redriven_only=True, retries_s=())
-    assert (taken(queue), describe(queue.delivery, MS).ready) == ([], 0)
+    assert (taken(queue), describe(queue.table, MS).ready) == ([], 0)
     assert offsets(queue, State.DEAD) == [*range(10)]
     assert changed(queue, reopen=[Range(2, 6)]) == (0, 4)
     queue.store()
@@ -108,7 +106,7 @@ def test_of_dead_letters_a_group_gets_what_was_opened_again_until_it_has_settled
     assert changed(queue, reopen=[Range(0, 10)]) == (0, 6)
     queue.store()
     assert taken(queue) == [1, 3, 6, 7, 8, 9]
-    assert describe(queue.delivery, MS).finished == 2
+    assert describe(queue.table, MS).finished == 2
 
 
 def test_a_group_that_works_on_a_topic_of_dead_letters_itself_gets_all_of_them():
@@ -137,7 +135,7 @@ def test_what_is_no_record_is_not_ready():
 
     def ready_before(end):
         found = describe(
-            queue.delivery,
+            queue.table,
             MS,
             end,
             count_hidden=lambda start, end: sum(offset in hidden for offset in range(start, end)),

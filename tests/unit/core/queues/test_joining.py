@@ -15,14 +15,14 @@ TRANSACTION = Transaction(16, 3)
 
 
 def joined(queue, ticket, start, end, transaction=TRANSACTION):
-    joining.join(queue.delivery, None, transaction, [(ticket, Range(start, end))])
+    joining.join(queue.table, None, transaction, [(ticket, Range(start, end))])
     (answer,) = queue.store()
     assert isinstance(answer, Settled)
     return answer.lost
 
 
 def ended(queue, *, is_committed, transaction=TRANSACTION):
-    found = joining.end(queue.delivery, None, transaction, now_ms(queue), is_committed=is_committed)
+    found = joining.end(queue.table, None, transaction, now_ms(queue), is_committed=is_committed)
     assert len(queue.store()) == found
     return found
 
@@ -35,13 +35,13 @@ def test_messages_of_a_worker_become_what_the_transaction_becomes(is_committed):
     (lease,) = queue.take("w", 3)
     assert joined(queue, lease.ticket, 0, 2) == ()
     assert joined(queue, lease.ticket, 0, 2) == (), "asked again"
-    queue.delivery.leave("w", now_ms(queue))
+    queue.table.leave("w", now_ms(queue))
     queue.now += 10_000
     after_a_fail_over(queue)
     queue.now += 10_000
-    queue.delivery.tick(queue.now, now_ms(queue))
+    queue.table.tick(queue.now, now_ms(queue))
     queue.store()
-    assert list(joining.joined(queue.delivery)) == [TRANSACTION], "no time and no death ends that"
+    assert list(joining.joined(queue.table)) == [TRANSACTION], "no time and no death ends that"
     assert ended(queue, is_committed=is_committed) == 2
     assert ended(queue, is_committed=is_committed) == 0, "told twice"
     assert [queue.progress.is_open(offset) for offset in range(3)] == [

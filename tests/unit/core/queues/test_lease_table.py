@@ -6,7 +6,7 @@ import pytest
 
 from millpond.wire.ranges import OffsetSet, Range
 from millpond_broker.core.queues import lease_table as module
-from millpond_broker.core.queues import pending_changes as book
+from millpond_broker.core.queues import pending_changes as changes
 from millpond_broker.core.queues.lease_table import AWAY_SECONDS, SILENCE_SECONDS_MIN, LeaseTable
 from millpond_broker.core.queues.leases import Settlement, Terms, Verdict
 from millpond_broker.core.queues.letters import Letters
@@ -24,32 +24,32 @@ class Queue:
     """A delivery whose changes are stored at once."""
 
     def __init__(self, messages: int = 100, **options) -> None:
-        self.delivery = LeaseTable(
+        self.table = LeaseTable(
             Progress(), load=1, epoch_start=0, epoch_began=0.0, now=0.0, jitter=lambda: 0.5, **options
         )
-        self.delivery.advance(0, messages)
+        self.table.advance(0, messages)
         self.now = 0.0
-        self.progress = self.delivery._progress
+        self.progress = self.table._progress
 
     def connect(self, worker="a", holds=(), begin=None, redriven_only=False, **terms):
         terms = Terms(**terms)
-        self.delivery.connect(worker, holds, self.now, terms, begin=begin, redriven_only=redriven_only)
+        self.table.connect(worker, holds, self.now, terms, begin=begin, redriven_only=redriven_only)
         self.store()
 
     def store(self):
-        self.delivery.tick(self.now, MS + round(self.now * 1000))
-        while self.delivery.changes() is not None:
-            self.delivery.stored(self.now, MS + round(self.now * 1000))
-        answers = list(self.delivery.book.answers)
-        self.delivery.book.answers.clear()
+        self.table.tick(self.now, MS + round(self.now * 1000))
+        while self.table.next_change() is not None:
+            self.table.stored(self.now, MS + round(self.now * 1000))
+        answers = list(self.table.changes.answers)
+        self.table.changes.answers.clear()
         return answers
 
     def take(self, worker="a", messages=1):
-        return self.delivery.take(worker, messages, self.now)
+        return self.table.take(worker, messages, self.now)
 
     def settle(self, lease, verdict=Verdict.ACK, worker="a", **facts):
         settlement = Settlement(None, lease.ticket, lease.records, verdict, **facts)
-        self.delivery.settle(worker, settlement, MS + round(self.now * 1000))
+        self.table.settle(worker, settlement, MS + round(self.now * 1000))
         return self.store()
 
 
@@ -91,7 +91,7 @@ def test_only_what_a_dead_worker_can_have_begun_counts_a_failure():
     queue = Queue(messages=5)
     queue.connect(concurrency=2, retries_s=(0.0,))
     queue.take(messages=5)
-    queue.delivery.disconnect("a", queue.now)
+    queue.table.disconnect("a", queue.now)
     queue.now = AWAY_SECONDS
     queue.store()
     queue.connect("b")
@@ -104,7 +104,7 @@ def test_a_worker_that_comes_back_in_time_keeps_its_messages_and_one_that_was_si
     queue = Queue(messages=2)
     queue.connect()
     (lease,) = queue.take(messages=2)
-    queue.delivery.disconnect("a", queue.now)
+    queue.table.disconnect("a", queue.now)
     queue.now = AWAY_SECONDS - 1
     queue.connect("a", [(lease.ticket, lease.records)])
     queue.now += AWAY_SECONDS
@@ -152,7 +152,7 @@ def test_messages_that_retention_removes_are_not_leased_again():
     queue = Queue(messages=10)
     queue.connect(retries_s=(0.0,))
     queue.settle(queue.take(messages=3)[0], Verdict.NACK)
-    queue.delivery.advance(2, 10)
+    queue.table.advance(2, 10)
     assert [lease.records for lease in queue.take(messages=9)] == [(2, 3), (3, 10)]
 
 
@@ -162,14 +162,14 @@ def test_a_dead_letter_never_has_the_sequence_of_one_that_retention_removed():
     queue.connect()
     for lease in (queue.take()[0], queue.take()[0]):
         queue.settle(lease, Verdict.REJECT)
-    queue.delivery.letters.post_as(7)
+    queue.table.letters.post_as(7)
     queue.store()
-    first = queue.delivery.letters.next()
-    queue.delivery.advance(1, 100)  # while the first one is being posted
-    queue.delivery.letters.posted(first)
+    first = queue.table.letters.next()
+    queue.table.advance(1, 100)  # while the first one is being posted
+    queue.table.letters.posted(first)
     queue.store()
-    assert [offset for offset, _ in queue.delivery.letters.next()] == [1]
-    assert queue.delivery.letters.posting == (7, 1, 0)
+    assert [offset for offset, _ in queue.table.letters.next()] == [1]
+    assert queue.table.letters.posting == (7, 1, 0)
 
 
 def test_a_dead_letter_that_is_refused_does_not_hold_up_the_others():
@@ -177,9 +177,9 @@ def test_a_dead_letter_that_is_refused_does_not_hold_up_the_others():
     queue.connect()
     for lease in (queue.take()[0], queue.take()[0]):
         queue.settle(lease, Verdict.REJECT)
-    queue.delivery.letters.post_as(7)
+    queue.table.letters.post_as(7)
     queue.store()
-    letters = queue.delivery.letters
+    letters = queue.table.letters
     letters.refused(letters.next())
     assert letters.next() == [], "the new order is not stored yet"
     queue.store()
@@ -195,13 +195,13 @@ def test_several_dead_letters_go_together_and_the_next_leader_posts_the_same_one
     queue.connect()
     for lease in [queue.take()[0] for _ in range(5)]:
         queue.settle(lease, Verdict.REJECT)
-    letters = queue.delivery.letters
+    letters = queue.table.letters
     letters.post_as(7)
     queue.store()
     letters.posted(letters.next(), together=3)
     queue.store()
     queue.settle(queue.take()[0], Verdict.REJECT)
-    queue.delivery.advance(4, 100)  # retention removes some of them before it is known that they are posted
+    queue.table.advance(4, 100)  # retention removes some of them before it is known that they are posted
     queue.store()
     following = Letters(PendingChanges(queue.progress.copy(), load=2))
     assert [offset for offset, _ in following.next()] == [1, 2, 3]
@@ -217,15 +217,15 @@ def test_letters_that_wait_for_their_topic_do_not_keep_what_retention_has_remove
     queue.connect()
     for lease in [queue.take()[0] for _ in range(3)]:
         queue.settle(lease, Verdict.REJECT)
-    queue.delivery.letters.post_as(7)
+    queue.table.letters.post_as(7)
     queue.store()
-    queue.delivery.letters.posted(queue.delivery.letters.next(), together=2)
+    queue.table.letters.posted(queue.table.letters.next(), together=2)
     queue.settle(queue.take()[0], Verdict.NACK)
-    queue.delivery.advance(50, 100)
+    queue.table.advance(50, 100)
     queue.store()
-    assert queue.delivery.next_offset == 50
-    assert queue.delivery.letters.offsets() == [1, 2]
-    queue.delivery.letters.posted(queue.delivery.letters.next())
+    assert queue.table.next_offset == 50
+    assert queue.table.letters.offsets() == [1, 2]
+    queue.table.letters.posted(queue.table.letters.next())
     queue.store()
     assert queue.progress.head == 50
 
@@ -235,7 +235,7 @@ def test_of_letters_that_are_refused_together_fewer_are_tried():
     queue.connect()
     for lease in [queue.take()[0] for _ in range(6)]:
         queue.settle(lease, Verdict.REJECT)
-    letters = queue.delivery.letters
+    letters = queue.table.letters
     letters.post_as(7)
     queue.store()
     letters.posted(letters.next(), together=5)
@@ -256,19 +256,19 @@ def test_a_message_that_dies_with_its_worker_has_a_last_attempt_alone(retries_s,
         queue.connect(worker, concurrency=2, retries_s=retries_s)
         leases = queue.take(worker)
         seen += [lease.deaths for lease in leases]
-        queue.delivery.disconnect(worker, queue.now)
+        queue.table.disconnect(worker, queue.now)
         queue.now += AWAY_SECONDS
         queue.store()
     assert seen == [0, *deaths][: len(deaths)]
-    assert queue.delivery.letters.offsets() == [0]
+    assert queue.table.letters.offsets() == [0]
 
 
 def test_the_coordinator_hears_of_messages_that_retention_removed():
     queue = Queue()
     queue.connect()
     queue.settle(queue.take()[0], Verdict.NACK)
-    queue.delivery.advance(5, 100)
-    assert Range(0, 5) in queue.delivery.changes().settled
+    queue.table.advance(5, 100)
+    assert Range(0, 5) in queue.table.next_change().settled
 
 
 def test_a_step_has_a_bound_and_its_answers_leave_with_the_last_part():
@@ -279,31 +279,31 @@ def test_a_step_has_a_bound_and_its_answers_leave_with_the_last_part():
     for offset in range(100):
         records = Range(offset, offset + 1)
         failed = Settlement(offset, lease.ticket, records, Verdict.NACK, reason="x" * 100_000)
-        queue.delivery.settle("a", failed, MS)
+        queue.table.settle("a", failed, MS)
     steps = 0
-    while (change := queue.delivery.changes()) is not None:
-        assert sum(len(again.reason) for _, again in change.again) <= book.STEP_CHARACTERS_MAX
-        assert not queue.delivery.book.answers
-        queue.delivery.stored(0.0, MS)
+    while (change := queue.table.next_change()) is not None:
+        assert sum(len(again.reason) for _, again in change.again) <= changes.STEP_CHARACTERS_MAX
+        assert not queue.table.changes.answers
+        queue.table.stored(0.0, MS)
         steps += 1
     assert steps > 1
-    assert len(queue.delivery.book.answers) == 100
+    assert len(queue.table.changes.answers) == 100
 
 
 def test_messages_that_are_due_wait_for_a_worker_and_not_for_a_time():
     queue = Queue()
     queue.connect()
     queue.settle(queue.take()[0], Verdict.RELEASE)
-    assert queue.delivery.wake_at(queue.now) == LEASE_SECONDS
+    assert queue.table.wake_at(queue.now) == LEASE_SECONDS
 
 
 def test_a_worker_that_was_given_up_is_told_so():
     queue = Queue()
     queue.connect()
-    assert queue.delivery.renew("a", queue.now)
+    assert queue.table.renew("a", queue.now)
     queue.now += LEASE_SECONDS
     queue.store()
-    assert not queue.delivery.renew("a", queue.now)
+    assert not queue.table.renew("a", queue.now)
 
 
 def test_a_new_group_begins_where_its_first_worker_says():
@@ -343,18 +343,18 @@ def test_workers_whose_messages_wait_for_one_that_is_gone_have_to_connect_again(
         queue.connect("a", order="key", retries_s=(60.0,))
         (lease,) = queue.take("a", 4)
         queue.settle(lease._replace(records=Range(0, 1)), Verdict.NACK)
-        assert not queue.delivery.interrupted
+        assert not queue.table.interrupted
         if is_trimmed:
-            queue.delivery.advance(1, 10)
+            queue.table.advance(1, 10)
         else:
-            queue.delivery.drop(OffsetSet([Range(0, 1)]))
-        assert list(queue.delivery.interrupted) == ["a"]
+            queue.table.drop(OffsetSet([Range(0, 1)]))
+        assert list(queue.table.interrupted) == ["a"]
 
 
 def test_a_worker_that_knows_no_order_gets_one_message_at_a_time():
     """Rule Q7."""
     queue = Queue(messages=10)
-    queue.delivery.follow(QueueSettings(order="key"))
+    queue.table.follow(QueueSettings(order="key"))
     queue.connect(retries_s=(60.0,))
     (first,) = queue.take(messages=5)
     assert (first.records, queue.take()) == ((0, 1), [])
@@ -383,13 +383,13 @@ def test_the_settings_of_a_queue_count_for_each_lease():
     queue = Queue(messages=10)
     queue.connect()
     (lease, other) = queue.take()[0], queue.take()[0]
-    queue.delivery.follow(QueueSettings(retries_ms=(), dead_letter=False, is_paused=True))
-    assert (queue.take(), queue.delivery.available(queue.now)) == ([], 0)
+    queue.table.follow(QueueSettings(retries_ms=(), dead_letter=False, is_paused=True))
+    assert (queue.take(), queue.table.available(queue.now)) == ([], 0)
     (answer,) = queue.settle(lease, Verdict.NACK, reason="no")
     assert (answer.dead, queue.progress.head, queue.progress.dead) == ((Range(0, 1),), 1, {"no": 1})
-    queue.delivery.follow(QueueSettings(lease_ms=1000))
-    queue.delivery.tick(SILENCE_SECONDS_MIN, MS)
-    assert queue.delivery.workers == {}
+    queue.table.follow(QueueSettings(lease_ms=1000))
+    queue.table.tick(SILENCE_SECONDS_MIN, MS)
+    assert queue.table.workers == {}
     assert other.records == (1, 2)
 
 
@@ -416,12 +416,12 @@ def test_a_rate_is_kept_with_a_short_burst():
 def test_in_order_a_death_counts_for_the_first_message_of_each_key_that_can_have_begun():
     """Rules Q6 and Q7. The killer is found out, and those that wait behind another key are not charged."""
     queue = Queue(messages=6)
-    queue.delivery.key_of = lambda offset: "a" if offset < 4 else "b"
+    queue.table.key_of = lambda offset: "a" if offset < 4 else "b"
     queue.connect("a", order="key", concurrency=2, retries_s=(60.0,) * 9)
     (lease,) = queue.take("a", 6)
     queue.settle(lease._replace(records=Range(0, 1)), Verdict.NACK, reason="slow")
     assert queue.take("a", 1)[0].wait_s > 0
-    queue.delivery.disconnect("a", queue.now)
+    queue.table.disconnect("a", queue.now)
     queue.now = AWAY_SECONDS
     queue.store()
     queue.connect("b", order="key")
@@ -436,8 +436,8 @@ def test_order_ends_with_the_last_worker_that_wants_it():
     queue = Queue(messages=9)
     queue.connect("a", order="key")
     queue.connect("b")
-    assert queue.delivery.is_in_order
-    queue.delivery.leave("a", MS)
+    assert queue.table.is_in_order
+    queue.table.leave("a", MS)
     queue.store()
     assert queue.take("b", 9)[0].records == (0, 9)
 
@@ -478,16 +478,16 @@ def test_a_message_that_kills_its_workers_dies_alone():
             if offset != 3:
                 lease = messages.pop(offset)
                 settlement = Settlement(None, lease.ticket, Range(offset, offset + 1), Verdict.ACK)
-                queue.delivery.settle(worker, settlement, MS)
+                queue.table.settle(worker, settlement, MS)
         for offset in suspects:
             if offset == 3:
                 break  # it dies
             lease = messages.pop(offset)
             settlement = Settlement(None, lease.ticket, Range(offset, offset + 1), Verdict.ACK)
-            queue.delivery.settle(worker, settlement, MS)
+            queue.table.settle(worker, settlement, MS)
         queue.store()
-        queue.delivery.disconnect(worker, queue.now)
+        queue.table.disconnect(worker, queue.now)
         queue.now += AWAY_SECONDS
         queue.store()
-    assert queue.delivery.letters.offsets() == [3]
-    assert queue.delivery.unsettled == 1
+    assert queue.table.letters.offsets() == [3]
+    assert queue.table.unsettled == 1

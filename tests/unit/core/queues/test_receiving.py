@@ -18,10 +18,10 @@ def now_ms(queue):
 
 
 def received(queue, messages):
-    queue.delivery.look_ahead(queue.now)
+    queue.table.look_ahead(queue.now)
     queue.store()
     receiving.receive(
-        queue.delivery, None, messages, LEASE_SECONDS, now=queue.now, now_ms=now_ms(queue), end=1 << 62
+        queue.table, None, messages, LEASE_SECONDS, now=queue.now, now_ms=now_ms(queue), end=1 << 62
     )
     (answer,) = queue.store()
     assert isinstance(answer, Received)
@@ -30,12 +30,12 @@ def received(queue, messages):
 
 def settled(queue, lease, offset, verdict=Verdict.ACK, **facts):
     named = Settlement(None, lease.ticket, Range(offset, offset + 1), verdict, **facts)
-    receiving.settle(queue.delivery, [named], now_ms(queue))
+    receiving.settle(queue.table, [named], now_ms(queue))
     return queue.store()[-1]
 
 
 def after_a_fail_over(queue):
-    queue.delivery = LeaseTable(
+    queue.table = LeaseTable(
         queue.progress.copy(),
         load=2,
         epoch_start=100,
@@ -44,9 +44,9 @@ def after_a_fail_over(queue):
         now_ms=now_ms(queue),
         jitter=lambda: 0.5,
     )
-    queue.delivery.follow(QueueSettings(retries_ms=(0,)))
-    queue.progress = queue.delivery.book.progress
-    queue.delivery.advance(0, 100)
+    queue.table.follow(QueueSettings(retries_ms=(0,)))
+    queue.progress = queue.table.changes.progress
+    queue.table.advance(0, 100)
 
 
 def test_a_receipt_counts_after_any_fail_over():
@@ -54,7 +54,7 @@ def test_a_receipt_counts_after_any_fail_over():
     queue = Queue(messages=10)
     (lease,) = received(queue, 3)
     after_a_fail_over(queue)
-    assert [each.offset for each in list_records(queue.delivery, State.LEASED, MS, 0, 9)] == [0, 1, 2]
+    assert [each.offset for each in list_records(queue.table, State.LEASED, MS, 0, 9)] == [0, 1, 2]
     assert settled(queue, lease, 1).lost == ()
     assert settled(queue, lease, 1).unknown == ((1, 2),), "it came twice"
     assert settled(queue, lease._replace(ticket=1), 2).lost == ((2, 3),)
@@ -64,11 +64,11 @@ def test_a_receipt_counts_after_any_fail_over():
 def test_a_message_that_is_not_settled_in_time_has_failed_unless_its_deadline_was_put_off():
     """Rule Q2."""
     queue = Queue(messages=10)
-    queue.delivery.follow(QueueSettings(retries_ms=(0,)))
+    queue.table.follow(QueueSettings(retries_ms=(0,)))
     (lease,) = received(queue, 2)
     queue.now = LEASE_SECONDS / 2
     held = [(lease.ticket, Range(0, 1)), (lease.ticket - 1, Range(1, 2))]
-    receiving.extend(queue.delivery, None, held, LEASE_SECONDS, now=queue.now, now_ms=now_ms(queue))
+    receiving.extend(queue.table, None, held, LEASE_SECONDS, now=queue.now, now_ms=now_ms(queue))
     assert queue.store()[0].lost == ((1, 2),)
     queue.now = LEASE_SECONDS
     queue.store()
@@ -79,13 +79,13 @@ def test_a_message_that_is_not_settled_in_time_has_failed_unless_its_deadline_wa
     assert settled(queue, lease, 0, Verdict.NACK, reason="no").lost == ()
     queue.now += LEASE_SECONDS
     queue.store()
-    assert [offset for offset, _ in queue.delivery.letters.next()] == [1], "that was its last attempt"
+    assert [offset for offset, _ in queue.table.letters.next()] == [1], "that was its last attempt"
 
 
 def test_a_message_that_is_out_and_removed_from_the_log_disturbs_nobody():
     queue = Queue(messages=10)
     (lease,) = received(queue, 2)
-    queue.delivery.advance(5, 10)
+    queue.table.advance(5, 10)
     queue.now = 2 * LEASE_SECONDS
     queue.store()
     assert settled(queue, lease, 1).unknown == ((1, 2),)

@@ -27,5 +27,5 @@ def test_an_interval_out_of_bounds_is_refused(expression: str) -> None:
 def test_a_backup_has_the_time_to_live_of_runs() -> None:
     stored = Message(5000, b"t" * 16, b"", headers=((RUN_TTL, b"70"), ("a", b"b")), id="x", cron="@every 5s")
     assert stored.posted_headers == (("a", b"b"), ("millpond-expires", b"5070"))
-    restored = _new_message(_message(stored))
+    restored = _new_message(_message(stored), is_staged=False)
     assert (restored.cron, restored.ttl_ms, restored.headers) == ("@every 5s", 70, (("a", b"b"),))

@@ -81,7 +81,7 @@ def _none(_start: int, _end: int) -> int:
 
 
 def describe(
-    delivery: LeaseTable,
+    table: LeaseTable,
     now_ms: int,
     end: int | None = None,
     *,
@@ -90,13 +90,13 @@ def describe(
     """Describe the group's progress with the records before `end`. `count_hidden` returns how many offsets of
     a range are transaction markers or aborted records.
     """
-    progress = delivery.book.progress
-    held, waiting = _who_has_what(delivery, now_ms)
-    letters = delivery.letters.offsets()
-    counted = Range(progress.head, _open_to(delivery, end))
+    progress = table.changes.progress
+    held, waiting = _who_has_what(table, now_ms)
+    letters = table.letters.offsets()
+    counted = Range(progress.head, _open_to(table, end))
     is_open = OffsetSet(progress.settled.missing(*counted))
     dead = sum(progress.dead.values()) + len(letters)
-    for step in delivery.book.unstored():
+    for step in table.changes.unstored():
         dead += sum(step.dead.values())
         for part in step.settled:
             is_open.discard(*part)
@@ -114,144 +114,144 @@ def describe(
         ),
         workers=[
             ConnectedWorker(name, sum(held.left.count for held in worker.held.values()), worker.terms)
-            for name, worker in delivery.workers.items()
+            for name, worker in table.workers.items()
         ],
         reasons=_reasons(progress.dead, progress.again.values()),
         finished=progress.finished.count,
-        is_full=delivery.is_full,
-        has_begun=not delivery.is_new,
+        is_full=table.is_full,
+        has_begun=not table.is_new,
     )
 
 
 def list_records(
-    delivery: LeaseTable, state: State, now_ms: int, start: int, limit: int, *, reason: str = ""
+    table: LeaseTable, state: State, now_ms: int, start: int, limit: int, *, reason: str = ""
 ) -> list[Listed]:
     """List records in this state from offset `start` on, whose latest failure's reason contains `reason`."""
-    found = _listed(delivery, state, now_ms, start, has_failed=bool(reason))
+    found = _listed(table, state, now_ms, start, has_failed=bool(reason))
     return list(islice((each for each in found if reason in each.reason), min(limit, LISTED_MAX)))
 
 
 def change(
-    delivery: LeaseTable, caller: object, settle: Iterable[Range], reopen: Iterable[Range], now: float
+    table: LeaseTable, caller: object, settle: Iterable[Range], reopen: Iterable[Range], now: float
 ) -> None:
     """Settle records regardless of who holds them, and reopen settled ones. `Changed` reports when this is
     stored. Records to which the change does not apply are skipped.
     """
-    settled, reopened = _settle(delivery, OffsetSet(settle)), _reopen(delivery, OffsetSet(reopen))
-    delivery.book.pending.answers.append(Changed(caller, settled, reopened))
-    delivery.look_ahead(now)
+    settled, reopened = _settle(table, OffsetSet(settle)), _reopen(table, OffsetSet(reopen))
+    table.changes.pending.answers.append(Changed(caller, settled, reopened))
+    table.look_ahead(now)
 
 
-def begin(delivery: LeaseTable, caller: object, offset: int) -> None:
+def begin(table: LeaseTable, caller: object, offset: int) -> None:
     """Make a new group begin at this offset, whenever its first worker connects (rule Q11). `Changed` reports
     when this is stored.
     """
-    settled = _settle(delivery, OffsetSet([(0, offset)])) if delivery.is_new else 0
-    delivery.book.pending.answers.append(Changed(caller, settled, 0))
+    settled = _settle(table, OffsetSet([(0, offset)])) if table.is_new else 0
+    table.changes.pending.answers.append(Changed(caller, settled, 0))
 
 
-def _settle(delivery: LeaseTable, records: OffsetSet) -> int:
-    book, progress = delivery.book, delivery.book.progress
-    records.discard(delivery.high_watermark, OFFSET_MAX)
-    if delivery.is_closed:
-        return _finish(delivery, records)
+def _settle(table: LeaseTable, records: OffsetSet) -> int:
+    changes, progress = table.changes, table.changes.progress
+    records.discard(table.high_watermark, OFFSET_MAX)
+    if table.is_closed:
+        return _finish(table, records)
     records.discard(0, progress.head)
-    for offset in delivery.letters.offsets():  # they may have been posted, without an answer
+    for offset in table.letters.offsets():  # they may have been posted, without an answer
         records.discard(offset, offset + 1)
     found = OffsetSet(part for each in records for part in progress.settled.missing(*each))
     for part in found:
-        book.settle(part)
-    delivery.drop(found)
+        changes.settle(part)
+    table.drop(found)
     return found.count
 
 
-def _finish(delivery: LeaseTable, records: OffsetSet) -> int:
+def _finish(table: LeaseTable, records: OffsetSet) -> int:
     """Mark dead letters as finished, whether or not they were reopened. Return how many."""
-    book = delivery.book
-    records.discard(0, delivery.log_start)
-    found = OffsetSet(part for each in records for part in book.progress.finished.missing(*each))
+    changes = table.changes
+    records.discard(0, table.log_start)
+    found = OffsetSet(part for each in records for part in changes.progress.finished.missing(*each))
     if found:
-        _close_up_to(delivery, max(part.end for part in found))
-        book.pending.settled += found
-        book.pending.finished += found
-        delivery.drop(found)
+        _close_up_to(table, max(part.end for part in found))
+        changes.pending.settled += found
+        changes.pending.finished += found
+        table.drop(found)
     return found.count
 
 
-def _reopen(delivery: LeaseTable, records: OffsetSet) -> int:
-    book, progress = delivery.book, delivery.book.progress
-    records.discard(0, delivery.log_start)
+def _reopen(table: LeaseTable, records: OffsetSet) -> int:
+    changes, progress = table.changes, table.changes.progress
+    records.discard(0, table.log_start)
     # A record that was never leased is not reopened; it is leased when its turn comes.
-    records.discard(delivery.high_watermark if delivery.is_closed else delivery.next_offset, OFFSET_MAX)
+    records.discard(table.high_watermark if table.is_closed else table.next_offset, OFFSET_MAX)
     if not records:
         return 0
-    if delivery.is_closed:
-        _close_up_to(delivery, max(part.end for part in records))
+    if table.is_closed:
+        _close_up_to(table, max(part.end for part in records))
     found = OffsetSet()
     for start, end in records:
         found.add(start, min(end, progress.head))
         for part in progress.settled.within(start, end):
             found.add(*part)
-    already = [progress.finished, *(step.reopened for step in book.unstored())]
+    already = [progress.finished, *(step.reopened for step in changes.unstored())]
     for part in [part for each in found for there in already for part in there.within(*each)]:
         found.discard(*part)
     for part in found:
-        book.pending.reopened.add(*part)
+        changes.pending.reopened.add(*part)
     return found.count
 
 
-def _close_up_to(delivery: LeaseTable, end: int) -> None:
+def _close_up_to(table: LeaseTable, end: int) -> None:
     """In a dead-letter topic, count the records before `end` as settled: only reopened ones are leased."""
-    book = delivery.book
-    if end > delivery.next_offset:
-        closed = Range(delivery.next_offset, end)
-        book.pending.settled.append(closed)
-        book.pending.leased_to = max(book.pending.leased_to, end)
-        book.pending.is_closed = True
-        book.progress.apply(Change([closed], leased_to=end, is_closed=True))
-        delivery.drop(OffsetSet([closed]))
+    changes = table.changes
+    if end > table.next_offset:
+        closed = Range(table.next_offset, end)
+        changes.pending.settled.append(closed)
+        changes.pending.leased_to = max(changes.pending.leased_to, end)
+        changes.pending.is_closed = True
+        changes.progress.apply(Change([closed], leased_to=end, is_closed=True))
+        table.drop(OffsetSet([closed]))
 
 
 # --- what is where ------------------------------------------------------------------------------------
 
 
-def _open_to(delivery: LeaseTable, end: int | None = None) -> int:
+def _open_to(table: LeaseTable, end: int | None = None) -> int:
     """The end of the offsets that can be unsettled for the group."""
-    last = delivery.next_offset if delivery.is_closed else delivery.high_watermark
+    last = table.next_offset if table.is_closed else table.high_watermark
     return last if end is None else min(last, end)
 
 
-def _who_has_what(delivery: LeaseTable, now_ms: int) -> tuple[dict[int, str], list[int]]:
+def _who_has_what(table: LeaseTable, now_ms: int) -> tuple[dict[int, str], list[int]]:
     """Return the held records and the waiting ones. In ordered delivery, workers hold the latter too."""
-    held, waiting = _held(delivery), _waiting(delivery, now_ms)
-    if delivery.is_in_order:
+    held, waiting = _held(table), _waiting(table, now_ms)
+    if table.is_in_order:
         for offset in list(held):
-            known = delivery.book.latest(offset)
+            known = table.changes.latest(offset)
             if known is not None and known.due_ms > now_ms and not known.is_out:
                 del held[offset]
                 waiting.append(offset)
-        for offset in _held_up(delivery, held, waiting):
+        for offset in _held_up(table, held, waiting):
             del held[offset]
             waiting.append(offset)
         waiting.sort()
     return held, waiting
 
 
-def _held_up(delivery: LeaseTable, held: Mapping[int, str], waiting: Sequence[int]) -> list[int]:
+def _held_up(table: LeaseTable, held: Mapping[int, str], waiting: Sequence[int]) -> list[int]:
     """Records that their worker cannot start, because an earlier one with the same key waits (rule Q7)."""
     if not waiting or not held:
         return []
     first: dict[object, int] = {}
     for offset in sorted(waiting):
-        first.setdefault(delivery.key_of(offset), offset)
+        first.setdefault(table.key_of(offset), offset)
     found, first_of_all = [], min(waiting)
     for offset in sorted(held):
-        if offset < first_of_all or (worker := delivery.workers.get(held[offset])) is None:
+        if offset < first_of_all or (worker := table.workers.get(held[offset])) is None:
             continue
         terms = worker.terms
-        order = terms.order_with(delivery.settings.order)
+        order = terms.order_with(table.settings.order)
         if order == "key":
-            key = delivery.key_of(offset)
+            key = table.key_of(offset)
             # An older worker does not say whether records without a key wait for each other.
             is_free = key is None and (terms.is_keyless_free or not terms.follows_order)
             if not is_free and first.get(key, offset) < offset:
@@ -261,25 +261,25 @@ def _held_up(delivery: LeaseTable, held: Mapping[int, str], waiting: Sequence[in
     return found
 
 
-def _held(delivery: LeaseTable) -> dict[int, str]:
+def _held(table: LeaseTable) -> dict[int, str]:
     """Return the worker that holds each record, by offset. The name is empty for a receipt. After a leader
     change, a record counts once its worker has reclaimed it: most doubtful records were never leased.
     """
-    held = dict.fromkeys(delivery.receipts.offsets(), "")
-    for name, worker in delivery.workers.items():
+    held = dict.fromkeys(table.receipts.offsets(), "")
+    for name, worker in table.workers.items():
         for lease in worker.held.values():
             held |= dict.fromkeys((offset for part in lease.left for offset in range(*part)), name)
     return held
 
 
-def _waiting(delivery: LeaseTable, now_ms: int) -> list[int]:
+def _waiting(table: LeaseTable, now_ms: int) -> list[int]:
     """Records that wait for their next attempt."""
     known = {
         offset: entry
-        for offset, entry in delivery.book.progress.again.items()
-        if offset in delivery.waiting or offset in delivery.doubtful
+        for offset, entry in table.changes.progress.again.items()
+        if offset in table.waiting or offset in table.doubtful
     }
-    for step in delivery.book.unstored():
+    for step in table.changes.unstored():
         known |= step.again
     return sorted(
         offset
@@ -304,33 +304,33 @@ def _reasons(dead: Mapping[str, int], again: Iterable[Redelivery]) -> dict[str, 
 
 
 def _listed(
-    delivery: LeaseTable, state: State, now_ms: int, start: int, *, has_failed: bool
+    table: LeaseTable, state: State, now_ms: int, start: int, *, has_failed: bool
 ) -> Iterator[Listed]:
-    progress = delivery.book.progress
-    held, waiting = _who_has_what(delivery, now_ms)
-    letters = delivery.letters.offsets()
+    progress = table.changes.progress
+    held, waiting = _who_has_what(table, now_ms)
+    letters = table.letters.offsets()
     offsets: Iterable[int] = ()
     match state:
         case State.LEASED:
             offsets = sorted(held)
         case State.WAITING:
             offsets = waiting
-        case State.DEAD if delivery.has_letters:
+        case State.DEAD if table.has_letters:
             offsets = sorted(letters)
         case State.DEAD:
-            is_open = OffsetSet(progress.settled.missing(progress.head, _open_to(delivery)))
+            is_open = OffsetSet(progress.settled.missing(progress.head, _open_to(table)))
             offsets = _missing(
-                Range(max(start, delivery.log_start), delivery.high_watermark), progress.finished, is_open
+                Range(max(start, table.log_start), table.high_watermark), progress.finished, is_open
             )
         case State.READY if has_failed:  # failed records are a few among millions
             busy = _offsets(held, waiting, letters)
             offsets = (at for at in sorted(progress.again) if at not in busy and progress.is_open(at))
         case State.READY:
             busy = _offsets(held, waiting, letters)
-            offsets = _missing(Range(max(start, progress.head), _open_to(delivery)), progress.settled, busy)
+            offsets = _missing(Range(max(start, progress.head), _open_to(table)), progress.settled, busy)
     for offset in offsets:
         if offset >= start:
-            entry = delivery.book.latest(offset) or Redelivery(0)
+            entry = table.changes.latest(offset) or Redelivery(0)
             yield Listed(
                 offset,
                 entry.failures,

@@ -17,34 +17,34 @@ from millpond_broker.core.transactions.log import Transaction
 
 
 def join(
-    delivery: LeaseTable, caller: object, transaction: Transaction, held: Iterable[tuple[int, Range]]
+    table: LeaseTable, caller: object, transaction: Transaction, held: Iterable[tuple[int, Range]]
 ) -> None:
     """Add messages, given with their tickets, to a transaction. `Settled` reports when that is stored, and
     lists the messages that the caller no longer held.
     """
-    book, lost = delivery.book, OffsetSet()
+    changes, lost = table.changes, OffsetSet()
     for ticket, records in held:
         lost.add(*records)
-        for part, tried in [*delivery.take_back(ticket, records), *_out(delivery, ticket, records)]:
+        for part, tried in [*table.take_back(ticket, records), *_out(table, ticket, records)]:
             lost.discard(*part)
             entry = Redelivery(ticket, 0, tried.failures, tried.deaths, is_out=True, transaction=transaction)
-            book.again(part, entry)
-            delivery.receipts.add(part, ticket, math.inf)
-    book.pending.answers.append(Settled(caller, tuple(lost)))
+            changes.again(part, entry)
+            table.receipts.add(part, ticket, math.inf)
+    changes.pending.answers.append(Settled(caller, tuple(lost)))
 
 
-def _out(delivery: LeaseTable, ticket: int, records: Range) -> Iterator[tuple[Range, Tried]]:
-    for part in delivery.receipts.held(ticket, records):
-        known = delivery.book.latest(part.start)
+def _out(table: LeaseTable, ticket: int, records: Range) -> Iterator[tuple[Range, Tried]]:
+    for part in table.receipts.held(ticket, records):
+        known = table.changes.latest(part.start)
         assert known is not None, "it is out"
         yield part, Tried(known.failures, known.deaths)
 
 
-def joined(delivery: LeaseTable) -> dict[Transaction, list[tuple[int, Range]]]:
+def joined(table: LeaseTable) -> dict[Transaction, list[tuple[int, Range]]]:
     """The messages of transactions, with their tickets."""
     found: dict[Transaction, list[tuple[int, Range]]] = {}
-    for offset in sorted(delivery.receipts.joined):
-        known = delivery.book.latest(offset)
+    for offset in sorted(table.receipts.joined):
+        known = table.changes.latest(offset)
         if known is not None and known.transaction is not None:
             messages = found.setdefault(Transaction(*known.transaction), [])
             messages.append((known.ticket, Range(offset, offset + 1)))
@@ -52,17 +52,17 @@ def joined(delivery: LeaseTable) -> dict[Transaction, list[tuple[int, Range]]]:
 
 
 def end(
-    delivery: LeaseTable, caller: object, transaction: Transaction, now_ms: int, *, is_committed: bool
+    table: LeaseTable, caller: object, transaction: Transaction, now_ms: int, *, is_committed: bool
 ) -> int:
     """Settle a committed transaction's messages, or release an aborted one's without a failure. Return how
     many answers will report that this is stored.
     """
-    messages = joined(delivery).get(transaction, [])
+    messages = joined(table).get(transaction, [])
     verdict = Verdict.ACK if is_committed else Verdict.RELEASE
     for ticket, records in messages:
-        known = delivery.book.latest(records.start)
+        known = table.changes.latest(records.start)
         assert known is not None, "it is out"
-        delivery.receipts.end(records)
+        table.receipts.end(records)
         tried = Tried(known.failures, known.deaths)
-        delivery.outcomes.conclude(Settlement(caller, ticket, records, verdict), [records], tried, now_ms)
+        table.outcomes.conclude(Settlement(caller, ticket, records, verdict), [records], tried, now_ms)
     return len(messages)

@@ -1,9 +1,9 @@
 """The leader's part of a queue group in one partition: which worker holds which record (rules Q2 to Q7).
 
 The table leases records below the high watermark to workers, and accepts their outcomes. State that must
-outlast this leader is stored by the group's coordinator, step by step: `book` has the next step. No answer or
-lease that depends on a change is sent before the change is stored. `now` is seconds of a monotonic clock.
-`now_ms` is the time of day, which is only stored: a clock that jumps may delay a record, never repeat one.
+outlast this leader is stored by the group's coordinator, step by step (`next_change`). No answer or lease that
+depends on a change is sent before the change is stored. `now` is seconds of a monotonic clock. `now_ms` is
+the time of day, which is only stored: a clock that jumps may delay a record, never repeat one.
 """
 
 from __future__ import annotations
@@ -62,15 +62,15 @@ class LeaseTable:
         leader leased anything from that offset on. `has_letters`: whether records can become dead letters;
         False in a dead-letter topic. `is_quiet`: no worker can hold a lease of an earlier leader.
         """
-        self.book: Final = PendingChanges(progress, load)
-        self.letters: Final = Letters(self.book)
+        self.changes: Final = PendingChanges(progress, load)
+        self.letters: Final = Letters(self.changes)
         self._doubtful_until = (
             now if is_quiet else max(now, epoch_began + LEADER_LEASE_SECONDS) + AWAY_SECONDS
         )
         # Holders of receipts may have been unable to settle while there was no leader.
-        self.receipts: Final = Receipts(self.book, now, now_ms, not_before=self._doubtful_until)
+        self.receipts: Final = Receipts(self.changes, now, now_ms, not_before=self._doubtful_until)
         self.waiting: Final = Waiting()
-        self.outcomes: Final = Outcomes(self.book, self.waiting, jitter, has_letters=has_letters)
+        self.outcomes: Final = Outcomes(self.changes, self.waiting, jitter, has_letters=has_letters)
         self.workers: Final[dict[str, Worker]] = {}
         self.settings: QueueSettings = DEFAULTS
         self.has_letters: Final = has_letters
@@ -116,7 +116,7 @@ class LeaseTable:
             if not gone:
                 return
             # The coordinator must be told too, or it would keep the state of these records for ever.
-            self.book.pending.settled += gone
+            self.changes.pending.settled += gone
             self.letters.drop_before(log_start)
             self._progress.apply(Change([*gone]))
             self._discard_waiting(gone)
@@ -174,7 +174,7 @@ class LeaseTable:
         progress = self._progress
         settled = progress.settled.count
         settled -= sum(end - start for start, end in progress.settled.within(self._next, OFFSET_MAX))
-        return self._next - progress.head - settled - progress.reopened.count - self.book.settling
+        return self._next - progress.head - settled - progress.reopened.count - self.changes.settling
 
     @property
     def is_full(self) -> bool:
@@ -200,7 +200,7 @@ class LeaseTable:
         worker, records before `begin` count as settled. `redriven_only`: it wants only reopened dead letters.
         """
         if self.is_new and begin is not None:
-            self.book.pending.settled.append(Range(self._progress.head, max(self._progress.head, begin)))
+            self.changes.pending.settled.append(Range(self._progress.head, max(self._progress.head, begin)))
             self._progress.drop_before(begin)
             self._move_to(begin)
         self.is_new = self.is_new and redriven_only
@@ -331,7 +331,7 @@ class LeaseTable:
 
     @property
     def _is_giving_back(self) -> bool:
-        return any(step.again for step in self.book.unstored())
+        return any(step.again for step in self.changes.unstored())
 
     def _room_in_order(self, name: str, worker: Worker, now: float) -> int:
         """How many records a worker can get now."""
@@ -383,9 +383,9 @@ class LeaseTable:
             records_max = min(records_max, self._room_in_order(worker, known, now))
         leases, order = [], known.terms.order_with(self.settings.order)
         for records, entry, wait_s in self.pick(records_max, now, end):
-            tried = Tried(entry.failures, entry.deaths, known.terms.retries_s, known.terms.may_bury)
+            tried = Tried(entry.failures, entry.deaths, known.terms.retries_s, known.terms.may_dead_letter)
             is_last = self.outcomes.is_last(tried)
-            ticket = self.book.new_ticket()
+            ticket = self.changes.new_ticket()
             lease = Lease(ticket, records, entry.failures, entry.deaths, wait_s, is_last, order)
             known.held[lease.ticket] = Held(lease, OffsetSet([records]), now + wait_s)
             leases.append(lease)
@@ -420,7 +420,7 @@ class LeaseTable:
             self._open_again()
         if self.is_closed:
             return
-        soon = max(step.leased_to for step in self.book.unstored())
+        soon = max(step.leased_to for step in self.changes.unstored())
         if self._next + self._ahead // 2 > max(self._progress.leased_to, soon):
             since, leased = self._ahead_since
             pace = (self._next - leased) / max(now - since, 0.001)
@@ -428,20 +428,20 @@ class LeaseTable:
             wanted = max(int(pace * AHEAD_SECONDS), 2 * self._ahead if is_reached else 0)
             self._ahead = max(AHEAD_MIN, min(wanted, AHEAD_MAX))
             self._ahead_since = now, self._next
-            self.book.pending.leased_to = self._next + self._ahead
+            self.changes.pending.leased_to = self._next + self._ahead
 
     def _open_again(self) -> None:
         """Give reopened records new tickets before they are leased, which void all their earlier ones."""
         room = min(REOPENED_MAX, OPEN_MAX - self.unsettled)
         if len(self.waiting) >= REOPENED_MAX or any(
-            self._opened_last in step.again for step in self.book.unstored()
+            self._opened_last in step.again for step in self.changes.unstored()
         ):
             return
         for start, end in self._progress.reopened:
             if room <= 0:
                 break
             records = Range(start, min(end, start + room))
-            self.book.again(records, Redelivery(self.book.new_ticket()))
+            self.changes.again(records, Redelivery(self.changes.new_ticket()))
             room -= records.end - records.start
             self._opened_last = records.end - 1
 
@@ -488,16 +488,16 @@ class LeaseTable:
         if now >= self._look_at:
             self._end_leases(now, now_ms)
         for offset in self.receipts.late(now):
-            may_bury = offset not in self.receipts.not_to_bury
-            self.receipts.not_to_bury.discard(offset)
-            if (entry := self.book.latest(offset)) is not None:
-                tried = Tried(entry.failures, entry.deaths, may_bury=may_bury)
+            may_dead_letter = offset not in self.receipts.not_to_dead_letter
+            self.receipts.not_to_dead_letter.discard(offset)
+            if (entry := self.changes.latest(offset)) is not None:
+                tried = Tried(entry.failures, entry.deaths, may_dead_letter=may_dead_letter)
                 self.outcomes.fail(Range(offset, offset + 1), tried, now_ms, "it was not settled in time")
         if self.doubtful and now >= self._doubtful_until:
             for part in self.doubtful:
                 for offset in range(*part):
                     before = self._progress.again.get(offset, Redelivery(0))
-                    self.book.pending.again[offset] = before._replace(ticket=self.book.new_ticket())
+                    self.changes.pending.again[offset] = before._replace(ticket=self.changes.new_ticket())
             self.doubtful = OffsetSet()
         if self._progress.reopened and self.workers:
             self.look_ahead(now)
@@ -523,7 +523,7 @@ class LeaseTable:
         can_have_begun = self._begun(worker, now_ms)
         for held in worker.held.values():
             tried = Tried(
-                held.lease.failures, held.lease.deaths, worker.terms.retries_s, worker.terms.may_bury
+                held.lease.failures, held.lease.deaths, worker.terms.retries_s, worker.terms.may_dead_letter
             )
             for part in list(held.left):
                 for failed in can_have_begun.within(*part):
@@ -534,7 +534,7 @@ class LeaseTable:
     def _begun(self, worker: Worker, now_ms: int) -> OffsetSet:
         if self.is_in_order:
             is_strict = "strict" in (self.settings.order, worker.terms.order)
-            offsets = begun(worker, self.book.latest, self.key_of, is_strict=is_strict, now_ms=now_ms)
+            offsets = begun(worker, self.changes.latest, self.key_of, is_strict=is_strict, now_ms=now_ms)
             return OffsetSet((offset, offset + 1) for offset in offsets)
         found, count, has_suspect = OffsetSet(), worker.terms.concurrency, False
         for held in worker.held.values():
@@ -565,15 +565,15 @@ class LeaseTable:
     @property
     def is_urgent(self) -> bool:
         """Whether leasing is blocked until the next step is stored, so the step must not be delayed."""
-        return self.book.pending.leased_to > 0 and self._progress.leased_to <= self._next
+        return self.changes.pending.leased_to > 0 and self._progress.leased_to <= self._next
 
-    def changes(self) -> Change | None:
+    def next_change(self) -> Change | None:
         """The next step to store: see `PendingChanges.changes`."""
-        return self.book.changes()
+        return self.changes.next_change()
 
     def stored(self, now: float, now_ms: int) -> Sequence[Death]:
-        """Apply the step that `changes` returned, now durable. Return the messages that failed for good."""
-        step = self.book.stored()
+        """Apply the last `next_change`, which is now durable. Return the messages that failed for good."""
+        step = self.changes.stored()
         for offset, entry in step.again.items():
             if offset not in self._progress.again:  # retention has removed the message meanwhile
                 self._interrupt()

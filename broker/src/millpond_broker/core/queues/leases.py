@@ -54,7 +54,7 @@ class Settlement(NamedTuple):
     delay_s: float | None = None
     """The delay before redelivery. None: from the list of retries."""
     reason: str = ""
-    may_bury: bool = True
+    may_dead_letter: bool = True
     """Whether the caller has the right to make dead letters."""
 
 
@@ -95,7 +95,7 @@ class Tried(NamedTuple):
     deaths: int
     retries_s: Sequence[float] | None = None
     """None: as the queue's settings say."""
-    may_bury: bool = True
+    may_dead_letter: bool = True
     """Whether the holder of the lease has the right to make dead letters."""
 
 
@@ -125,7 +125,7 @@ class Terms(NamedTuple):
     """Whether the worker keeps the order that its leases specify."""
     is_keyless_free: bool = False
     """Whether records without a key may run without waiting for each other."""
-    may_bury: bool = True
+    may_dead_letter: bool = True
     """Whether the worker has the right to make dead letters. The broker sets this, not the worker."""
 
     def order_with(self, of_queue: str) -> str:

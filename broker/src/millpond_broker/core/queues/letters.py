@@ -20,11 +20,11 @@ Letter = tuple[int, Redelivery]
 class Letters:
     """The dead letters of one group and partition that wait to be posted."""
 
-    def __init__(self, book: PendingChanges) -> None:
-        self._book = book
+    def __init__(self, changes: PendingChanges) -> None:
+        self._changes = changes
         self._waiting: dict[int, int] = {}
         """Offsets by ticket, in order."""
-        for offset, entry in sorted(book.progress.again.items(), key=lambda item: item[1].ticket):
+        for offset, entry in sorted(changes.progress.again.items(), key=lambda item: item[1].ticket):
             if entry.is_dead:
                 self._waiting[entry.ticket] = offset
 
@@ -42,7 +42,7 @@ class Letters:
     @property
     def has_next(self) -> bool:
         """Whether letters can be posted now. The result of the last posting has to be stored first."""
-        return bool(self._waiting) and all(step.posting is None for step in self._book.unstored())
+        return bool(self._waiting) and all(step.posting is None for step in self._changes.unstored())
 
     def next(self) -> list[Letter]:
         """The letters to post next, in one batch."""
@@ -54,7 +54,7 @@ class Letters:
         return self._first(len(letters) + count_max)[len(letters) :]
 
     def _first(self, count: int) -> list[Letter]:
-        again = self._book.progress.again
+        again = self._changes.progress.again
         return [(offset, again[offset]) for offset in islice(self._waiting.values(), count)]
 
     def drop_before(self, log_start: int) -> None:
@@ -67,7 +67,7 @@ class Letters:
         ]
         first = self.next()
         if dropped and first and first[0][1].ticket == dropped[0] and self.posting is not None:
-            self._book.pending.posting = self.posting._replace(sequence=self.posting.sequence + 1)
+            self._changes.pending.posting = self.posting._replace(sequence=self.posting.sequence + 1)
         for ticket in dropped:
             del self._waiting[ticket]
 
@@ -76,18 +76,18 @@ class Letters:
         """The offsets of letters that stay even if retention has removed their messages: they may have been
         posted in one batch, which has to be posted again unchanged.
         """
-        postings = [self.posting, *(step.posting for step in self._book.unstored())]
+        postings = [self.posting, *(step.posting for step in self._changes.unstored())]
         together = max((posting.together for posting in postings if posting is not None), default=0)
         return dict.fromkeys(islice(self._waiting.values(), together))
 
     @property
     def posting(self) -> Posting | None:
         """The producer id and sequence of the next letters; None: `post_as` must be called first."""
-        return self._book.progress.posting
+        return self._changes.progress.posting
 
     def post_as(self, producer_id: int) -> None:
         """Use a new producer id for letters, as soon as that is stored."""
-        self._book.pending.posting = Posting(producer_id, 0)
+        self._changes.pending.posting = Posting(producer_id, 0)
 
     def posted(self, letters: Sequence[Letter], together: int = 0) -> None:
         """Settle the messages of posted letters. `together`: how many letters the next batch has."""
@@ -97,10 +97,10 @@ class Letters:
             return  # retention has removed the message meanwhile
         sequence = self.posting.sequence + len(letters)
         together = together if together > 1 else 0
-        self._book.pending.posting = Posting(self.posting.producer_id, sequence, together)
+        self._changes.pending.posting = Posting(self.posting.producer_id, sequence, together)
         for offset, again in letters:
-            self._book.settle(Range(offset, offset + 1))
-            self._book.count_dead(Range(offset, offset + 1), again.reason)
+            self._changes.settle(Range(offset, offset + 1))
+            self._changes.count_dead(Range(offset, offset + 1), again.reason)
 
     def refused(self, letters: Sequence[Letter]) -> None:
         """Handle letters that their topic refused. A batch is retried with fewer; a single letter moves to
@@ -110,9 +110,9 @@ class Letters:
         assert self.posting is not None, "they were posted"
         if len(letters) > 1:
             together = len(letters) // 2 if len(letters) > 3 else 0
-            self._book.pending.posting = self.posting._replace(together=together)
+            self._changes.pending.posting = self.posting._replace(together=together)
             return
         ((offset, again),) = letters
         if self._waiting.pop(again.ticket, None) is not None:
-            self._book.pending.again[offset] = again._replace(ticket=self._book.new_ticket())
-            self._book.pending.posting = self.posting
+            self._changes.pending.again[offset] = again._replace(ticket=self._changes.new_ticket())
+            self._changes.pending.posting = self.posting

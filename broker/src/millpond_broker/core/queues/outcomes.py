@@ -23,10 +23,10 @@ class Outcomes:
     """Decides what happens to records after their lease has ended."""
 
     def __init__(
-        self, book: PendingChanges, waiting: Waiting, jitter: Callable[[], float], *, has_letters: bool
+        self, changes: PendingChanges, waiting: Waiting, jitter: Callable[[], float], *, has_letters: bool
     ) -> None:
         self.settings: QueueSettings = DEFAULTS
-        self._book = book
+        self._changes = changes
         self._waiting = waiting
         self._jitter = jitter
         self._has_letters = has_letters
@@ -38,14 +38,14 @@ class Outcomes:
             gone.discard(*part)
             if self._is_dead(settlement, part, tried, now_ms):
                 dead.append(part)
-        unknown = [part for lost in gone for part in self._book.settled_in(lost)]
+        unknown = [part for lost in gone for part in self._changes.settled_in(lost)]
         for part in unknown:
             gone.discard(*part)
         if settlement.verdict not in (Verdict.ACK, Verdict.EXPIRE):
             dead += unknown  # settled records are not redelivered either
             dead += self._find_repeated(settlement.ticket, gone)
         answer = Settled(settlement.caller, tuple(gone), tuple(unknown), tuple(dead))
-        self._book.pending.answers.append(answer)
+        self._changes.pending.answers.append(answer)
 
     def _find_repeated(self, ticket: int, gone: OffsetSet) -> list[Range]:
         """Detect an outcome that is repeated because its answer was lost: its records await redelivery or are
@@ -54,11 +54,11 @@ class Outcomes:
         dead = []
         for start, end in list(gone):
             for offset in range(start, min(end, start + REPEATED_MAX)):
-                known = self._book.latest(offset)
+                known = self._changes.latest(offset)
                 if known is None or known.ticket <= ticket or known.is_out:
                     continue
                 is_here = offset in self._waiting or any(
-                    offset in step.again for step in self._book.unstored()
+                    offset in step.again for step in self._changes.unstored()
                 )
                 if known.is_dead or is_here:
                     gone.discard(offset, offset + 1)
@@ -69,16 +69,16 @@ class Outcomes:
     def _is_dead(self, settlement: Settlement, records: Range, tried: Tried, now_ms: int) -> bool:
         match settlement.verdict:
             case Verdict.ACK | Verdict.EXPIRE:
-                self._book.settle(records)
+                self._changes.settle(records)
                 if settlement.verdict is Verdict.EXPIRE:
-                    self._book.pending.expired += records.end - records.start
+                    self._changes.pending.expired += records.end - records.start
                 return False
             case Verdict.RELEASE:
                 self.give_back(records, tried, now_ms + round(1000 * (settlement.delay_s or 0.0)))
                 return False
         return self.fail(
             records,
-            tried._replace(may_bury=settlement.may_bury),
+            tried._replace(may_dead_letter=settlement.may_dead_letter),
             now_ms,
             settlement.reason,
             delay_s=settlement.delay_s,
@@ -96,7 +96,7 @@ class Outcomes:
         is_last: bool = False,
         is_death: bool = False,
     ) -> bool:
-        """Count a failed attempt, and schedule a retry or bury the records. Return whether they are dead."""
+        """Count a failed attempt, and schedule a retry if one is left. Return whether the records are dead."""
         retries_s = self._retries_s(tried)
         failures, deaths = tried.failures + 1, tried.deaths + is_death
         is_last = is_last or failures > len(retries_s)
@@ -104,31 +104,33 @@ class Outcomes:
             # Another message may have killed the worker. This one gets a last attempt, running alone, unless
             # retries are disabled.
             is_last, deaths, delay_s = False, SUSPECT_DEATHS, 0.0
-        if is_last and self._may_bury:
+        if is_last and self._may_dead_letter:
             if self._has_right(tried):
-                self._bury(records, failures, deaths, reason)
+                self._make_dead(records, failures, deaths, reason)
                 return True
             delay_s = WITHOUT_RIGHT_SECONDS
         listed_s = retries_s[min(failures, len(retries_s)) - 1] if retries_s else RETRIES_SECONDS[-1]
-        ticket = self._book.new_ticket()
+        ticket = self._changes.new_ticket()
         for offset in range(*records):  # jitter, so that records that fail together do not return together
             wait_s = listed_s * (0.9 + 0.2 * self._jitter()) if delay_s is None else delay_s
             entry = Redelivery(ticket, now_ms + round(1000 * wait_s), failures, deaths, reason)
-            self._book.again(Range(offset, offset + 1), entry)
+            self._changes.again(Range(offset, offset + 1), entry)
         return False
 
     def is_last(self, tried: Tried) -> bool:
         """Whether a failure of the next attempt is final."""
-        return self._may_bury and self._has_right(tried) and tried.failures >= len(self._retries_s(tried))
+        return (
+            self._may_dead_letter and self._has_right(tried) and tried.failures >= len(self._retries_s(tried))
+        )
 
     def _has_right(self, tried: Tried) -> bool:
         """Whether the holder may end a record for good. A right is needed only if that posts a letter."""
-        return tried.may_bury or self._book.progress.is_closed or not self.settings.dead_letter
+        return tried.may_dead_letter or self._changes.progress.is_closed or not self.settings.dead_letter
 
     @property
-    def _may_bury(self) -> bool:
+    def _may_dead_letter(self) -> bool:
         """Whether records can die. A group that consumes a dead-letter topic directly retries for ever."""
-        return self._has_letters or self._book.progress.is_closed
+        return self._has_letters or self._changes.progress.is_closed
 
     def _retries_s(self, tried: Tried) -> Sequence[float]:
         if tried.retries_s is not None:
@@ -136,23 +138,23 @@ class Outcomes:
         of_queue = self.settings.retries_ms
         return RETRIES_SECONDS if of_queue is None else [delay / 1000 for delay in of_queue]
 
-    def _bury(self, records: Range, failures: int, deaths: int, reason: str) -> None:
-        book = self._book
-        book.pending.deaths.append(Death(records, failures, reason))
-        if book.progress.is_closed:
-            book.settle(records, is_finished=False)  # already a dead letter, which stays where it is
+    def _make_dead(self, records: Range, failures: int, deaths: int, reason: str) -> None:
+        changes = self._changes
+        changes.pending.deaths.append(Death(records, failures, reason))
+        if changes.progress.is_closed:
+            changes.settle(records, is_finished=False)  # already a dead letter, which stays where it is
         elif not self.settings.dead_letter:
-            book.settle(records)
-            book.count_dead(records, reason)
+            changes.settle(records)
+            changes.count_dead(records, reason)
         else:
             for offset in range(*records):  # each gets its own ticket, which sets the order of posting
-                entry = Redelivery(book.new_ticket(), 0, failures, deaths, reason, is_dead=True)
-                book.again(Range(offset, offset + 1), entry)
+                entry = Redelivery(changes.new_ticket(), 0, failures, deaths, reason, is_dead=True)
+                changes.again(Range(offset, offset + 1), entry)
 
     def give_back(self, records: Range, tried: Tried, due_ms: int = 0) -> None:
         """Schedule records for redelivery, without counting a failure."""
-        entry = Redelivery(self._book.new_ticket(), due_ms, tried.failures, tried.deaths)
-        known = self._book.latest(records.start) if records.end - records.start == 1 else None
+        entry = Redelivery(self._changes.new_ticket(), due_ms, tried.failures, tried.deaths)
+        known = self._changes.latest(records.start) if records.end - records.start == 1 else None
         if known is not None and not known.is_out:  # ordered delivery leases records before they are due
             entry = entry._replace(due_ms=max(due_ms, known.due_ms), reason=known.reason)
-        self._book.again(records, entry)
+        self._changes.again(records, entry)

@@ -1,7 +1,7 @@
 """A leader's stored state of a queue, its changes not stored yet, and the answers that wait (rule Q1).
 
-Changes are gathered in `pending`. `changes` makes the next step of them, one at a time, and `stored` reports
-that the step is durable. Only then is `progress` changed, and are the answers sent that depend on the step.
+Changes are gathered in `pending`. `next_change` makes the next step of them, one at a time, and `stored`
+reports that the step is durable. Only then does `progress` change, and are the step's answers sent.
 """
 
 from __future__ import annotations
@@ -158,7 +158,7 @@ class PendingChanges:
 
     # --- storing --------------------------------------------------------------------------------------
 
-    def changes(self) -> Change | None:
+    def next_change(self) -> Change | None:
         """The next step to store. None while one is under way, or if there is nothing to store. A step whose
         outcome is not known must be repeated until it is known.
         """
@@ -187,7 +187,7 @@ class PendingChanges:
         return step
 
     def stored(self) -> Step:
-        """Apply the step that `changes` returned, now that it is durable, and return it."""
+        """Apply the step that `next_change` returned, now that it is durable, and return it."""
         step, self.storing = self.storing, None
         assert step is not None, "a step was under way"
         self.progress.apply(step.change())

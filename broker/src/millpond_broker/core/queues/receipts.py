@@ -20,17 +20,17 @@ SPARE_MAX: Final = 1000
 class Receipts:
     """The records that are out. Times are monotonic, so a jump of the time of day ends no receipt early."""
 
-    def __init__(self, book: PendingChanges, now: float, now_ms: int, *, not_before: float = 0.0) -> None:
+    def __init__(self, changes: PendingChanges, now: float, now_ms: int, *, not_before: float = 0.0) -> None:
         """`not_before`: no stored deadline expires before this time."""
         self._out: dict[int, tuple[int, float]] = {}
         """Ticket and deadline by offset, until there is an outcome."""
         self.joined: Final[set[int]] = set()
         """The offsets that are part of a transaction."""
-        self.not_to_bury: Final[set[int]] = set()
+        self.not_to_dead_letter: Final[set[int]] = set()
         """The offsets whose receiver may not make dead letters. Not stored, so a new leader lacks them."""
         self._deadlines: list[tuple[float, int]] = []
         """A heap of (deadline, offset). Some entries are obsolete, as after an extension."""
-        for offset, entry in sorted(book.progress.again.items()):
+        for offset, entry in sorted(changes.progress.again.items()):
             if entry.is_out:
                 deadline = max(not_before, now + (entry.due_ms - now_ms) / 1000)
                 if entry.transaction is not None:
@@ -73,7 +73,7 @@ class Receipts:
         for offset in self._named(records):
             self._out.pop(offset, None)
             self.joined.discard(offset)
-            self.not_to_bury.discard(offset)
+            self.not_to_dead_letter.discard(offset)
 
     @property
     def next_deadline(self) -> float | None:

@@ -14,7 +14,7 @@ from millpond_broker.core.queues.progress import Redelivery
 
 
 def receive(
-    delivery: LeaseTable,
+    table: LeaseTable,
     caller: object,
     records_max: int,
     lease_s: float,
@@ -22,42 +22,42 @@ def receive(
     now: float,
     now_ms: int,
     end: int,
-    may_bury: bool = True,
+    may_dead_letter: bool = True,
 ) -> list[Lease]:
     """Hand out up to this many records, new ones up to `end`. `Received` says when that is stored.
-    `may_bury`: whether the caller has the right to make dead letters.
+    `may_dead_letter`: whether the caller has the right to make dead letters.
     """
-    book, leases = delivery.book, []
-    for records, known, _ in delivery.pick(records_max, now, end):
-        is_last = delivery.outcomes.is_last(Tried(known.failures, known.deaths, may_bury=may_bury))
-        lease = Lease(book.new_ticket(), records, known.failures, known.deaths, is_last=is_last)
+    changes, leases = table.changes, []
+    for records, known, _ in table.pick(records_max, now, end):
+        is_last = table.outcomes.is_last(Tried(known.failures, known.deaths, may_dead_letter=may_dead_letter))
+        lease = Lease(changes.new_ticket(), records, known.failures, known.deaths, is_last=is_last)
         due_ms = now_ms + round(1000 * lease_s)
-        book.again(records, Redelivery(lease.ticket, due_ms, known.failures, known.deaths, is_out=True))
-        delivery.receipts.add(records, lease.ticket, now + lease_s)
-        if not may_bury:
-            delivery.receipts.not_to_bury.update(range(*records))
+        changes.again(records, Redelivery(lease.ticket, due_ms, known.failures, known.deaths, is_out=True))
+        table.receipts.add(records, lease.ticket, now + lease_s)
+        if not may_dead_letter:
+            table.receipts.not_to_dead_letter.update(range(*records))
         leases.append(lease)
-    delivery.look_ahead(now)
+    table.look_ahead(now)
     if leases:
-        book.pending.answers.append(Received(caller, leases))
+        changes.pending.answers.append(Received(caller, leases))
     return leases
 
 
-def settle(delivery: LeaseTable, settlements: Iterable[Settlement], now_ms: int) -> None:
+def settle(table: LeaseTable, settlements: Iterable[Settlement], now_ms: int) -> None:
     """Accept outcomes. Each gets its own answer, `Settled`."""
     for settlement in settlements:
-        parts = delivery.receipts.held(settlement.ticket, settlement.records)
+        parts = table.receipts.held(settlement.ticket, settlement.records)
         tried = Tried(0, 0)
         for part in parts:
-            known = delivery.book.latest(part.start)
+            known = table.changes.latest(part.start)
             assert known is not None, "it is out"
             tried = Tried(known.failures, known.deaths)  # the same for all records of a ticket
-            delivery.receipts.end(part)
-        delivery.outcomes.conclude(settlement, parts, tried, now_ms)
+            table.receipts.end(part)
+        table.outcomes.conclude(settlement, parts, tried, now_ms)
 
 
 def extend(
-    delivery: LeaseTable,
+    table: LeaseTable,
     caller: object,
     held: Iterable[tuple[int, Range]],
     lease_s: float,
@@ -69,11 +69,11 @@ def extend(
     lost = OffsetSet()
     for ticket, records in held:
         lost.add(*records)
-        for part in delivery.receipts.held(ticket, records):
+        for part in table.receipts.held(ticket, records):
             lost.discard(*part)
-            delivery.receipts.add(part, ticket, now + lease_s)
+            table.receipts.add(part, ticket, now + lease_s)
             for offset in range(*part):
-                known = delivery.book.latest(offset)
+                known = table.changes.latest(offset)
                 assert known is not None, "it is out"
-                delivery.book.pending.again[offset] = known._replace(due_ms=now_ms + round(1000 * lease_s))
-    delivery.book.pending.answers.append(Settled(caller, tuple(lost)))
+                table.changes.pending.again[offset] = known._replace(due_ms=now_ms + round(1000 * lease_s))
+    table.changes.pending.answers.append(Settled(caller, tuple(lost)))
