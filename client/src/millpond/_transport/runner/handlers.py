@@ -260,6 +260,6 @@ class Handlers:
     def _give_up(self) -> None:
         """Give up on the handlers that are still running when the grace period ends."""
         for slot in self.slots:
-            if (message := slot.message) is not None:
+            if (message := slot.message) is not None and message.outcome is None:
                 message.release()
                 _log.warning("%s is still at message %s, which is given back", slot.name, message.id)
