@@ -6,7 +6,7 @@ import json
 
 import pytest
 import schemathesis
-from hypothesis import HealthCheck, given, settings
+from hypothesis import HealthCheck, assume, given, settings
 from schemathesis.checks import not_a_server_error
 from schemathesis.specs.openapi.checks import (
     content_type_conformance,
@@ -53,6 +53,8 @@ def test_a_route_answers_as_described(gateway: Gateway, route: str):
         suppress_health_check=list(HealthCheck),
     )
     def answers(case):
+        # A path without parameters wins over a template: /v1/traces/stats is no trace with the id "stats".
+        assume(case.formatted_path == case.path or case.formatted_path not in SCHEMA.raw_schema["paths"])
         for part in filter(
             lambda part: isinstance(part, dict), (case.path_parameters, case.query, case.body)
         ):
