@@ -1,7 +1,7 @@
 """The leader's part of a queue group in one partition: which worker holds which record (rules Q2 to Q7).
 
 The table leases records below the high watermark to workers, and accepts their outcomes. State that must
-outlast this leader is stored by the group's coordinator, step by step (`next_change`). No answer or lease that
+outlast this leader is stored by the group's coordinator, in steps (`next_change`). No answer or lease that
 depends on a change is sent before the change is stored. `now` is seconds of a monotonic clock. `now_ms` is
 the time of day, which is only stored: a clock that jumps may delay a record, never repeat one.
 """

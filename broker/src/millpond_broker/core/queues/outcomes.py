@@ -96,7 +96,7 @@ class Outcomes:
         is_last: bool = False,
         is_death: bool = False,
     ) -> bool:
-        """Count a failed attempt, and schedule a retry if one is left. Return whether the records are dead."""
+        """Count a failed attempt, and schedule a retry if one is left. Return whether the records died."""
         retries_s = self._retries_s(tried)
         failures, deaths = tried.failures + 1, tried.deaths + is_death
         is_last = is_last or failures > len(retries_s)
