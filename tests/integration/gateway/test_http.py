@@ -405,6 +405,7 @@ def test_a_message_is_followed_and_its_trace_is_recorded(cluster: LocalCluster, 
         assert [(each["group"], each["state"]) for each in traced["queues"]] == [("g", "leased")]
         assert gateway.ok("GET", f"/v1/trace?id={topic}-0-0")["offset"] == 0
         assert gateway.call("GET", f"/v1/trace?topic={topic}&partition=0").status == 400
+        assert gateway.call("GET", f"/v1/trace?topic={topic}&partition=0&offset=0&id=").status == 400
 
         while not (found := gateway.ok("GET", f"/v1/traces?topic={topic}")["traces"]):
             pass  # spans are stored within a second

@@ -61,9 +61,9 @@ async def trace(gateway: Gateway, call: Call) -> Traced:
     """Say where a message is: replicated, delivered, settled or dead, and what it waits for."""
     wanted: Which = call.query
     topic = wanted.topic if wanted.topic is not None else wanted.id
-    given = (wanted.partition is not None and wanted.offset is not None, wanted.key, wanted.id)
+    given = [each for each in (wanted.offset, wanted.key, wanted.id) if each is not None]
     is_half = (wanted.partition is None) != (wanted.offset is None)
-    if topic is None or is_half or sum(map(bool, given)) != 1:
+    if topic is None or is_half or len(given) != 1:
         raise InvalidRequest(
             reason="name a message by topic, partition and offset, by topic and key, or by id"
         )
