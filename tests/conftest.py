@@ -9,6 +9,7 @@ from pathlib import Path
 
 import hypothesis
 import pytest
+from hypothesis.internal.conjecture import providers
 
 from tests.support.clock import FakeClock, in_virtual_time
 from tests.support.marks import kinds_of, may_select
@@ -33,6 +34,11 @@ hypothesis.settings.register_profile(
     derandomize="EXAMPLES" not in os.environ,
 )
 hypothesis.settings.load_profile("millpond")
+if "EXAMPLES" not in os.environ:
+    # Hypothesis mixes in the constants of all modules that happen to be imported, and has no setting against
+    # it. A test's examples would depend on which tests its worker has run before.
+    assert hasattr(providers, "_get_local_constants")
+    providers._get_local_constants = lambda: providers._local_constants
 
 TOGETHER = ("tests/integration/kafka", "tests/integration/gateway", "tests/integration/cli")
 """The files in each of these directories share a broker and gateways, so they go to one worker."""
