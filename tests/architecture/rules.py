@@ -219,6 +219,7 @@ _PROTOBUF_USERS: Final = (
     "millpond_broker.rpc",
     "millpond_broker.schemas.checker",  # users' own messages, not ours
     "millpond_broker.metadata.command_codec",
+    "millpond_broker.metadata.mapper",
     "millpond_broker.metadata.raft.codec",
 )
 FENCES: Final = (

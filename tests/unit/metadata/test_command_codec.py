@@ -61,13 +61,14 @@ from millpond_broker.core.metadata.commands import (
 )
 from millpond_broker.metadata.command_codec import (
     COMMAND_BYTES_MAX,
-    ROWS,
+    FIELDS,
     CommandTooLarge,
     decode,
     decode_snapshot,
     encode,
     encode_snapshot,
 )
+from millpond_broker.metadata.mapper import Mapper
 from millpond_broker.v1 import commands_pb2 as pb
 from tests.support.builders.metadata import PROPOSER, cluster, id_of
 from tests.unit.core.metadata.test_snapshot import lived
@@ -132,14 +133,14 @@ def envelope(command: Command) -> Envelope:
     return Envelope(PROPOSER, 2**40, 3, command)
 
 
-def test_every_command_has_a_row_an_effect_an_example_and_a_field() -> None:
+def test_every_command_has_an_effect_an_example_and_a_field() -> None:
     """The table is exhaustive, on both sides."""
     commands = set(get_args(Command))
-    assert set(ROWS) == commands
+    assert set(FIELDS) == commands
     assert set(HANDLERS) == commands | {Undecodable}
     assert {type(command) for command in EXAMPLES} == commands
     fields = {field.name for field in pb.Envelope.DESCRIPTOR.oneofs_by_name["command"].fields}
-    assert sorted(row.field for row in ROWS.values()) == sorted(fields)
+    assert sorted(FIELDS.values()) == sorted(fields)
 
 
 @pytest.mark.parametrize("command", [*EXAMPLES, *FULL], ids=lambda command: type(command).__name__)
@@ -150,9 +151,8 @@ def test_a_command_comes_back_as_it_went(command: Command) -> None:
 
 @pytest.mark.parametrize("command", EXAMPLES, ids=lambda command: type(command).__name__)
 def test_every_field_of_a_command_travels(command: Command) -> None:
-    """A message field that the row forgets would be lost in silence."""
-    row = ROWS[type(command)]
-    message = pb.Envelope.DESCRIPTOR.fields_by_name[row.field].message_type
+    """A message field that the command lacks would be lost in silence."""
+    message = pb.Envelope.DESCRIPTOR.fields_by_name[FIELDS[type(command)]].message_type
     assert message is not None
     assert {field.name for field in message.fields} == set(type(command).__slots__)
 
@@ -206,6 +206,17 @@ def test_a_command_has_a_bounded_size() -> None:
 def test_a_number_that_does_not_fit_is_our_bug_and_never_gets_into_a_log() -> None:
     with pytest.raises(ValueError, match="out of range"):
         encode(envelope(ClaimController(-1, 1)))
+
+
+def test_a_text_that_cannot_be_encoded_is_not_changed_to_fit() -> None:
+    with pytest.raises(ValueError, match=r"(?i)utf-8|unicode"):
+        encode(envelope(DeleteUser("\udcff")))
+
+
+def test_a_class_whose_fields_differ_from_its_message_cannot_be_mapped() -> None:
+    for kind, message in ((BrokerStart, pb.InSyncMember), (InSyncMember, pb.BrokerStart)):
+        with pytest.raises(AssertionError, match="different fields"):
+            Mapper().conversion(kind, message.DESCRIPTOR)
 
 
 def test_a_snapshot_comes_back_from_its_bytes_and_other_bytes_are_refused() -> None:

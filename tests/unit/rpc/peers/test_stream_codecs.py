@@ -161,12 +161,12 @@ def test_every_kind_of_message_has_a_row_and_every_field_of_the_wire_one_too() -
     fields = replication_pb2.ReplicationMessage.DESCRIPTOR.oneofs_by_name["kind"].fields
     assert {row.field for row in replication_codec.ROWS.values()} == {field.name for field in fields}
 
-    assert set(control_codec.ROWS) == {*get_args(control.Question), *get_args(control.Reply)}
+    assert set(control_codec.FIELDS) == {*get_args(control.Question), *get_args(control.Reply)}
     fields = control_pb2.ControlMessage.DESCRIPTOR.oneofs_by_name["kind"].fields
-    assert {row.field for row in control_codec.ROWS.values()} == {field.name for field in fields}
-    assert set(observer_codec.ROWS) == {*get_args(subscription.FromVoter), subscription.Subscribe}
+    assert set(control_codec.FIELDS.values()) == {field.name for field in fields}
+    assert set(observer_codec.FIELDS) == {*get_args(subscription.FromVoter), subscription.Subscribe}
     fields = subscription_pb2.SubscriptionMessage.DESCRIPTOR.oneofs_by_name["kind"].fields
-    assert {row.field for row in observer_codec.ROWS.values()} == {field.name for field in fields}
+    assert set(observer_codec.FIELDS.values()) == {field.name for field in fields}
     assert set(control_codec.HEARD) == {None, *HeartbeatResult}
     assert set(control_codec.HEARD.values()) == set(control_pb2.ControlHeard.values())
     assert len(get_args(ProposeOutcome)) == len(
@@ -197,7 +197,7 @@ def test_a_message_with_some_bytes_changed_is_refused_or_is_a_message(
     side: Any = replication_codec
     if isinstance(message, control.Asked | control.Replied):
         side = control_codec
-    elif type(message) in observer_codec.ROWS:
+    elif type(message) in observer_codec.FIELDS:
         side = observer_codec
     head, body = side.encode(message)
     changed = bytearray(head)
