@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import logging
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
@@ -76,7 +77,7 @@ class HubRunner:
         except TimeoutError:
             raise BrokerNotReady(reason="the gateway has no connection to the cluster") from None
         if self._hub is None:
-            raise type(self._error)(**self._error.facts())
+            raise copy.copy(self._error)
         return self._hub
 
     def stop(self) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Final
@@ -134,4 +135,4 @@ class Cluster:
         if self._client is None:
             if not self.is_refused:
                 raise ClientClosed(what="gateway")
-            raise type(self._error)(**self._error.facts())
+            raise copy.copy(self._error)

@@ -22,6 +22,7 @@ from millpond.wire.errors import (
     InternalError,
     MillpondError,
     OperationTimeout,
+    Outcome,
     Unauthenticated,
     UnsupportedFormat,
 )
@@ -226,6 +227,13 @@ class Link:
     async def close(self) -> None:
         """Close the channel and cancel its calls."""
         await self._channel.close()
+
+
+def may_have_arrived(error: MillpondError) -> bool:
+    """Whether the request of an attempt that failed with this error may have taken effect."""
+    if isinstance(error, ClusterUnavailable):
+        return any(reason is not Unreached.REFUSED for reason in error.tried.values())
+    return error.outcome is Outcome.UNKNOWN
 
 
 async def read_within(call: Any, seconds: float | None) -> Any:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, Sized
 from contextlib import contextmanager, suppress
 from typing import Any, Final, NoReturn, Protocol, TypeVar
 
@@ -24,7 +24,7 @@ from millpond._core.durations import Duration, in_seconds
 from millpond._core.retry import Backoff, Deadline
 from millpond._transport import at_exit, process
 from millpond._transport.authorization import Authorization, explained
-from millpond._transport.channel import Link, read_within
+from millpond._transport.channel import Link, may_have_arrived, read_within
 from millpond._transport.convert import update_of
 from millpond._transport.own_loop import OwnLoop, is_other
 from millpond._transport.tasks import Tasks
@@ -40,6 +40,7 @@ from millpond.wire.errors import (
     MillpondError,
     NotController,
     OperationTimeout,
+    Outcome,
     Unauthenticated,
     UnknownTopic,
     UnsupportedFormat,
@@ -95,6 +96,17 @@ _log: Final = logging.getLogger("millpond")
 def patience_s(idle_s: float) -> float | None:
     """The silence after which a broker is considered hung. `idle_s`: how often it sends; 0 means never."""
     return min(SILENCES * idle_s, idle_s + LATE_SECONDS) if idle_s else None
+
+
+@contextmanager
+def _doubting(unanswered: Sized) -> Iterator[None]:
+    """Give an error that leaves the block an unknown outcome if `unanswered` is not empty by then."""
+    try:
+        yield
+    except MillpondError as error:
+        if unanswered:
+            error.outcome = Outcome.UNKNOWN
+        raise
 
 
 class Child(Protocol):
@@ -474,53 +486,58 @@ class Connection:
         address is added to `unanswered`. The next broker is tried if one does not answer within `attempt_s`,
         or if `accept` rejects its answer because its metadata is behind. `enough` is asked after each round
         over all brokers whether to stop. Raises ClusterUnavailable, with the error of each address, if there
-        was no answer.
+        was no answer. After a lost answer, the `outcome` of any error is UNKNOWN.
         """
         tried: dict[str, str] = {}
+        unanswered = [] if unanswered is None else unanswered
         rounds, began = 0, self._loop.time()
-        while True:
-            for address in self._candidates():
-                left_s = self.left_s(deadline)
-                try:
-                    answer = await self._attempt(address, service, method, request, min(left_s, attempt_s))
-                except ClusterUnavailable as error:
-                    tried |= error.tried
-                    if unanswered is not None and error.tried.get(address) is not Unreached.REFUSED:
-                        unanswered.append(address)
-                except BrokerNotReady as error:
-                    tried[address] = NotReady(error)
-                except NotController as error:
-                    tried[address] = str(error)
-                except OperationTimeout as error:
-                    if self.left_s(deadline) > TOO_LATE_SECONDS:
-                        # The broker hangs, or it reported itself that the outcome is unknown.
-                        tried[address] = str(error)
-                        if unanswered is not None:
+        with _doubting(unanswered if service is not METADATA else ()):  # reading metadata changes nothing
+            while True:
+                for address in self._candidates():
+                    link, seconds = self.link(address), min(self.left_s(deadline), attempt_s)
+                    try:
+                        answer = await self._attempt(link, service, method, request, seconds)
+                    except MillpondError as error:
+                        # ClientClosed means here that the client was closed while the request was in flight.
+                        if may_have_arrived(error) or isinstance(error, ClientClosed):
                             unanswered.append(address)
-                        continue
-                    if tried:
-                        raise ClusterUnavailable(tried=tried) from None
-                    # Report the caller's timeout instead of that of the last attempt.
-                    what = f"{method} at {address}"
-                    raise OperationTimeout(what=what, timeout=deadline.timeout) from None
-                else:
-                    if accept is None or accept(answer):
-                        return answer
-                    tried[address] = "its metadata is behind"
-            if enough is not None and enough():
-                raise ClusterUnavailable(tried=tried)
-            rounds += 1
-            self._warn_unreachable(tried, began)
-            try:
-                await self.pause(rounds, deadline, method)
-            except OperationTimeout:
-                raise ClusterUnavailable(tried=tried) from None
+                        tried[address] = self._why_next(error, address, method, deadline, tried)
+                    else:
+                        if accept is None or accept(answer):
+                            return answer
+                        tried[address] = "its metadata is behind"
+                if enough is not None and enough():
+                    raise ClusterUnavailable(tried=tried)
+                rounds += 1
+                self._warn_unreachable(tried, began)
+                try:
+                    await self.pause(rounds, deadline, method)
+                except OperationTimeout:
+                    raise ClusterUnavailable(tried=tried) from None
+
+    def _why_next(
+        self, error: MillpondError, address: str, method: str, deadline: Deadline, tried: dict[str, str]
+    ) -> str:
+        """Return why `call_any` goes on to the next broker after this error, or raise what ends the call."""
+        match error:
+            case ClusterUnavailable():
+                return error.tried.get(address, str(error))
+            case BrokerNotReady():
+                return NotReady(error)
+            case OperationTimeout() if self.left_s(deadline) <= TOO_LATE_SECONDS:
+                if tried:
+                    raise ClusterUnavailable(tried=tried) from None
+                # Report the caller's timeout instead of that of the last attempt.
+                raise OperationTimeout(what=f"{method} at {address}", timeout=deadline.timeout) from None
+            case OperationTimeout() | NotController():
+                return str(error)
+        raise error
 
     async def _attempt(
-        self, address: str, service: ServiceDescriptor, method: str, request: Any, seconds: float
+        self, link: Link, service: ServiceDescriptor, method: str, request: Any, seconds: float
     ) -> Any:
         """Make one call to one broker. Raises its errors, and OperationTimeout if the broker hangs."""
-        link, limit = self.link(address), asyncio.timeout(None)
+        limit = asyncio.timeout(None)
         try:
             async with limit:
                 probing = self.start(self._probe(link, limit), "probe")
@@ -531,7 +548,7 @@ class Connection:
         except TimeoutError as error:
             if isinstance(error, MillpondError):
                 raise
-            raise OperationTimeout(what=f"{method} at {address}", timeout=SILENT_SECONDS) from None
+            raise OperationTimeout(what=f"{method} at {link.address}", timeout=SILENT_SECONDS) from None
 
     async def _probe(self, link: Link, limit: asyncio.Timeout) -> None:
         """Check at intervals that the broker answers at all, and end the call's time limit if it does not."""
