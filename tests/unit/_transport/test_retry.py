@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from millpond._core.cluster_view import ClusterView, PartitionView, TopicView
+from millpond._core.cluster_view import ClusterView, PartitionView, TopicView, Unreached
 from millpond._core.producer.batch import copy_of
 from millpond._core.retry import Deadline
 from millpond._transport.retry import ATTEMPT_SECONDS, Retry
@@ -109,6 +109,7 @@ async def test_a_long_poll_may_outlast_the_deadline():
         ([invalid()], Outcome.NOT_WRITTEN),
         ([moved(), BrokerNotReady(reason="starting")], Outcome.NOT_WRITTEN),
         ([moved(), invalid()], Outcome.NOT_WRITTEN),
+        ([ClusterUnavailable(tried={"a:1": Unreached.REFUSED}), invalid()], Outcome.NOT_WRITTEN),
         ([late(), moved()], Outcome.UNKNOWN),
         ([unreached(), moved(), invalid()], Outcome.UNKNOWN),
         ([late(), GroupNotEmpty(group="g", members=1)], Outcome.UNKNOWN),

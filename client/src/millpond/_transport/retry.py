@@ -22,6 +22,7 @@ from google.protobuf.descriptor import ServiceDescriptor
 
 from millpond._core.cluster_view import ClusterView, TopicView
 from millpond._core.retry import Deadline
+from millpond._transport.channel import may_have_arrived
 from millpond._transport.connection import Connection
 from millpond.wire.errors import (
     ClientClosed,
@@ -180,14 +181,14 @@ class Retry:
             return await link.call(service, method, request, self.seconds)
         except MillpondError as error:
             # ClientClosed means here that the client was closed while the request was in flight.
-            self._is_in_doubt |= error.outcome is Outcome.UNKNOWN or isinstance(error, ClientClosed)
+            self._is_in_doubt |= may_have_arrived(error) or isinstance(error, ClientClosed)
             raise
 
     async def pause(self, error: MillpondError) -> None:
         """Back off after an attempt has failed with `error`. Raises if no further attempt should be made."""
         self.failures += 1
         self._timeouts += isinstance(error, OperationTimeout)
-        self._is_in_doubt |= error.outcome is Outcome.UNKNOWN
+        self._is_in_doubt |= may_have_arrived(error)
         for topic in self.topics:
             if topic.name not in self._connection.view.topics:
                 self._fail(UnknownTopic(topic=topic.name))
