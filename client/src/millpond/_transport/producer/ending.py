@@ -51,9 +51,10 @@ class EndStream:
                 await self._call.write(request)
         except TimeoutError:
             self._failed()
-        except WRITE_ERRORS:
+        except WRITE_ERRORS as error:
             self._failed()
-            return False
+            # gRPC raises InvalidStateError before it sends anything. Any other write may have arrived.
+            return not isinstance(error, asyncio.InvalidStateError)
         except BaseException:  # cancelled in the middle: the stream cannot be used any more
             self.close()
             raise
