@@ -56,6 +56,10 @@ EARLIER_NAMES: Final = MappingProxyType(
         "millpond.rebalancing": "millpond.admin.rebalance",
         "millpond.message_trace": "millpond.admin.trace",
         "millpond.trace_search": "millpond.admin.traces",
+        "millpond.wire.error_base": "millpond.wire.errors.base",
+        "millpond.wire.error_codes": "millpond.wire.errors.codes",
+        "millpond.wire.access_errors": "millpond.wire.errors.access",
+        "millpond.wire.schema_errors": "millpond.wire.errors.schemas",
     }
 )
 """Modules that only export the names of another, because programs may import them."""
@@ -84,7 +88,7 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
         "millpond.serde": _SDK,
         "millpond.requests": _SDK,
         "millpond.admin": _SDK,
-        **dict.fromkeys(EARLIER_NAMES, _SDK),
+        **{name: _SDK for name in EARLIER_NAMES if not name.startswith("millpond.wire.")},
         "millpond.backup": _SDK,
         "millpond.client": _SDK,
         "millpond.gateways": _SDK,
