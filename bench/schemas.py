@@ -18,9 +18,11 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from bench.serving import Row, row
 from millpond.wire.batch import encode_batch
 from millpond.wire.schemas import framed
+from millpond_broker.json_lines import from_line, to_line
 from millpond_broker.schemas.checker import kinds
 from millpond_broker.schemas.checker.messages import (
     LoadSchema,
+    Question,
     Read,
     ResolvedSchema,
     Stored,
@@ -28,8 +30,6 @@ from millpond_broker.schemas.checker.messages import (
     Verdict,
     answer_in,
     answer_line,
-    question_in,
-    question_line,
 )
 
 ROUNDS = 7
@@ -109,7 +109,7 @@ def schemas() -> Iterator[Row]:
         rates = []
         for _ in range(ROUNDS + 1):
             began = time.process_time()
-            answer = answer_in(answer_line(kinds.answer(question_in(question_line(question)))))
+            answer = answer_in(answer_line(kinds.answer(from_line(to_line(question), Question))))
             rates.append(RECORDS / (time.process_time() - began))
             assert answer == Verdict((), checked=RECORDS), "all of them match"
         yield row(

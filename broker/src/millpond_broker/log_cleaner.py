@@ -1,8 +1,7 @@
 """The process that cleans logs: `python -m millpond_broker.log_cleaner`. A broker starts it for each pass.
 
 It reads a job from its standard input and writes the results to its standard output
-(`storage.cleaning_messages`). It ends when its standard input is closed, as it is when the broker ends in any
-way.
+(`json_lines`). It ends when its standard input is closed, as it is when the broker ends in any way.
 """
 
 from __future__ import annotations

@@ -15,10 +15,12 @@ from millpond.v1 import errors_pb2, queues_pb2, schemas_pb2
 from millpond.wire.batch import encode_batch
 from millpond.wire.errors import InvalidSchema
 from millpond.wire.schemas import framed
+from millpond_broker.json_lines import from_line, to_line
 from millpond_broker.schemas.checker import kinds
 from millpond_broker.schemas.checker.messages import (
     Compare,
     LoadSchema,
+    Question,
     Read,
     ResolvedSchema,
     Stored,
@@ -26,14 +28,12 @@ from millpond_broker.schemas.checker.messages import (
     Verdict,
     answer_in,
     answer_line,
-    question_in,
-    question_line,
 )
 
 
 def ask(question: Any) -> Any:
     """As a broker does, but in this process."""
-    assert question_in(question_line(question)) == question
+    assert from_line(to_line(question), Question) == question
     return answer_in(answer_line(kinds.answer(question)))
 
 

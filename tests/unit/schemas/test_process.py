@@ -27,7 +27,7 @@ for line in sys.stdin:
         sys.exit(1)
     if text == "die":
         sys.exit(1)
-    print(json.dumps({"stored": [text, ""]}), flush=True)
+    print(json.dumps({"Stored": [text, ""]}), flush=True)
 """
 
 

@@ -2,23 +2,28 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import platform
 import subprocess
 import sys
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from millpond.wire.batch import encode_batch
 from millpond.wire.record import TopicPartition
+from millpond_broker.json_lines import from_line, to_line
+from millpond_broker.replication.cleaning_process import ProcessCleaning
 from millpond_broker.storage import gentle_cleaning
-from millpond_broker.storage.cleaning import CleaningReport
-from millpond_broker.storage.cleaning_messages import job_line, result_in
+from millpond_broker.storage.cleaning import CleanerMessage, CleaningReport
 from millpond_broker.storage.files import OsFiles
 from millpond_broker.storage.log import Log, LogOptions
 from millpond_broker.storage.options import CompactionOptions
+from millpond_broker.storage.scan import LogDamaged
+from millpond_broker.storage.segment import segment_path
 
 STEP_BACK = """
 import os
@@ -56,10 +61,7 @@ def removed_but_open(directory: Path) -> list[str]:
     return [name for name in found if name.startswith(str(directory)) and name.endswith(" (deleted)")]
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="it looks at /proc")
-def test_it_is_the_last_to_let_go_of_a_replaced_segment(tmp_path: Path, monkeypatch) -> None:
-    """Otherwise the broker's event loop would wait while the file is freed."""
-    monkeypatch.setattr(gentle_cleaning, "HELD_SECONDS_MAX", 3600.0)  # it has to notice the replacement
+def log_and_job(tmp_path: Path):
     log = Log.open(
         OsFiles(), tmp_path / "log", TopicPartition("t", 0), LogOptions(compaction=CompactionOptions())
     )
@@ -69,10 +71,35 @@ def test_it_is_the_last_to_let_go_of_a_replaced_segment(tmp_path: Path, monkeypa
     pending.file.sync()
     log.confirm(pending)
     log.note_high_watermark(log.log_end)
-    job = log.plan_cleaning(below=20, settled_below=20, now_ms=2, unique="test", is_forced=True)
-    lines = gentle_cleaning.clean_gently(job_line(job))
-    assert log.put_cleaned(job, result_in(next(lines)))
+    return log, log.plan_cleaning(below=20, settled_below=20, now_ms=2, unique="test", is_forced=True)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="it looks at /proc")
+def test_it_is_the_last_to_let_go_of_a_replaced_segment(tmp_path: Path, monkeypatch) -> None:
+    """Otherwise the broker's event loop would wait while the file is freed."""
+    monkeypatch.setattr(gentle_cleaning, "HELD_SECONDS_MAX", 3600.0)  # it has to notice the replacement
+    log, job = log_and_job(tmp_path)
+    lines = gentle_cleaning.clean_gently(to_line(job))
+    assert log.put_cleaned(job, from_line(next(lines), CleanerMessage))
     assert len(removed_but_open(tmp_path)) == 1
-    assert result_in(next(lines)) == CleaningReport(20, 19, None)
+    assert from_line(next(lines), CleanerMessage) == CleaningReport(20, 19, None)
     assert not removed_but_open(tmp_path)
     log.abandon()
+
+
+async def test_results_and_errors_of_the_process_reach_the_broker(tmp_path: Path) -> None:
+    log, job = log_and_job(tmp_path)
+    log.abandon()
+    segment, taken = segment_path(job.directory, 0), []
+
+    async def run():
+        return await asyncio.wait_for(ProcessCleaning().run(replace(job, is_dry=True), taken.append), 30)
+
+    assert await run() == CleaningReport(20, 19, None)
+    assert [cleaned.base_offset for cleaned in taken] == [0]
+    segment.write_bytes(b"\xff" * segment.stat().st_size)
+    with pytest.raises(LogDamaged, match="at offset 0"):
+        await run()
+    segment.unlink()
+    with pytest.raises(FileNotFoundError):
+        await run()

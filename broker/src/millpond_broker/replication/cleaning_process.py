@@ -11,8 +11,16 @@ from asyncio.subprocess import DEVNULL, PIPE, Process
 from collections.abc import Callable
 from typing import Final
 
-from millpond_broker.storage.cleaning import CleanedSegment, CleaningJob, CleaningReport
-from millpond_broker.storage.cleaning_messages import error_in, job_line, result_in
+from millpond_broker.json_lines import from_line, to_line
+from millpond_broker.storage.cleaning import (
+    CleanedSegment,
+    CleanerMessage,
+    CleaningJob,
+    CleaningReport,
+    DamageFound,
+    DiskFailed,
+)
+from millpond_broker.storage.scan import LogDamaged
 
 COMMAND: Final = (sys.executable, "-P", "-m", "millpond_broker.log_cleaner")
 
@@ -36,12 +44,15 @@ class ProcessCleaning:
         assert process.stdin is not None, "it is a pipe"
         assert process.stdout is not None, "likewise"
         # A log may have many segments. The pipe stays open: when it closes, the process ends.
-        process.stdin.write(await asyncio.to_thread(job_line, job))
+        process.stdin.write(await asyncio.to_thread(to_line, job))
         async for line in process.stdout:
-            if (error := error_in(line)) is not None:
-                raise error
-            result = result_in(line)
-            if isinstance(result, CleaningReport):
-                return result
-            take(result)
+            match from_line(line, CleanerMessage):
+                case DamageFound(offset, reason):
+                    raise LogDamaged(offset, reason)
+                case DiskFailed(errno, reason):
+                    raise OSError(errno, reason)
+                case CleaningReport() as report:
+                    return report
+                case segment:
+                    take(segment)
         raise OSError(f"the process that cleans logs has ended with code {await process.wait()}")

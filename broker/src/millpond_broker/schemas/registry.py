@@ -23,13 +23,14 @@ from millpond_broker.core.schemas.machine import (
     check_subject,
 )
 from millpond_broker.core.schemas.state import Basis, Found, Schema, Schemas, Settings
+from millpond_broker.json_lines import decoder
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.observe.metrics import Gauge
 from millpond_broker.peers.control_messages import Coordinated, Reply, SchemaQuery
 from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
-from millpond_broker.schemas.checker.messages import ResolvedSchema, whole_in
+from millpond_broker.schemas.checker.messages import ResolvedSchema
 from millpond_broker.schemas.checker.process import Checking, ProcessChecking
 from millpond_broker.system import Clock
 
@@ -198,7 +199,7 @@ class SchemaRegistry:
         if leader == self._broker_id:
             return await self.read(lambda schemas: found_in(schemas, query))
         latest, values = json.loads(await self._others.ask(leader, query))
-        return latest, None if values is None else whole_in(values)
+        return latest, None if values is None else decoder(ResolvedSchema)(values)
 
     async def answer(self, query: SchemaQuery) -> Reply:
         """Answer another broker."""

@@ -257,6 +257,24 @@ def _write(
     return segment.size_bytes
 
 
+class DamageFound(NamedTuple):
+    """A `LogDamaged` in the cleaner process."""
+
+    offset: int
+    reason: str
+
+
+class DiskFailed(NamedTuple):
+    """An `OSError` in the cleaner process."""
+
+    errno: int | None
+    reason: str
+
+
+CleanerMessage = CleanedSegment | CleaningReport | DamageFound | DiskFailed
+"""What the cleaner process sends to its broker."""
+
+
 class SegmentWriter:
     """Fills a new segment, and gathers batches for larger writes."""
 

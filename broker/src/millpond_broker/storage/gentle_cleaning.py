@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from typing import Final
 
-from millpond_broker.storage.cleaning import CleanedSegment, CleaningJob, clean
-from millpond_broker.storage.cleaning_messages import error_line, job_in, result_line
+from millpond_broker.json_lines import from_line, to_line
+from millpond_broker.storage.cleaning import CleanedSegment, CleaningJob, DamageFound, DiskFailed, clean
 from millpond_broker.storage.files import Files, OsFiles
 from millpond_broker.storage.scan import LogDamaged
 from millpond_broker.storage.segment import TIME_INDEX_SUFFIX, segment_path
@@ -44,16 +44,18 @@ class Pacer:
 
 
 def clean_gently(job_line: bytes) -> Iterator[bytes]:
-    """Do a job, and yield the lines for the broker (`cleaning_messages`)."""
-    files, job = OsFiles(), job_in(job_line)
+    """Do a job, and yield the lines for the broker (`CleanerMessage`)."""
+    files, job = OsFiles(), from_line(job_line, CleaningJob)
     try:
         for result in clean(files, job, Pacer()):
             if isinstance(result, CleanedSegment) and not job.is_dry:
                 yield from _holding(files, job, result)
             else:
-                yield result_line(result)
-    except (LogDamaged, OSError) as error:
-        yield error_line(error)
+                yield to_line(result)
+    except LogDamaged as error:
+        yield to_line(DamageFound(error.offset, error.reason))
+    except OSError as error:
+        yield to_line(DiskFailed(error.errno, str(error)))
 
 
 def _holding(files: Files, job: CleaningJob, cleaned: CleanedSegment) -> Iterator[bytes]:
@@ -70,7 +72,7 @@ def _holding(files: Files, job: CleaningJob, cleaned: CleanedSegment) -> Iterato
             if cleaned.base_offset <= info.base_offset < cleaned.next_offset
             and info.size_bytes >= HELD_BYTES_MIN
         ]
-        yield result_line(cleaned)
+        yield to_line(cleaned)
         new, deadline = segment_path(job.output, cleaned.base_offset), time.monotonic() + HELD_SECONDS_MAX
         # The last step of a replacement moves the new segment's indexes.
         while held and files.exists(new.with_suffix(TIME_INDEX_SUFFIX)) and time.monotonic() < deadline:

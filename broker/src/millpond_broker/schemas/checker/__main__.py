@@ -14,8 +14,9 @@ import sys
 from typing import Final
 
 from millpond.wire.errors import InvalidSchema
+from millpond_broker.json_lines import from_line
 from millpond_broker.schemas.checker import kinds
-from millpond_broker.schemas.checker.messages import answer_line, question_in
+from millpond_broker.schemas.checker.messages import Question, answer_line
 
 MEMORY_BYTES_MAX: Final = 2 << 30
 CPU_SECONDS_MAX: Final = 10.0
@@ -34,7 +35,7 @@ def main() -> None:
     for line in sys.stdin.buffer:
         signal.setitimer(signal.ITIMER_PROF, CPU_SECONDS_MAX)  # libraries cannot be stopped in another way
         try:
-            answer = answer_line(kinds.answer(question_in(line)))
+            answer = answer_line(kinds.answer(from_line(line, Question)))
         except InvalidSchema as error:
             answer = answer_line(error)
         except Exception as error:  # whatever a library raises: the next request may be valid

@@ -1,13 +1,12 @@
-"""The messages between a broker and its checker process: one line of JSON each."""
+"""The messages between a broker and its checker process. `json_lines` encodes them."""
 
 from __future__ import annotations
 
-import json
-from base64 import b64decode, b64encode
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Final, NamedTuple
 
 from millpond.wire.errors import InvalidSchema
+from millpond_broker.json_lines import from_line, to_line
 
 
 class ResolvedSchema(NamedTuple):
@@ -82,51 +81,31 @@ Question = Read | Compare | LoadSchema | ValidateBatch
 Answer = Stored | Verdict | Sequence[str]
 
 
-def question_line(question: Question) -> bytes:
-    """Encode a question."""
-    if isinstance(question, ValidateBatch):
-        return _line({"ValidateBatch": (*question[:-1], b64encode(question.batch).decode())})
-    return _line({type(question).__name__: question})
+class Reasons(NamedTuple):
+    """The answer to `Compare`, or an empty one to `LoadSchema`."""
+
+    reasons: Sequence[str]
 
 
-def question_in(line: bytes) -> Question:
-    """Decode a question."""
-    ((name, values),) = json.loads(line).items()
-    if name == "Read":
-        return Read(whole_in(values[0]), values[1])
-    if name == "LoadSchema":
-        return LoadSchema(values[0], values[1], values[2], whole_in(values[3]))
-    if name == "ValidateBatch":
-        place, since, latest, strange, only_ids, batch = values
-        return ValidateBatch(place, since, latest, tuple(strange), only_ids, b64decode(batch))
-    return Compare(*map(whole_in, values))
+class Invalid(NamedTuple):
+    """The answer if a schema is refused."""
+
+    reason: str
 
 
-def whole_in(values: list[Any]) -> ResolvedSchema:
-    """Decode a schema."""
-    kind, text, descriptor, used = values
-    return ResolvedSchema(kind, text, descriptor, tuple(tuple(each) for each in used))
+_ANSWERS: Final = Stored | Verdict | Reasons | Invalid
 
 
 def answer_line(answer: Answer | InvalidSchema) -> bytes:
     """Encode an answer."""
     if isinstance(answer, InvalidSchema):
-        return _line({"invalid": answer.reason})
-    if isinstance(answer, Verdict):
-        return _line({"verdict": answer})
-    return _line({"stored": answer} if isinstance(answer, Stored) else {"reasons": answer})
+        return to_line(Invalid(answer.reason))
+    return to_line(answer if isinstance(answer, Stored | Verdict) else Reasons(answer))
 
 
 def answer_in(line: bytes) -> Answer:
     """Decode an answer. Raises InvalidSchema."""
-    ((name, value),) = json.loads(line).items()
-    if name == "invalid":
-        raise InvalidSchema(reason=value)
-    if name == "verdict":
-        unknown, wrong, reason, checked = value
-        return Verdict(tuple(unknown), tuple(wrong), reason, checked)
-    return Stored(*value) if name == "stored" else list(value)
-
-
-def _line(values: object) -> bytes:
-    return json.dumps(values).encode() + b"\n"
+    answer: Stored | Verdict | Reasons | Invalid = from_line(line, _ANSWERS)
+    if isinstance(answer, Invalid):
+        raise InvalidSchema(reason=answer.reason)
+    return list(answer.reasons) if isinstance(answer, Reasons) else answer

@@ -13,6 +13,7 @@ from contextlib import suppress
 from typing import Final, Protocol
 
 from millpond.wire.errors import BrokerNotReady, InvalidSchema
+from millpond_broker.json_lines import to_line
 from millpond_broker.schemas.checker.messages import (
     Answer,
     Compare,
@@ -24,7 +25,6 @@ from millpond_broker.schemas.checker.messages import (
     ValidateBatch,
     Verdict,
     answer_in,
-    question_line,
 )
 
 COMMAND: Final = (sys.executable, "-P", "-m", "millpond_broker.schemas.checker")
@@ -125,7 +125,7 @@ class ProcessChecking:
             raise BrokerNotReady(reason="the process that checks values has failed") from None
 
     async def _ask(self, question: Question) -> Answer:
-        line = question_line(question)
+        line = to_line(question)
         async with self._turn:
             for _ in range(2):  # something other than this request may have ended the process
                 try:
