@@ -164,7 +164,7 @@ async def drained(drain: Callable[[int], Awaitable[None]], order: Order) -> Foun
 
 
 async def carry_out(order: Order) -> Found:
-    """See the module."""
+    """Connect, wait for the signal to begin, and do the part of a measurement that the order names."""
     kind = load(order.system).client
     client: Client = kind(order.address, order.topic, order.purpose, Setting(**order.setting))
     await client.open(is_prompt=order.call == "send" or order.rate > 0)

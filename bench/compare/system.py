@@ -61,7 +61,7 @@ class Client:
 
 
 class System(NamedTuple):
-    """See the module."""
+    """One system to compare: its servers and its client."""
 
     serve: Callable[[Path, Setting, ExitStack], Server]
     """Starts servers with their data in a directory. The stack ends them. Raises Skipped."""

@@ -149,7 +149,10 @@ def _start(order: Order, stack: ExitStack) -> Any:
 def measure(
     setting: Setting, names: Sequence[str], rounds: int, skipped: dict[str, str]
 ) -> Iterator[Measured]:
-    """See the module. `skipped` gets the reasons for systems that are left out."""
+    """Measure the systems of one setting in turns.
+
+    `skipped` gets the reasons for systems that are left out.
+    """
     with tempfile.TemporaryDirectory(prefix="bench-", dir=Path.cwd()) as directory, ExitStack() as stack:
         contenders = []
         for number, name in enumerate(names):

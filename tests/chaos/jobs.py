@@ -132,7 +132,10 @@ WHATS: Final = ("sent", "began", "acked", "done", "read", "crashed")
 
 
 def judge(events: Iterable[tuple[float, str, str, str]]) -> Jobs:
-    """See the module. An event has its time, who did it, what, and the job."""
+    """Judge what became of each job, by the events of all clients.
+
+    An event has its time, who did it, what, and the job.
+    """
     times: dict[str, dict[str, list[float]]] = {what: {} for what in WHATS}
     last_acked: dict[str, str] = {}
     for at, name, what, value in events:

@@ -53,7 +53,10 @@ class Standing:
 
 
 class Timeline:
-    """See the module. `partition` as in histories: topic-number."""
+    """The leader and ISR of each partition at every instant of a run.
+
+    `partition` as in histories: topic-number.
+    """
 
     def __init__(self, topic: str, min_insync: int) -> None:
         self._topic = topic

@@ -50,7 +50,7 @@ class Written(NamedTuple):
 
 
 class World:
-    """See the module. `run` does so many things."""
+    """A compacted log on a simulated disk, and a dictionary to compare it with. `run` does so many things."""
 
     def __init__(self, seed: int) -> None:
         self.random = Random(seed)

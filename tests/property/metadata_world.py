@@ -76,7 +76,7 @@ class Broker:
 
 
 class World:
-    """See the module."""
+    """Models of brokers and their logs around the real metadata image."""
 
     def __init__(self, seed: int) -> None:
         self.random = Random(seed)

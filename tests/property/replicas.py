@@ -43,7 +43,7 @@ _STEPS_PER_BROKER: Final = 200
 
 
 class World:
-    """See the module."""
+    """The real state machines of one partition's replicas, with models of disks, streams and metadata."""
 
     def __init__(self, random: Random, plan: Plan) -> None:
         self.random = random

@@ -116,7 +116,10 @@ class Client:
 
 
 class World:
-    """See the module. `committed` and `aborted` are what producers were told."""
+    """Transaction coordinators, partitions and producers on a network that delays and repeats.
+
+    `committed` and `aborted` are what producers were told.
+    """
 
     def __init__(self, seed: int) -> None:
         self.dice = random.Random(seed)

@@ -118,7 +118,10 @@ class SimFuture(asyncio.Future[Any]):
 
 
 class SimLoop(asyncio.BaseEventLoop):
-    """See the module. `run` from outside; time begins at `now` seconds."""
+    """An event loop whose time jumps to the next timer.
+
+    Call `run` from outside; time begins at `now` seconds.
+    """
 
     def __init__(self, now: float = 1000.0) -> None:
         super().__init__()

@@ -37,7 +37,10 @@ ERRORS: Final = (MillpondError, OSError, TimeoutError, *protocols.ERRORS)
 
 
 class Mix:
-    """See the module. `counts` says what was done, and `errors` what went wrong."""
+    """A steady load of everything that clients do.
+
+    `counts` says what was done, and `errors` what went wrong.
+    """
 
     def __init__(self, bootstrap: str, gateway: Mapping[str, str], pace: float = 1.0) -> None:
         """`gateway` has an address for each protocol that is to be used, at least for `http`. A `pace` of 1.0

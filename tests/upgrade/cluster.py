@@ -30,7 +30,10 @@ def unpack(commit: str, directory: Path) -> bool:
 
 
 class UpgradedCluster(LocalCluster):
-    """See the module. `code`: the directory with the source of the earlier commit."""
+    """A cluster whose brokers start with the code of an earlier commit.
+
+    `code`: the directory with the source of the earlier commit.
+    """
 
     def __init__(self, code: Path, brokers: int = 3) -> None:
         super().__init__(brokers=brokers)

@@ -52,7 +52,10 @@ def ways(some: Iterable[int], others: Iterable[int]) -> frozenset[Pair]:
 
 
 class Network:
-    """See the module. `with`; its wires are carried by a thread of its own, so that a test may block."""
+    """Links between brokers that a test can cut in each direction.
+
+    Use it in `with`. Its wires are carried by a thread of its own, so that a test may block.
+    """
 
     def __init__(self, brokers: int, who: _Processes) -> None:
         self.addresses: dict[int, str] = {}

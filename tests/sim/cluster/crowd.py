@@ -20,7 +20,10 @@ CHANGES: Final = ("join", "leave", "die", "pause", "cut")
 
 
 class Crowd(ABC, Generic[P]):
-    """See the module. `next_id`: for the host of another client. `kind`: what counts call a member."""
+    """Processes that share one job, and that join, leave, die and pause.
+
+    `next_id`: for the host of another client. `kind`: what counts call a member.
+    """
 
     def __init__(self, world: World, random: Random, next_id: Callable[[], int], kind: str) -> None:
         self.members: list[P] = []

@@ -43,7 +43,10 @@ COORDINATORS: Final = 2
 
 
 class ConsumerGroup(Crowd[MemberProcess]):
-    """See the module. `next_id`: for the host of another client."""
+    """A consumer group whose members join, leave, die and pause.
+
+    `next_id`: for the host of another client.
+    """
 
     def __init__(self, world: World, judge: GroupJudge, next_id: Callable[[], int]) -> None:
         super().__init__(world, Random(f"group {world.seed}"), next_id, "member")

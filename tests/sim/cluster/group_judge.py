@@ -56,7 +56,7 @@ class _Partition:
 
 
 class GroupJudge:
-    """See the module. What it finds ends the run."""
+    """Checks the promises of a consumer group. What it finds ends the run."""
 
     def __init__(self, world: World, trimmed: Mapping[Key, int]) -> None:
         """`trimmed`: before which offset records may be gone."""

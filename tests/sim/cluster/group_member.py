@@ -38,7 +38,7 @@ class Habits(NamedTuple):
 
 
 class MemberProcess(SdkProcess):
-    """See the module. It reads until it is `stopping`, then leaves the group."""
+    """A process with the SDK's group consumer. It reads until it is `stopping`, then leaves the group."""
 
     def __init__(self, world: World, host_id: int, name: str, judge: GroupJudge, habits: Habits) -> None:
         super().__init__(world, host_id, name)

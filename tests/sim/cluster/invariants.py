@@ -97,7 +97,7 @@ class _Seen:
 
 
 class Invariants:
-    """See the module. `look` raises Anomaly."""
+    """Checks the invariants of replication after every round of callbacks. `look` raises Anomaly."""
 
     def __init__(self, world: World) -> None:
         self._world = world

@@ -80,8 +80,10 @@ class Follower(Protocol):
 
 
 class Voters:
-    """See the module. `doubled`: how often a command is committed twice; `lag_seconds`: how far a broker may
-    be behind, in some of its turns.
+    """A model of the voters: one log of committed commands, and changing leaders.
+
+    `doubled`: how often a command is committed twice; `lag_seconds`: how far a broker may be behind, in
+    some of its turns.
     """
 
     def __init__(

@@ -19,7 +19,10 @@ from tests.sim.loop import Owner
 
 
 class SimMetadataLog:
-    """See the module. Made in the process, by what the broker calls to open its metadata."""
+    """One broker's `MetadataLog` over the model of the voters.
+
+    Made in the process, by what the broker calls to open its metadata.
+    """
 
     def __init__(self, voters: Voters, owner: Owner, broker_id: int, proposer: bytes) -> None:
         self.owner = owner

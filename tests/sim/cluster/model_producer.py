@@ -56,7 +56,10 @@ class Lane:
 
 
 class ModelProducer(Client):
-    """See the module. It writes to every partition it is given, until it is stopping."""
+    """An idempotent producer that is independent of the SDK.
+
+    It writes to every partition it is given, until it is stopping.
+    """
 
     def __init__(
         self,

@@ -24,7 +24,10 @@ AGAIN_SECONDS: Final = 6.0
 
 
 class ModelReader(Client):
-    """See the module. `rereads`: from time to time it begins again, somewhere."""
+    """A reader of one partition that is independent of the SDK.
+
+    `rereads`: from time to time it begins again, somewhere.
+    """
 
     def __init__(
         self,

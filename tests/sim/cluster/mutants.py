@@ -33,7 +33,10 @@ FAULTS: Final = ("kill", "power", "isolate leader", "pause", "break", "power all
 
 @dataclass(frozen=True)
 class Mutant:
-    """See the module. `anomalies`: by which of them it may be noticed."""
+    """A planted bug, and the faults under which a run has to notice it.
+
+    `anomalies`: by which of them it may be noticed.
+    """
 
     name: str
     owner: Any

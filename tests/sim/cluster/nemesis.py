@@ -95,7 +95,10 @@ def mix_of(seed: int, allowed: Sequence[str]) -> Mix:
 
 
 class Nemesis:
-    """See the module. Brokers that ended start again, whoever ended them."""
+    """Injects the faults that the seed draws, and heals them.
+
+    Brokers that ended start again, whoever ended them.
+    """
 
     def __init__(self, world: World, mix: Mix) -> None:
         self.world = world

@@ -30,7 +30,10 @@ UNSETTLED_MAX: Final = 40
 
 
 class ProducerProcess(SdkProcess):
-    """See the module. It writes to every partition of the topics that there are, until it is stopping."""
+    """A process with the SDK's producer.
+
+    It writes to every partition of the topics that there are, until it is stopping.
+    """
 
     def __init__(
         self,

@@ -29,7 +29,7 @@ SLOW_SECONDS: Final = 0.03
 
 
 class WorkQueue(Crowd[WorkerProcess]):
-    """See the module. `next_id`: for the host of another client."""
+    """A work queue whose workers join, leave, die and pause. `next_id`: for the host of another client."""
 
     def __init__(self, world: World, judge: QueueJudge, next_id: Callable[[], int]) -> None:
         super().__init__(world, Random(f"queue {world.seed}"), next_id, "worker")

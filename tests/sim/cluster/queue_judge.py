@@ -77,7 +77,7 @@ class _Reach:
 
 
 class QueueJudge:
-    """See the module. What it finds ends the run."""
+    """Checks the promises of a work queue. What it finds ends the run."""
 
     def __init__(self, world: World, trimmed: Callable[[], Mapping[Key, int]]) -> None:
         """`trimmed`: before which offset messages may be gone."""

@@ -47,7 +47,7 @@ class Failed(Exception):
 
 
 class WorkerProcess(SdkProcess):
-    """See the module. It works until it is `stopping`, and then leaves."""
+    """A process with the SDK's worker. It works until it is `stopping`, and then leaves."""
 
     def __init__(self, world: World, host_id: int, name: str, judge: QueueJudge, habits: Habits) -> None:
         super().__init__(world, host_id, name)

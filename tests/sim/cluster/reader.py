@@ -24,7 +24,7 @@ AGAIN_SECONDS: Final = 6.0
 
 
 class ReaderProcess(SdkProcess):
-    """See the module. `rereads`: from time to time it goes back."""
+    """A process with the SDK's consumer, outside any group. `rereads`: from time to time it goes back."""
 
     def __init__(
         self,

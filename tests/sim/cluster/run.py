@@ -230,7 +230,7 @@ class Run:
 
 
 def run(plan: Plan) -> Report:
-    """See the module."""
+    """Simulate a cluster under faults from one seed, and judge it."""
     began = time.process_time()
     anomaly: Anomaly | None = None
 

@@ -26,7 +26,7 @@ CHANGES: Final = ("make", "grow", "delete", "reassign", "trim", "elect", "drain"
 
 
 class AdminProcess(SdkProcess):
-    """See the module."""
+    """A process that creates, grows, moves, trims and deletes topics through the SDK."""
 
     def __init__(self, world: World, host_id: int, name: str, history: list[Operation]) -> None:
         super().__init__(world, host_id, name)

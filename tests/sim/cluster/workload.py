@@ -90,7 +90,7 @@ class _Shared:
 
 
 class SdkWorkload(_Shared):
-    """See the module."""
+    """The clients of a run, as processes with the SDK."""
 
     def __init__(
         self, world: World, random: Random, history: list[Operation], invariants: Invariants
@@ -220,7 +220,7 @@ class SdkWorkload(_Shared):
 
 
 class ModelWorkload(_Shared):
-    """See the module."""
+    """The clients of a run, as models that are independent of the SDK."""
 
     def __init__(
         self, world: World, random: Random, history: list[Operation], invariants: Invariants

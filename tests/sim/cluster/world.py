@@ -38,7 +38,7 @@ class Anomaly(Exception):
 
 
 class World:
-    """See the module. Made inside `running`."""
+    """The time, machines, network and voters of one run. Made inside `running`."""
 
     def __init__(
         self,

@@ -26,7 +26,7 @@ NIGHTLY: Final = "nightly"
 
 
 class Inspector(Program):
-    """See the module."""
+    """Checks a cluster at rest, through the SDK and at the replicas."""
 
     last_phase = Phase.OVER
 

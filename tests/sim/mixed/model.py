@@ -212,7 +212,7 @@ class Team:
 
 
 class Model:
-    """See the module."""
+    """The history of every log, and what every program did and was told."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self.now = now

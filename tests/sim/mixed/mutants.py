@@ -55,7 +55,10 @@ Change = tuple[Any, str, Any]
 
 @dataclass(frozen=True)
 class Mutant:
-    """See the module. `anomalies`: the names by which it may be found. `found_by`: a seed that did."""
+    """A planted bug, and a story that makes it show.
+
+    `anomalies`: the names by which it may be found. `found_by`: a seed that did.
+    """
 
     name: str
     anomalies: tuple[str, ...]

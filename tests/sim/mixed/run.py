@@ -164,7 +164,7 @@ def _mix_of(seed: int) -> Mix:
 
 
 def run(plan: Plan) -> MixedReport:
-    """See the module."""
+    """Simulate all features under faults from one seed, and judge the outcome."""
     began = time.process_time()
     anomaly: Anomaly | None = None
 

@@ -41,7 +41,10 @@ class Phase(enum.IntEnum):
 
 
 class Stage:
-    """See the module. `habits`: what a story wants in place of that which programs would draw."""
+    """The state and helpers that the programs of one run share.
+
+    `habits`: what a story wants in place of that which programs would draw.
+    """
 
     def __init__(self, world: World, features: frozenset[str], habits: dict[str, Any]) -> None:
         self.world = world

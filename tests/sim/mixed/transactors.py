@@ -54,7 +54,9 @@ class Tools:
 
 
 class Transactor(Writing):
-    """See the module. Its consumer's offsets get into a transaction in one of these ways.
+    """A program whose transactions combine features.
+
+    Its consumer's offsets get into a transaction in one of these ways.
 
     bound   the consumer is bound to the producer
     first   by `commit_offsets` at the start, after one poll, with a consumer that would commit by itself

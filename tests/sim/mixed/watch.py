@@ -29,7 +29,7 @@ ANYWHERE = 1 << 62
 
 
 class Watch:
-    """See the module. It raises Anomaly after a round."""
+    """Copies the cluster's topics and committed records into the model. It raises Anomaly after a round."""
 
     def __init__(self, world: World, model: Model, invariants: Invariants) -> None:
         self.counts_compaction = True

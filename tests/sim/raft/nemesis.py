@@ -82,7 +82,7 @@ def mix_of(seed: int, allowed: Sequence[str], *, messages: bool = False) -> Mix:
 
 
 class Nemesis:
-    """See the module. `replacer`: none where members stay."""
+    """Injects the faults that the seed draws into a group of voters. `replacer`: none where members stay."""
 
     def __init__(self, world: World, mix: Mix, *, seed: int, replacer: Replacing | None = None) -> None:
         self.world = world

@@ -159,7 +159,7 @@ class Group:
 
 
 def run(plan: Plan) -> Report:
-    """See the module."""
+    """Simulate a group of voters under faults from one seed, and judge it."""
     group = Group(plan)
     world, anomaly = group.world, None
     with simulated(world, plan.seed):

@@ -43,7 +43,7 @@ class _Operation:
 
 
 class Workload:
-    """See the module."""
+    """Proposes commands to the group, and retries those whose outcome is unknown."""
 
     def __init__(self, world: World, judge: Judge, *, seed: int) -> None:
         self.world = world

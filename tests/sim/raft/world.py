@@ -116,8 +116,10 @@ class Link:
 
 
 class World:
-    """See the module. `advance_per_reading`: by how much reading the clock moves it, for a library that waits
-    for it in a loop.
+    """The time, hosts and links of one run.
+
+    `advance_per_reading`: by how much reading the clock moves it, for a library that waits for it in a
+    loop.
     """
 
     def __init__(self, seed: int, *, advance_per_reading: float = 0.0) -> None:

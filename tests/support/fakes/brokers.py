@@ -288,7 +288,7 @@ class Node:
 
 
 class Brokers:
-    """The cluster. See the module."""
+    """Three brokers in memory, and their metadata."""
 
     def __init__(self, tasks: asyncio.TaskGroup, level: int = 2) -> None:
         self.tasks = tasks

@@ -72,7 +72,10 @@ class Wire:
 
 
 class World:
-    """See the module. `faults` is the chance of a refusal for each batch."""
+    """A producer's state machines, with models of brokers and a faulty network.
+
+    `faults` is the chance of a refusal for each batch.
+    """
 
     def __init__(
         self,
