@@ -13,6 +13,7 @@ from typing import Final
 import pytest
 
 from millpond._local.ports import free_ports
+from tests.support.awake import awake
 
 BUCKET: Final = "backups"
 START_SECONDS_MAX: Final = 60.0
@@ -41,12 +42,12 @@ def bucket_served() -> Iterator[str]:
 
 def _create_bucket(url: str, process: subprocess.Popen[bytes]) -> None:
     """Wait until the server is there, too."""
-    deadline = time.monotonic() + START_SECONDS_MAX
+    deadline = awake() + START_SECONDS_MAX
     while True:
         try:
             with urllib.request.urlopen(urllib.request.Request(url, method="PUT"), timeout=10):
                 return
         except OSError:
             assert process.poll() is None, "the server has ended"
-            assert time.monotonic() < deadline, "the server did not start"
+            assert awake() < deadline, "the server did not start"
             time.sleep(0.05)

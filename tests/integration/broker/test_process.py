@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from millpond._local.ports import free_ports
+from tests.support.awake import awake
 
 pytestmark = pytest.mark.interpreter
 
@@ -159,9 +160,9 @@ def test_a_broker_ends_when_the_pipe_from_its_parent_closes(tmp_path):
 def test_an_advertised_address_that_leads_nowhere_is_reported(tmp_path: Path) -> None:
     nobody = f"127.0.0.1:{free_ports(1)[0]}"
     with running(configured(tmp_path, advertise=nobody)) as (_, ready):
-        deadline = time.monotonic() + SECONDS_MAX
+        deadline = awake() + SECONDS_MAX
         lines = [""]
-        while len(lines) < 2 and time.monotonic() < deadline:
+        while len(lines) < 2 and awake() < deadline:
             with urllib.request.urlopen(f"http://{ready['http']}/readyz", timeout=SECONDS_MAX) as answer:
                 lines = answer.read().decode().splitlines()
             time.sleep(0.05)

@@ -24,6 +24,7 @@ import pytest
 from millpond._local.ports import free_ports, is_taken
 from millpond._local.up.checks import LOCK
 from millpond._transport.default_address import default_bootstrap
+from tests.support.awake import awake
 from tests.support.cli import COMMAND, DEADLINE_SECONDS, Cli
 from tests.support.mqtt_client import MqttClient
 from tests.support.waiting import block_until
@@ -113,10 +114,7 @@ def pause(pid: int) -> None:
     its parent ends.
     """
     os.kill(pid, signal.SIGSTOP)
-    until = time.monotonic() + DEADLINE_SECONDS
-    while any(state(thread) != "T" for thread in Path(f"/proc/{pid}/task").iterdir()):
-        assert time.monotonic() < until, "it does not stop"
-        time.sleep(0.002)
+    block_until(lambda: all(state(thread) == "T" for thread in Path(f"/proc/{pid}/task").iterdir()))
 
 
 def state(process: Path) -> str:
@@ -150,9 +148,9 @@ def wait_until_gone(pids: list[int]) -> None:
 
 def wait_until_there(where: Path, pattern: str, count: int = 1) -> None:
     """Until so many files of a directory are there."""
-    until = time.monotonic() + DEADLINE_SECONDS
+    until = awake() + DEADLINE_SECONDS
     while len(list(where.glob(pattern))) < count:
-        assert time.monotonic() < until, pattern
+        assert awake() < until, pattern
         time.sleep(0.002)
 
 
@@ -198,9 +196,7 @@ def test_three_brokers_serve_one_that_dies_comes_back_and_ctrl_c_stops_all(tmp_p
         back = one.event("broker_ready")
         assert back["client"] == one.ready["brokers"][1]["client"], "the same ports"
         assert cli.text("consume", "orders") == "hello\n"
-        until = time.monotonic() + DEADLINE_SECONDS
-        while not (status := cli.json("cluster", "status")[0])["healthy"]:
-            assert time.monotonic() < until, status
+        block_until(lambda: cli.json("cluster", "status")[0]["healthy"])
         assert one.end() == ["stopping", "stopped"]
         wait_until_gone([one.pid(1), back["pid"], one.pid(3)])
     assert [path.name for path in tmp_path.iterdir()] == ["err"], "the temporary directory is gone"
@@ -348,10 +344,10 @@ def test_without_a_broker_the_status_says_which_and_what_to_do(tmp_path: Path) -
         cli.run("topic", "create", "orders")
         os.kill(one.pid(3), signal.SIGKILL)
         one.event("broker_ended")
-        until = time.monotonic() + DEADLINE_SECONDS
+        until = awake() + DEADLINE_SECONDS
         names: set[str] = set()
         while not {"not_running", "under_replicated"} <= names:
-            assert time.monotonic() < until, names
+            assert awake() < until, names
             (status,) = cli.json("cluster", "status")
             names = {problem["problem"] for problem in status["problems"]}
             assert status["healthy"] == (not names - {"not_preferred"})
@@ -370,9 +366,9 @@ def test_the_other_ports_of_a_broker_are_told_by_what_they_are(tmp_path: Path) -
             (first + 1, "this port does not accept clients"),
             (first + 2, "this port speaks HTTP"),
         ):
-            began = time.monotonic()
+            began = awake()
             line = cli.refusal("topic", "list", "-b", f"127.0.0.1:{port}", "--timeout", str(DEADLINE_SECONDS))
-            assert time.monotonic() - began < DEADLINE_SECONDS / 2, "it will never be another port"
+            assert awake() - began < DEADLINE_SECONDS / 2, "it will never be another port"
             assert is_what in line
             assert f"try -b 127.0.0.1:{first}" in line
         one.end()

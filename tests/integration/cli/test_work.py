@@ -7,7 +7,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 import urllib.error
 import urllib.request
 from pathlib import Path
@@ -16,6 +15,7 @@ import pytest
 
 from millpond.testing import LocalCluster
 from tests.support.cli import Cli
+from tests.support.waiting import block_until
 
 HANDLER = """
 def handle(message):
@@ -88,10 +88,8 @@ def test_a_handler_that_hangs_makes_the_worker_unhealthy(cli: Cli, tmp_path: Pat
     with cli.start(*words, directory=tmp_path) as working:
         assert _health(working) == (200, {"status": "ok", "troubles": []})
         cli.run("produce", topic, stdin=b'"stop"\n')
-        deadline = time.monotonic() + 60
-        while (found := _health(working))[0] == 200:
-            assert time.monotonic() < deadline
-            time.sleep(0.05)
+        block_until(lambda: _health(working)[0] != 200)
+        found = _health(working)
         assert found[0] == 503
         assert f"is still at message {topic}-" in found[1]["troubles"][0]
         working.kill()

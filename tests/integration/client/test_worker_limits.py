@@ -122,15 +122,17 @@ async def test_handlers_at_work_have_their_grace_and_then_give_their_messages_ba
     client: Client, millpond_topic: str, end: str
 ):
     await filled(client, millpond_topic, 4)
-    begun = []
+    begun, stopping = [], asyncio.Event()
 
     async def handle(message) -> None:
         begun.append(message.value)
+        await stopping.wait()
         await asyncio.sleep(0.3 if message.value == b"0" else WAIT_SECONDS)
 
     async with client.worker(millpond_topic, group="g", concurrency=2) as worker:
         running = asyncio.create_task(worker.run(handle, grace=1.0))
         await until(lambda: len(begun) == 2)
+        stopping.set()
         if end == "cancel":
             running.cancel()
         else:

@@ -19,7 +19,7 @@ from millpond.client import Client
 from millpond.errors import MillpondError, NotEnoughReplicas, NotLeader
 from tests.integration.cluster.network import Bytes, NetworkedCluster, Pair, between, ways
 from tests.integration.cluster.raw import RawProducer
-from tests.support.awake import Stalls
+from tests.support.awake import Stalls, awake
 from tests.support.cluster import controller_of, healed, led_by
 from tests.support.load import Load, Reading
 
@@ -161,9 +161,9 @@ async def test_a_follower_that_is_cut_off_is_done_without_and_comes_back(
             )
             await load.progress()
             await agreed(three, topic, {1, 2, 3} - {follower}, follower)
-        began = time.monotonic()
+        began = awake()
         await healed(client)
-        assert time.monotonic() - began < WHOLE_SECONDS
+        assert awake() - began < WHOLE_SECONDS
         await load.progress()
     assert not load.failures
     await reading.reaches(load)
@@ -247,9 +247,9 @@ async def test_a_leader_and_one_follower_that_do_not_hear_each_other_go_on_witho
                 while ("fenced" in await states(client)) == (controls == "third"):
                     await asyncio.sleep(0.1)
             await load.progress(timeout=2 * (LAG_SECONDS + SESSION_SECONDS + ELECTION_SECONDS))
-        began = time.monotonic()
+        began = awake()
         await healed(client)
-        assert time.monotonic() - began < WHOLE_SECONDS
+        assert awake() - began < WHOLE_SECONDS
         await load.progress()
     assert not load.failures
     await reading.reaches(load)

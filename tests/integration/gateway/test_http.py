@@ -15,6 +15,7 @@ import pytest
 from millpond._local.ports import free_ports
 from millpond.testing import LocalCluster
 from tests.support.gateway import Gateway, running
+from tests.support.waiting import block_until
 
 IDLE_CONNECTIONS = 10_000
 
@@ -380,9 +381,7 @@ def test_a_queue_is_worked_on_through_any_gateway(gateway: Gateway, cluster: Loc
     assert gateway.ok("POST", "/v1/queues/settle", []) == {"results": []}, "there was no work"
 
     dead = f"/v1/queues/{topic}/messages?state=dead"
-    until = time.monotonic() + 60
-    while not (letters := gateway.ok("GET", dead)["messages"]):
-        assert time.monotonic() < until
+    letters = block_until(lambda: gateway.ok("GET", dead)["messages"])
     assert (letters[0]["reason"], letters[0]["message"]["value"]) == ("no such address", {"n": 1})
     assert gateway.ok("POST", f"/v1/queues/{topic}/redrive?dry_run=true") == {"count": 1}
     assert gateway.ok("POST", f"/v1/queues/{topic}/redrive?id={letters[0]['id']}") == {"count": 1}

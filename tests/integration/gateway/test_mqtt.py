@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
@@ -29,6 +28,7 @@ from millpond_gateway.mqtt.packets import (
     Will,
 )
 from millpond_gateway.mqtt.packets.codec import encode
+from tests.support.awake import awake
 from tests.support.gateway import running
 from tests.support.mqtt_client import MqttClient, is_quiet
 
@@ -76,9 +76,9 @@ def test_retained_messages_come_with_a_subscription_until_they_are_removed(
             publisher.publish(f"{name}/{qos}", b"old", qos, retain=True)
             publisher.publish(f"{name}/{qos}", b"new", qos, retain=True)
         publisher.publish(f"{name}/0", b"", 1, retain=True)
-    deadline, found = time.monotonic() + WAIT_SECONDS, None
+    deadline, found = awake() + WAIT_SECONDS, None
     while found != [(f"{name}/1", b"new", True), (f"{name}/2", b"new", True)]:
-        assert time.monotonic() < deadline, found
+        assert awake() < deadline, found
         with MqttClient(gateways[1]) as reader:  # it learns of changes a moment later
             reader.subscribe(f"{name}/+")
             found = sorted((each.topic, each.payload, each.retain) for each in reader.messages(2))
@@ -204,8 +204,8 @@ def test_clients_that_share_a_subscription_get_each_message_once(gateways: tuple
         for number in range(40):
             publisher.publish(f"{name}/{number}", b"%d" % number)
         got = list[bytes]()
-        deadline = time.monotonic() + 20
-        while len(got) < 40 and time.monotonic() < deadline:
+        deadline = awake() + 20
+        while len(got) < 40 and awake() < deadline:
             for each in (one, other):
                 try:
                     packet = each.read(timeout=0.05)

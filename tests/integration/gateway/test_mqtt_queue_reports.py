@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import closing
 
@@ -17,6 +16,8 @@ import millpond.sync
 from bench.mqtt import PAYLOAD, close, line, publish
 from millpond.testing import LocalCluster
 from tests.integration.gateway.mqtt_devices import Device, Gateway, gateway
+from tests.support.awake import awake
+from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.real
 
@@ -85,9 +86,9 @@ def test_one_message_at_a_time_does_not_mean_one_a_while(mqtt, name):
         worker.subscribe(f"$queue/{name}", settle="puback")
         for number in range(100):
             worker.client.publish(f"$queue/{name}", str(number), qos=1)
-        started = time.monotonic()
+        started = awake()
         assert len([worker.next() for _ in range(100)]) == 100
-        assert time.monotonic() - started < 20
+        assert awake() - started < 20
 
 
 def test_subscribers_go_on_under_load(mqtt, name):
@@ -106,10 +107,7 @@ def test_subscribers_go_on_under_load(mqtt, name):
         thread.start()
     for thread in threads:
         thread.join()
-    ends_at = time.monotonic() + 60
-    while sum(worker.inbox.qsize() for worker in workers) < 600:
-        assert time.monotonic() < ends_at, [worker.inbox.qsize() for worker in workers]
-        time.sleep(0.05)
+    block_until(lambda: sum(worker.inbox.qsize() for worker in workers) >= 600)
     assert sum(worker.inbox.qsize() > 0 for worker in workers) > 1, "they share the work"
     for device in (*senders, *workers):
         device.close()

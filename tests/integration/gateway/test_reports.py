@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 import socket
 import threading
-import time
 
+from tests.support.awake import awake
 from tests.support.gateway import Gateway
 
 
@@ -25,9 +25,9 @@ def test_a_member_without_partitions_does_not_wait_for_others_to_leave(gateway: 
     subscription = {"group": topic, "topics": [topic]}
     gateway.ok("POST", "/subscribe", subscription)
     second = gateway.ok("POST", "/subscribe", subscription)
-    started = time.monotonic()
+    started = awake()
     assert gateway.ok("POST", second["poll"], {"wait": 1})["messages"] == []
-    assert time.monotonic() - started < 8
+    assert awake() - started < 8
 
 
 def test_a_message_that_is_given_back_ends_a_long_poll(gateway: Gateway):
@@ -40,12 +40,12 @@ def test_a_message_that_is_given_back_ends_a_long_poll(gateway: Gateway):
     waiting = threading.Thread(
         target=lambda: found.append(gateway.ok("POST", receive, {"group": "g", "wait": 60}))
     )
-    started = time.monotonic()
+    started = awake()
     waiting.start()
     gateway.ok("POST", "/v1/queues/settle", [{"receipt": first["receipt"], "outcome": "release"}])
     waiting.join()
     assert [message["value"] for message in found[0]["messages"]] == ["job"]
-    assert time.monotonic() - started < 30
+    assert awake() - started < 30
 
 
 def test_names_with_slashes_and_signs_are_found_again(gateway: Gateway):
@@ -71,10 +71,10 @@ def test_a_receiver_that_has_gone_takes_no_message_along(gateway: Gateway):
         caller.sendall(head.encode() + body)
         gateway.ok("GET", "/readyz")
     gateway.ok("POST", f"/v1/topics/{topic}/messages", {"value": "job"})
-    started = time.monotonic()
+    started = awake()
     (job,) = gateway.ok("POST", receive, {"group": "g", "wait": 60})["messages"]
     assert (job["value"], job["attempt"]) == ("job", 1)
-    assert time.monotonic() - started < 30
+    assert awake() - started < 30
 
 
 def test_a_message_that_is_refused_is_no_success(gateway: Gateway):

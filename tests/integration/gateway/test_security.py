@@ -14,8 +14,10 @@ import pytest
 import millpond.sync
 from millpond.testing import LocalCluster
 from millpond_gateway.mqtt.packets import ReasonCode
+from tests.support.awake import awake
 from tests.support.gateway import Gateway, running
 from tests.support.mqtt_client import MqttClient
+from tests.support.waiting import block_until
 
 
 @pytest.fixture(scope="module")
@@ -67,11 +69,12 @@ def test_made_up_tokens_keep_nobody_out(secured: LocalCluster, guarded: Gateway)
     _, _, secret = secured.admin_token.split("_", 2)
     shown = [{"Authorization": f"Bearer mpt_{number:012x}_{secret}"} for number in range(40)]
     assert {guarded.call("GET", "/v1/topics?x=1", **each).status for each in shown} <= {400, 503}
-    until = time.monotonic() + 30
     known = {"Authorization": f"Bearer {secured.admin_token}"}
-    while guarded.call("GET", "/v1/topics", **known).status == 503:
-        assert time.monotonic() < until, "the others are known to be wrong within seconds"
-        time.sleep(0.1)
+    block_until(
+        lambda: guarded.call("GET", "/v1/topics", **known).status != 503,
+        "the others are known to be wrong",
+        seconds=30,
+    )
     assert guarded.call("GET", "/v1/topics", **shown[0]).status == 401
 
 
@@ -92,9 +95,9 @@ def test_a_token_that_was_revoked_opens_nothing(secured: LocalCluster, guarded: 
         shown = {"Authorization": f"Bearer {token}"}
         guarded.ok("GET", "/v1/topics", **shown)
         client.admin.revoke_token(token)
-    until = time.monotonic() + 30
+    until = awake() + 30
     while (answer := guarded.call("GET", "/v1/cluster", **shown)).status == 200:
-        assert time.monotonic() < until
+        assert awake() < until
         time.sleep(0.1)
     assert answer.status == 401
 
@@ -126,13 +129,13 @@ def test_https_is_served_with_the_certificate_of_today(cluster: LocalCluster, tm
         with MqttClient(gateway.ready["mqtt"], tls=trusted) as client:
             assert client.publish("t", b"x") == 0
         make()
-        until = time.monotonic() + 30
+        until = awake() + 30
         while True:
             try:
                 assert status() == 200
                 break
             except ssl.SSLCertVerificationError:
-                assert time.monotonic() < until
+                assert awake() < until
                 time.sleep(0.1)
 
 
@@ -144,9 +147,9 @@ def test_what_is_not_allowed_is_403_and_what_a_quota_forbids_429(secured: LocalC
         client.admin.add_rule("tenant:acme", "administer", "topic:*")
         client.admin.set_quota("tenant:acme", topics=1)
         client.admin.create_topic("others")
-    until = time.monotonic() + 30
+    until = awake() + 30
     while (made := guarded.call("POST", "/v1/topics", {"name": "orders"}, **shown)).status == 403:
-        assert time.monotonic() < until, "rules take effect within a second"
+        assert awake() < until, "rules take effect within a second"
         time.sleep(0.1)
     assert made.status == 201
     assert [each["name"] for each in guarded.ok("GET", "/v1/topics", **shown)["topics"]] == ["orders"]

@@ -14,7 +14,9 @@ import millpond
 import millpond.sync
 from millpond.testing import LocalCluster
 from tests.integration.kafka.raw import RawClient
+from tests.support.awake import awake
 from tests.support.gateway import running
+from tests.support.waiting import block_until
 
 WAIT_SECONDS = 30.0
 
@@ -26,10 +28,7 @@ def _no_client_is_left() -> Iterator[None]:
     """
     yield
     gc.collect()
-    until = time.monotonic() + WAIT_SECONDS
-    while left := [name for name in _thread_names() if name.startswith("rdk:")]:
-        assert time.monotonic() < until, f"a client of librdkafka still runs: {left}"
-        time.sleep(0.05)
+    block_until(lambda: not any(name.startswith("rdk:") for name in _thread_names()), "librdkafka has ended")
 
 
 def _thread_names() -> Iterator[str]:
@@ -59,14 +58,14 @@ def gateways(kafka_cluster: LocalCluster) -> Iterator[tuple[str, str]]:
 
 def wait_for_gateways(address: str, wanted: set[str], gone: frozenset[str] = frozenset()) -> None:
     """Wait until a gateway tells clients of these, and of none that is gone."""
-    until = time.monotonic() + WAIT_SECONDS
+    until = awake() + WAIT_SECONDS
     with RawClient(address) as client:
         while True:
             told = client.ask(3, 1, "Metadata", topics=()).brokers
             found = {f"{broker.host}:{broker.port}" for broker in told}
             if wanted <= found and not gone & found:
                 return
-            assert time.monotonic() < until, f"{address} names {found}, not {wanted}"
+            assert awake() < until, f"{address} names {found}, not {wanted}"
             time.sleep(0.05)
 
 

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import time
-
 import pytest
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Message, Producer, TopicPartition
 
 import millpond.sync
 from millpond.testing import LocalCluster
+from tests.support.awake import awake
 
 WAIT_SECONDS = 30.0
 NOON_MS = 1_700_000_000_000
@@ -21,9 +20,9 @@ def read(address: str, topic: str, count: int, **options: object) -> list[Messag
     )
     consumer.assign([TopicPartition(topic, 0, OFFSET_BEGINNING)])
     found: list[Message] = []
-    until = time.monotonic() + WAIT_SECONDS
+    until = awake() + WAIT_SECONDS
     try:
-        while len(found) < count and time.monotonic() < until:
+        while len(found) < count and awake() < until:
             found += consumer.consume(count - len(found), timeout=1.0)
     finally:
         consumer.close()

@@ -13,6 +13,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 
 from millpond.testing import LocalCluster
 from tests.integration.kafka.raw import RawClient
+from tests.support.awake import awake
 from tests.support.gateway import running
 
 PASSWORD = "a long, long password"
@@ -56,12 +57,12 @@ def client(address: str, mechanism: str, name: str, password: str, **more: str) 
 
 def make(admin: AdminClient, topic: str) -> None:
     """Create a topic. Rules take effect within a second."""
-    until = time.monotonic() + 30
+    until = awake() + 30
     while True:
         try:
             admin.create_topics([NewTopic(topic, 1, 1)])[topic].result(30)
         except KafkaException as error:
-            if error.args[0].name() != "TOPIC_AUTHORIZATION_FAILED" or time.monotonic() > until:
+            if error.args[0].name() != "TOPIC_AUTHORIZATION_FAILED" or awake() > until:
                 raise
         else:
             return
@@ -71,9 +72,9 @@ def why_refused(config: Any) -> str:
     """What a client is told that cannot sign in."""
     told: list[Any] = []
     admin = AdminClient(config | {"error_cb": told.append})
-    until = time.monotonic() + 30
+    until = awake() + 30
     while not any(error.name() == "_AUTHENTICATION" for error in told):
-        assert time.monotonic() < until, told
+        assert awake() < until, told
         admin.poll(0.1)
     return next(error.str() for error in told if error.name() == "_AUTHENTICATION")
 
@@ -110,13 +111,13 @@ def test_a_token_that_was_revoked_lets_nobody_in(secured: LocalCluster, address:
         make(first, "anna-revoked")
         known.admin.revoke_token(token)
     message = f"\0any\0{token}".encode()
-    until = time.monotonic() + 30
+    until = awake() + 30
     while True:
         with RawClient(address) as second:
             second.ask(17, 1, "SaslHandshake", mechanism="PLAIN")
             if second.ask(36, 2, "SaslAuthenticate", auth_bytes=message).error_code == 58:
                 return
-        assert time.monotonic() < until
+        assert awake() < until
 
 
 @pytest.mark.parametrize("mechanism", ["PLAIN", "SCRAM-SHA-256"])

@@ -12,6 +12,8 @@ from typing import Final
 
 import pytest
 
+from tests.support.awake import awake
+
 JARS: Final = os.environ.get("KAFKA_JARS")
 pytestmark = pytest.mark.skipif(JARS is None, reason="Kafka's tools are not installed: make kafka-check")
 
@@ -94,9 +96,9 @@ def test_kafka_connect_copies_a_file_through_a_topic(gateways: tuple[str, str], 
     command = (*JAVA, "org.apache.kafka.connect.cli.ConnectStandalone", *map(str, files))
     with log.open("w") as output, subprocess.Popen(command, stdout=output, stderr=output) as connect:
         try:
-            until = time.monotonic() + TOOL_SECONDS
+            until = awake() + TOOL_SECONDS
             while not sink.exists() or len(sink.read_text()) < len(lines):
-                is_at_work = connect.poll() is None and time.monotonic() < until
+                is_at_work = connect.poll() is None and awake() < until
                 assert is_at_work, log.read_text()[-5000:]
                 time.sleep(0.2)
         finally:

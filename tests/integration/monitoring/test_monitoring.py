@@ -19,6 +19,7 @@ from millpond.errors import MillpondError
 from millpond.testing import LocalCluster
 from millpond_broker.core.cluster.internal_topics import GROUPS, QUEUES, SCHEDULED, TRANSACTIONS
 from tests.architecture.test_manual import anchors
+from tests.support.awake import awake
 
 ROOT = Path(__file__).parents[3]
 DASHBOARD = ROOT / "deploy" / "monitoring" / "dashboard.json"
@@ -215,12 +216,12 @@ def test_a_broker_that_is_lost_and_what_is_refused_then_are_seen() -> None:
 
 def _scrapes_when(cluster: LocalCluster, holds: Callable[[list[str]], bool], brokers: int = 3) -> list[str]:
     """/metrics of the first so many, once that holds of them."""
-    deadline = time.monotonic() + NOTICED_SECONDS_MAX
+    deadline = awake() + NOTICED_SECONDS_MAX
     while True:
         texts = [_scrape(cluster, broker) for broker in range(brokers)]
         if holds(texts):
             return texts
-        assert time.monotonic() < deadline, texts[0]
+        assert awake() < deadline, texts[0]
         time.sleep(0.1)
 
 

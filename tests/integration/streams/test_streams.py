@@ -164,11 +164,10 @@ async def test_a_closed_stream_delivers_its_messages_and_then_always_its_end(
     closer.send(question(2))
     assert isinstance(other, GrpcPeerStream)
     await until(lambda: len(other._inbox) == 2)
-    waiting = asyncio.timeout(5)
     closer.close()
     closer.close()
     await until(lambda: other.end_reason is not None)
-    async with waiting:
+    async with asyncio.timeout(5):
         assert await other.receive() == [question(1), question(2)]
         for _ in range(2):
             with pytest.raises(StreamClosed):

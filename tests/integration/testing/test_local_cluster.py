@@ -30,6 +30,7 @@ from millpond.errors import (
     UnknownTopic,
 )
 from millpond.testing import LocalCluster
+from tests.support.awake import awake
 from tests.support.leaks import nothing_left_behind
 from tests.support.waiting import block_until
 
@@ -51,9 +52,9 @@ def get(address: str, path: str) -> tuple[int, str]:
 
 
 def test_a_broker_is_ready_in_about_a_second_and_answers_on_all_its_ports() -> None:
-    began = time.monotonic()
+    began = awake()
     with LocalCluster() as cluster:
-        took = time.monotonic() - began
+        took = awake() - began
         host, _, port = cluster.bootstrap.rpartition(":")
         socket.create_connection((host, int(port)), timeout=10).close()
         assert get(cluster.http_address(), "/readyz")[0] == 200

@@ -6,7 +6,6 @@ import asyncio
 import shutil
 import socket
 import tempfile
-import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -16,6 +15,7 @@ from millpond._local import broker_config
 from millpond._local.ports import free_ports
 from millpond.errors import BrokerNotReady, InvalidConfig, OperationTimeout
 from millpond.testing import LocalCluster
+from tests.support.awake import awake
 from tests.support.leaks import nothing_left_behind
 from tests.support.waiting import block_until
 
@@ -37,9 +37,9 @@ async def leaves_nothing(tmp_path_factory: pytest.TempPathFactory) -> AsyncItera
 
 
 async def test_three_brokers_found_a_cluster_and_are_ready_within_seconds() -> None:
-    began = time.monotonic()
+    began = awake()
     async with LocalCluster(brokers=3) as cluster, cluster.client() as client:
-        took = time.monotonic() - began
+        took = awake() - began
         cluster.wait_ready()
         assert len(cluster.bootstrap.split(",")) == 3
         assert sorted(broker.id for broker in await client.admin.brokers()) == [1, 2, 3]

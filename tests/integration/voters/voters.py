@@ -8,7 +8,6 @@ import json
 import os
 import signal
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
@@ -18,6 +17,7 @@ from millpond_broker.core.metadata.commands import Voter
 from millpond_broker.metadata.store import format_joiner
 from millpond_broker.storage.files import OsFiles
 from tests.integration.consensus.groups import format_founder
+from tests.support.awake import awake
 from tests.support.waiting import until
 
 SECRET: Final = "a secret that only these tests know"
@@ -206,8 +206,8 @@ class Voters:
 
     async def leader(self, *, besides: int | None = None) -> VoterProcess:
         """The one that leads, once there is one."""
-        give_up_at = time.monotonic() + SECONDS_MAX
-        while time.monotonic() < give_up_at:
+        give_up_at = awake() + SECONDS_MAX
+        while awake() < give_up_at:
             leading = {
                 status["term"]: broker_id
                 for broker_id, status in (await self.status()).items()
@@ -243,9 +243,9 @@ class Voters:
         self, condition: Callable[[dict[int, dict[str, Any]]], bool]
     ) -> dict[int, dict[str, Any]]:
         """Wait until it holds of the status of all that run."""
-        give_up_at = time.monotonic() + SECONDS_MAX
+        give_up_at = awake() + SECONDS_MAX
         found: dict[int, dict[str, Any]] = {}
-        while time.monotonic() < give_up_at:
+        while awake() < give_up_at:
             found = await self.status()
             running = [process for process in self.processes.values() if process.runs]
             if len(found) == len(running) and condition(found):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import defaultdict
 from contextlib import suppress
 from pathlib import Path
@@ -15,6 +14,7 @@ from millpond import embedded
 from millpond.embedded import worker as worker_module
 from millpond.errors import MillpondError, PartialDelivery
 from tests.sim.disk import SimFiles, SimulatedCrash
+from tests.support.awake import awake
 from tests.unit.embedded.watched import end_thread
 
 pytestmark = pytest.mark.simulated
@@ -208,9 +208,9 @@ def test_a_crash_at_any_operation_undoes_no_outcome_and_loses_no_message(
                     break
 
     def left(queue: embedded.Queue, expected: set[bytes]) -> set[bytes]:
-        found, deadline = set[bytes](), time.monotonic() + 30
+        found, deadline = set[bytes](), awake() + 30
         with queue.worker("group", retries=RETRIES) as worker:
-            while not found >= expected and time.monotonic() < deadline:
+            while not found >= expected and awake() < deadline:
                 found |= {message.value for message in worker.poll(timeout=0.02)}
                 found |= {letter.value for letter in queue.dead_letters()}
             return found | {message.value for message in worker.poll(timeout=0.02)}
