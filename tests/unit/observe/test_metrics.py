@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import math
+import re
+from pathlib import Path
 
 import pytest
 from hypothesis import given
@@ -183,3 +185,15 @@ def test_the_times_of_a_batch_are_found_by_any_of_its_offsets() -> None:
         recent.add(WrittenBatch((b"u", 0), base, base + 1, 1, 0.0, 0.0))
     assert recent.find((b"t", 0), 11) is None
     assert recent.find((b"u", 0), BATCHES_MAX - 1) is not None
+
+
+def test_every_documented_metric_has_a_help_text() -> None:
+    page = Path(__file__).parents[3].joinpath("docs/reference/metrics.md").read_text()
+    rows = re.findall(r"^\| (`.*?) \|", page.partition("## Clients")[0], re.MULTILINE)
+    names = set(re.findall(r"`(\w+)`", " ".join(rows)))
+    metrics = BrokerMetrics()
+    always = scraped(metrics)
+    looked_up = [name for name in names if f"millpond_{name.removesuffix('_total')}" not in always]
+    metrics.gauges = lambda: [(name, {}, 0) for name in looked_up]
+    assert "queue_full" in looked_up
+    assert [each.name for each in scraped(metrics).values() if " " not in each.documentation] == []
