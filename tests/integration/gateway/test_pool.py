@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import socket
 from collections.abc import Iterator
 from functools import partial
 
@@ -9,11 +11,16 @@ import pytest
 
 from millpond.errors import BrokerNotReady
 from millpond.testing import LocalCluster
+from millpond_gateway.mqtt.framing import MqttLink
+from millpond_gateway.mqtt.hub import Hub
 from millpond_gateway.mqtt.hubs import Hubs, Options
-from millpond_gateway.mqtt.packets import Connect
+from millpond_gateway.mqtt.packets import Connect, Version, Will
+from millpond_gateway.mqtt.packets.codec import encode
 from millpond_gateway.mqtt.queues import WorkQueues
 from millpond_gateway.shared import pool
 from millpond_gateway.shared.cluster import Cluster
+from millpond_gateway.shared.listener import Listener
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -37,3 +44,38 @@ async def test_a_second_credential_gets_a_hub_only_when_the_first_is_idle(secure
         async with hubs.of(third) as new:
             assert [await runner.hub() for runner in hubs] == [new]
         await old.cluster.stopping.wait()
+
+
+async def test_a_hub_is_not_replaced_before_the_will_of_its_last_client_is_stored(secured, monkeypatch):
+    monkeypatch.setattr(pool, "PROVEN_MAX", 1)
+    begun, allowed, stored = asyncio.Event(), asyncio.Event(), []
+    publish_will = Hub.publish_will
+
+    async def slowly(hub, will):
+        begun.set()
+        await allowed.wait()
+        await publish_will(hub, will)
+        stored.append(will.topic)
+
+    monkeypatch.setattr(Hub, "publish_will", slowly)
+    async with secured.client() as client:
+        other = Connect(client_id="d", password=(await client.admin.create_token("admin")).encode())
+    leaving = Connect(client_id="c", password=secured.admin_token.encode(), will=Will("gone", b"c"))
+    port = socket.create_server(("127.0.0.1", 0))
+    async with (
+        Hubs(partial(Cluster, secured.bootstrap, 5.0), WorkQueues, Options()) as hubs,
+        Listener(partial(MqttLink, hubs, None), None, None, "--certificate").accepting(port),
+    ):
+        reader, writer = await asyncio.open_connection(*port.getsockname())
+        writer.write(encode(leaving, Version.V5_0))
+        await reader.readexactly(1)  # of the CONNACK
+        writer.transport.abort()
+        await begun.wait()
+        try:
+            with pytest.raises(BrokerNotReady, match="too many credentials"):
+                async with hubs.of(other):
+                    pass
+        finally:
+            allowed.set()
+        await until(lambda: not any(runner.is_busy for runner in hubs))
+        assert stored == ["gone"]
