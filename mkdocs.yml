@@ -60,7 +60,7 @@ nav:
       - operate/rights.md
       - operate/monitoring.md
       - operate/runbook.md
-      - operate/scaling.md
+      - operate/scaling-and-upgrades.md
       - operate/backup.md
   - Reference:
       - API:

@@ -1,4 +1,4 @@
-"""Clusters that grow, and whose voters are replaced, while records are written: docs/operate/scaling.md."""
+"""Clusters that grow or replace voters while records are written: docs/operate/scaling-and-upgrades.md."""
 
 from __future__ import annotations
 

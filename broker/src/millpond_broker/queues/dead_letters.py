@@ -19,9 +19,9 @@ from millpond.wire.record import NO_HEADERS, Record
 from millpond_broker.coordinators.outbox import POST_SECONDS_MAX, Outbox
 from millpond_broker.core.access.rules import is_tenant
 from millpond_broker.core.cluster.admin_requests import new_topic
-from millpond_broker.core.queues.dead_letter import Message, letter_batch
+from millpond_broker.core.queues.dead_letter_format import Message, letter_batch
 from millpond_broker.core.queues.lease_table import LeaseTable
-from millpond_broker.core.queues.letters import Letter
+from millpond_broker.core.queues.pending_dead_letters import Letter
 from millpond_broker.core.queues.progress import Posting
 from millpond_broker.metadata.proposer import Metadata
 from millpond_broker.observe.logs import event

@@ -40,7 +40,7 @@ from millpond.wire.errors import (
     OperationTimeout,
 )
 from millpond.wire.ranges import Range
-from millpond_broker.core.queues.dead_letter import letter_batch
+from millpond_broker.core.queues.dead_letter_format import letter_batch
 from millpond_broker.core.queues.lease_table import AWAY_SECONDS, LEADER_LEASE_SECONDS, LeaseTable
 from millpond_broker.core.queues.leases import Lease, Settled, Settlement, Terms, Verdict
 from millpond_broker.core.queues.machine import LoadProgress, StoreProgress

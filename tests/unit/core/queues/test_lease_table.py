@@ -9,9 +9,9 @@ from millpond_broker.core.queues import lease_table as module
 from millpond_broker.core.queues import pending_changes as changes
 from millpond_broker.core.queues.lease_table import AWAY_SECONDS, SILENCE_SECONDS_MIN, LeaseTable
 from millpond_broker.core.queues.leases import Settlement, Terms, Verdict
-from millpond_broker.core.queues.letters import Letters
 from millpond_broker.core.queues.order import preferred
 from millpond_broker.core.queues.pending_changes import PendingChanges
+from millpond_broker.core.queues.pending_dead_letters import Letters
 from millpond_broker.core.queues.progress import Progress
 from millpond_broker.core.queues.rate import Bucket
 from millpond_broker.core.queues.settings import QueueSettings

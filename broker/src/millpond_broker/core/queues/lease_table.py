@@ -13,10 +13,10 @@ from typing import Final
 
 from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
 from millpond_broker.core.queues.leases import Held, Lease, Settlement, Terms, Tried, Worker
-from millpond_broker.core.queues.letters import Letters
 from millpond_broker.core.queues.order import SUSPECT_DEATHS, begun
 from millpond_broker.core.queues.outcomes import Outcomes
 from millpond_broker.core.queues.pending_changes import Death, PendingChanges
+from millpond_broker.core.queues.pending_dead_letters import Letters
 from millpond_broker.core.queues.progress import Change, Progress, Redelivery
 from millpond_broker.core.queues.receipts import Receipts
 from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings
