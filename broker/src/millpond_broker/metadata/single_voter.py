@@ -9,52 +9,42 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import deque
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, Protocol, TypeVar
+from typing import Final
 
-from millpond.wire.errors import NotADataDirectory, StorageFailed, StorageFull, UnsupportedFormat
+from millpond.wire.errors import NotADataDirectory, StorageFull, UnsupportedFormat
 from millpond_broker.core.metadata.apply import EMPTY, CommandResult, MetadataImage, apply
 from millpond_broker.core.metadata.commands import (
     AddVoter,
-    Command,
     Envelope,
     InitCluster,
     RemoveVoter,
     Voter,
 )
-from millpond_broker.core.metadata.outcomes import NotApplied, Ok, ProposeOutcome, Unknown
-from millpond_broker.metadata.command_codec import (
-    CommandTooLarge,
-    decode,
-    decode_snapshot,
-    encode,
-    encode_snapshot,
-)
-from millpond_broker.metadata.journal import Entry, EntryKind, JournalFailed
-from millpond_broker.metadata.journal_records import JournalDamaged
-from millpond_broker.metadata.log import PROPOSALS_IN_FLIGHT_MAX, CommittedEntry, MetadataLogFailed, Watchers
+from millpond_broker.core.metadata.outcomes import NotApplied, Ok, Unknown
+from millpond_broker.metadata.command_codec import decode, decode_snapshot, encode, encode_snapshot
+from millpond_broker.metadata.journal import Entry, EntryKind
+from millpond_broker.metadata.log import PROPOSALS_IN_FLIGHT_MAX, CommittedEntry, MetadataLogFailed
 from millpond_broker.metadata.snapshots import Snapshot
 from millpond_broker.metadata.store import Store, format_directory, is_formatted
+from millpond_broker.metadata.voter_base import (
+    PendingOutcome,
+    RunBlocking,
+    VoterLogBase,
+    settle,
+    storage_errors,
+)
 from millpond_broker.observe.logs import event
-from millpond_broker.storage.files import DISK_FULL, Files
+from millpond_broker.storage.files import Files
 
-T = TypeVar("T")
 _log: Final = logging.getLogger(__name__)
 
 PARTITIONS: Final = "partitions"
 """The directory of the partition logs. If there are any, there must have been metadata."""
 COMPACT_RETRIES: Final = 16
 """How often a failed snapshot is tried again before the journal reaches twice its normal length."""
-
-
-class RunBlocking(Protocol):
-    """Runs blocking calls off the event loop, one after another."""
-
-    def __call__(self, call: Callable[[], T], /) -> Awaitable[T]:
-        """Return or raise what `call()` does."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -69,21 +59,10 @@ class SoloOptions:
     """The same limit for the size of the journal's file, in case entries are large."""
 
 
-@dataclass(slots=True, eq=False)
-class _Proposal:
-    """A waiting proposal. `outcome` is set once."""
-
-    envelope: Envelope
-    data: bytes
-    outcome: asyncio.Future[ProposeOutcome]
-
-    def settle(self, outcome: ProposeOutcome) -> None:
-        if not self.outcome.done():
-            self.outcome.set_result(outcome)
-
-
-class SoloMetadataLog:
+class SoloMetadataLog(VoterLogBase):
     """Implements `MetadataLog` for a single voter. Created by `open`."""
+
+    _FIRST_STEP = "written"
 
     def __init__(
         self,
@@ -95,21 +74,14 @@ class SoloMetadataLog:
         run_blocking: RunBlocking,
         options: SoloOptions,
     ) -> None:
+        super().__init__(image, proposer, options.in_flight_max)
         self._store = store
         self._broker_id = broker_id
-        self._image = image
-        self._proposer = proposer
         self._run_blocking = run_blocking
         self._options = options
-        self._next_sequence = 1
-        self._room = asyncio.Semaphore(options.in_flight_max)
-        self._queue: deque[_Proposal] = deque()
-        self._writing: list[_Proposal] = []
+        self._queue: dict[PendingOutcome, bytes] = {}  # in order; at most in_flight_max
+        self._writing: list[PendingOutcome] = []
         self._wake = asyncio.Event()
-        self._watchers = Watchers()
-        self._closing = False
-        self._failure: Exception | None = None
-        self._has_failed = asyncio.Event()
         # The last index and the size of the journal at which the next snapshot is due.
         self._compact_index_at = (
             store.snapshot.last_index if store.snapshot else 0
@@ -156,10 +128,6 @@ class SoloMetadataLog:
     # --- interface --------------------------------------------------------------------------------------
 
     @property
-    def image(self) -> MetadataImage:
-        return self._image
-
-    @property
     def term(self) -> int:
         return self._store.journal.term
 
@@ -167,58 +135,11 @@ class SoloMetadataLog:
     def leader(self) -> int | None:
         return self._broker_id
 
-    async def propose(
-        self,
-        command: Command,
-        timeout: float,
-        *,
-        sequence: int | None = None,
-        controller_epoch: int | None = None,
-    ) -> ProposeOutcome:
-        if sequence is None:
-            sequence = self._next_sequence
-            self._next_sequence += 1
-        number = sequence
-
-        def envelope() -> Envelope:
-            epoch = self._image.controller_epoch if controller_epoch is None else controller_epoch
-            return Envelope(self._proposer, number, epoch, command)
-
-        return await self._propose(envelope, sequence, timeout)
-
-    async def propose_for(self, envelope: Envelope, timeout: float) -> ProposeOutcome:
-        return await self._propose(lambda: envelope, envelope.sequence, timeout)
-
-    async def _propose(
-        self, envelope: Callable[[], Envelope], sequence: int, timeout: float
-    ) -> ProposeOutcome:
-        """`envelope` is called only when it is the proposal's turn."""
-        proposal: _Proposal | None = None
-        try:
-            async with asyncio.timeout(timeout):
-                await self._room.acquire()
-                try:
-                    proposal = self._enqueue(envelope())
-                except BaseException:  # releases the slot in every case; re-raised
-                    self._room.release()
-                    raise
-                return await asyncio.shield(proposal.outcome)
-        except TimeoutError:
-            return self._give_up(proposal, sequence, timeout)
-        except CommandTooLarge as error:
-            return NotApplied(str(error))
-        except asyncio.CancelledError:
-            self._give_up(proposal, sequence, timeout)
-            raise
-
     async def barrier(self, timeout: float) -> int:
         # A single voter has applied everything that it has reported.
         if self._failure is not None:
             raise MetadataLogFailed(str(self._failure))
         return self._image.version
-
-    def subscribe(self, callback: Callable[[MetadataImage], None]) -> Callable[[], None]:
-        return self._watchers.add(callback)
 
     def committed(self, from_index: int) -> Iterator[CommittedEntry]:
         journal = self._store.journal
@@ -234,13 +155,6 @@ class SoloMetadataLog:
     def snapshot(self) -> Snapshot:
         return _snapshot(self._store, self._image)
 
-    def look_elsewhere(self) -> None:
-        """Do nothing: there is no other source."""
-
-    async def failed(self) -> None:
-        await self._has_failed.wait()
-        raise MetadataLogFailed(str(self._failure)) from self._failure
-
     async def close(self) -> None:
         self._closing = True
         self._wake.set()
@@ -251,34 +165,23 @@ class SoloMetadataLog:
 
     # --- proposals --------------------------------------------------------------------------------------
 
-    def _enqueue(self, envelope: Envelope) -> _Proposal:
-        proposal = _Proposal(envelope, encode(envelope), asyncio.get_running_loop().create_future())
-        proposal.outcome.add_done_callback(lambda _: self._room.release())
-        if self._closing:
-            proposal.settle(NotApplied("the metadata log is closed"))
-        elif self._failure is not None:
-            proposal.settle(NotApplied(f"the metadata log has failed: {self._failure}"))
-        elif isinstance(envelope.command, AddVoter | RemoveVoter):
-            proposal.settle(NotApplied("this broker has no cluster.secret_file, so its voters cannot change"))
+    def _submit(self, envelope: Envelope, data: bytes, outcome: PendingOutcome) -> None:
+        if isinstance(envelope.command, AddVoter | RemoveVoter):
+            settle(outcome, NotApplied("this broker has no cluster.secret_file, so its voters cannot change"))
         else:
-            self._queue.append(proposal)
+            self._queue[outcome] = data
             self._wake.set()
-        return proposal
 
-    def _give_up(self, proposal: _Proposal | None, sequence: int, timeout: float) -> ProposeOutcome:
-        """The caller has stopped waiting: withdraw the proposal if it is still in the queue."""
-        if proposal is None or proposal in self._queue:
-            if proposal is not None:
-                self._queue.remove(proposal)
-                proposal.settle(NotApplied("withdrawn"))
-            return NotApplied(f"the proposal was not written within {timeout} s")
-        if proposal.outcome.done():
-            return proposal.outcome.result()
-        return Unknown(f"no outcome within {timeout} s", sequence)
+    def _withdraw(self, outcome: PendingOutcome) -> bool:
+        if self._queue.pop(outcome, None) is None:
+            return False
+        settle(outcome, NotApplied("withdrawn"))
+        return True
 
     def _refuse_queue(self, reason: str) -> None:
-        while self._queue:
-            self._queue.popleft().settle(NotApplied(reason))
+        for outcome in self._queue:
+            settle(outcome, NotApplied(reason))
+        self._queue.clear()
 
     # --- task -------------------------------------------------------------------------------------------
 
@@ -299,24 +202,24 @@ class SoloMetadataLog:
 
     async def _commit(self) -> None:
         """Write all waiting proposals with one write and one sync."""
-        self._writing = list(self._queue)
-        self._queue.clear()
+        queue, self._queue = self._queue, {}
+        self._writing = list(queue)
         first = self._store.journal.last_index + 1
         entries = [
-            Entry(index, self.term, EntryKind.COMMAND, proposal.data)
-            for index, proposal in enumerate(self._writing, start=first)
+            Entry(index, self.term, EntryKind.COMMAND, data)
+            for index, data in enumerate(queue.values(), start=first)
         ]
         try:
             await self._run_blocking(lambda: _append(self._store, entries))
         except StorageFull as error:
-            for proposal in self._writing:
-                proposal.settle(NotApplied(str(error)))
+            for outcome in self._writing:
+                settle(outcome, NotApplied(str(error)))
             self._writing = []
             return
         results = self._apply(entries)
         self._watchers.tell(self._image)
-        for proposal, entry, result in zip(self._writing, entries, results, strict=True):
-            proposal.settle(Ok(entry.index, result))
+        for outcome, entry, result in zip(self._writing, entries, results, strict=True):
+            settle(outcome, Ok(entry.index, result))
         self._writing = []
 
     def _apply(self, entries: list[Entry]) -> list[CommandResult]:
@@ -349,8 +252,8 @@ class SoloMetadataLog:
         """
         self._failure = error if isinstance(error, Exception) else MetadataLogFailed(repr(error))
         event(_log, logging.CRITICAL, "metadata_log_failed", error=str(error))
-        for proposal in self._writing:
-            proposal.settle(Unknown(f"the metadata log failed: {error}", proposal.envelope.sequence))
+        for outcome in self._writing:
+            settle(outcome, Unknown(f"the metadata log failed: {error}"))
         self._writing = []
         self._refuse_queue(f"the metadata log has failed: {error}")
         self._has_failed.set()
@@ -362,7 +265,7 @@ class SoloMetadataLog:
 def _start(
     files: Files, directory: Path, voter: Voter, cluster_id: bytes, opened: list[Store]
 ) -> MetadataImage:
-    try:
+    with storage_errors(directory):
         if not is_formatted(files, directory):
             _format(files, directory, voter, cluster_id)
         store = Store.open(files, directory)
@@ -381,12 +284,6 @@ def _start(
             )
         term = max(store.journal.term, image.controller_epoch) + 1
         store.journal.set_term(term, str(voter.broker_id))
-    except (JournalDamaged, JournalFailed) as error:
-        raise StorageFailed(path=str(directory), reason=str(error)) from None
-    except OSError as error:
-        if error.errno in DISK_FULL:
-            raise StorageFull(path=str(directory)) from None
-        raise StorageFailed(path=str(directory), reason=str(error)) from None
     _tell(store)
     return image
 

@@ -15,31 +15,27 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import takewhile
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
-from millpond.wire.errors import (
-    BrokerNotReady,
-    OperationTimeout,
-    StorageFailed,
-    StorageFull,
-)
-from millpond_broker.core.metadata.apply import MetadataImage
-from millpond_broker.core.metadata.commands import Barrier, Command, Envelope
-from millpond_broker.core.metadata.outcomes import NotApplied, Ok, ProposeOutcome, Unknown
-from millpond_broker.metadata.command_codec import CommandTooLarge, encode, encode_snapshot
-from millpond_broker.metadata.journal import JournalFailed
-from millpond_broker.metadata.journal_records import JournalDamaged
-from millpond_broker.metadata.log import PROPOSALS_IN_FLIGHT_MAX, CommittedEntry, MetadataLogFailed, Watchers
+from millpond.wire.errors import BrokerNotReady, OperationTimeout
+from millpond_broker.core.metadata.commands import Barrier, Envelope
+from millpond_broker.core.metadata.outcomes import Ok, Unknown
+from millpond_broker.metadata.command_codec import encode_snapshot
+from millpond_broker.metadata.log import PROPOSALS_IN_FLIGHT_MAX, CommittedEntry, MetadataLogFailed
 from millpond_broker.metadata.raft.library import clock
 from millpond_broker.metadata.raft.thread import Progress, VoterThread
 from millpond_broker.metadata.raft.voter import Voter, VoterFailed, VoterOptions
-from millpond_broker.metadata.single_voter import RunBlocking
 from millpond_broker.metadata.snapshots import Snapshot
 from millpond_broker.metadata.store import Store
+from millpond_broker.metadata.voter_base import (
+    PendingOutcome,
+    RunBlocking,
+    VoterLogBase,
+    settle,
+    storage_errors,
+)
 from millpond_broker.peers.voter_port import PeerEvents, PeerLinks
-from millpond_broker.storage.files import DISK_FULL, Files
-
-T = TypeVar("T")
+from millpond_broker.storage.files import Files
 
 BARRIER_SECONDS_MAX: Final = 10.0
 """The time-out of one barrier, independent of how long its callers wait."""
@@ -58,8 +54,10 @@ class GroupOptions:
     """How long a stopping broker waits for another voter to lead."""
 
 
-class GroupMetadataLog:
+class GroupMetadataLog(VoterLogBase):
     """Implements `MetadataLog` for one of several voters. Created by `open`."""
+
+    _FIRST_STEP = "sent"
 
     def __init__(
         self,
@@ -70,26 +68,20 @@ class GroupMetadataLog:
         run_blocking: RunBlocking,
         options: GroupOptions,
     ) -> None:
+        image, self._image_term = thread.start_image
+        super().__init__(image, proposer, options.in_flight_max)
         self._thread = thread
         self._links = links
-        self._proposer = proposer
         self._run_blocking = run_blocking
         self._options = options
         self._loop = asyncio.get_running_loop()
-        self._image, self._image_term = thread.start_image
         self._term = 0
         self._leader: int | None = None
-        self._next_sequence = 1
-        self._room = asyncio.Semaphore(options.in_flight_max)
-        self._waiting: set[asyncio.Future[ProposeOutcome]] = set()  # at most in_flight_max
-        self._watchers = Watchers()
+        self._waiting: set[PendingOutcome] = set()  # at most in_flight_max
         self._committed: deque[CommittedEntry] = deque(maxlen=options.committed_kept)
         self._committed_from = self._image.version + 1
         self._barrier_waiters: list[asyncio.Future[int]] = []
         self._barriers: asyncio.Task[None] | None = None
-        self._closing = False
-        self._failure: Exception | None = None
-        self._has_failed = asyncio.Event()
 
     @classmethod
     async def open(
@@ -138,6 +130,7 @@ class GroupMetadataLog:
 
         made: list[tuple[VoterThread, PeerLinks]] = []  # kept here to be closed after a cancellation
 
+        @storage_errors(directory, VoterFailed)
         def make() -> tuple[VoterThread, PeerLinks]:
             thread = VoterThread(make_voter)
             try:
@@ -148,7 +141,7 @@ class GroupMetadataLog:
             return made[0]
 
         try:
-            thread, links = await run_blocking(lambda: _named(directory, make))
+            thread, links = await run_blocking(make)
         except BaseException:  # cancelled, or failed after the links were created; re-raised
             for thread, links in made:
                 links.close()
@@ -161,10 +154,6 @@ class GroupMetadataLog:
     # --- interface --------------------------------------------------------------------------------------
 
     @property
-    def image(self) -> MetadataImage:
-        return self._image
-
-    @property
     def term(self) -> int:
         return self._term
 
@@ -172,51 +161,6 @@ class GroupMetadataLog:
     def leader(self) -> int | None:
         """The leader of the voters as far as this one knows, to which proposals are sent."""
         return self._leader
-
-    async def propose(
-        self,
-        command: Command,
-        timeout: float,
-        *,
-        sequence: int | None = None,
-        controller_epoch: int | None = None,
-    ) -> ProposeOutcome:
-        if sequence is None:
-            sequence = self._next_sequence
-            self._next_sequence += 1
-        number = sequence
-
-        def envelope() -> Envelope:
-            epoch = self._image.controller_epoch if controller_epoch is None else controller_epoch
-            return Envelope(self._proposer, number, epoch, command)
-
-        return await self._propose(envelope, sequence, timeout)
-
-    async def propose_for(self, envelope: Envelope, timeout: float) -> ProposeOutcome:
-        return await self._propose(lambda: envelope, envelope.sequence, timeout)
-
-    async def _propose(
-        self, envelope: Callable[[], Envelope], sequence: int, timeout: float
-    ) -> ProposeOutcome:
-        """`envelope` is called only when it is the proposal's turn."""
-        outcome: asyncio.Future[ProposeOutcome] | None = None
-        try:
-            async with asyncio.timeout(timeout):
-                await self._room.acquire()
-                try:
-                    data = encode(envelope())
-                except BaseException:  # releases the slot in every case; re-raised
-                    self._room.release()
-                    raise
-                outcome = self._enqueue(data)
-                told = await asyncio.shield(outcome)
-                return Unknown(told.reason, sequence) if isinstance(told, Unknown) else told
-        except CommandTooLarge as error:
-            return NotApplied(str(error))
-        except TimeoutError:
-            if outcome is None:
-                return NotApplied(f"the proposal was not sent within {timeout} s")
-            return Unknown(f"no outcome within {timeout} s", sequence)
 
     async def barrier(self, timeout: float) -> int:
         """Implements `MetadataLog`. Callers that arrive while a barrier is in progress share the next one."""
@@ -233,9 +177,6 @@ class GroupMetadataLog:
         except TimeoutError:
             raise OperationTimeout(what="barrier", timeout=timeout) from None
 
-    def subscribe(self, callback: Callable[[MetadataImage], None]) -> Callable[[], None]:
-        return self._watchers.add(callback)
-
     def committed(self, from_index: int) -> Iterator[CommittedEntry]:
         if from_index < self._committed_from:
             raise LookupError(f"entries begin at {self._committed_from}, not {from_index}")
@@ -245,16 +186,9 @@ class GroupMetadataLog:
     def snapshot(self) -> Snapshot:
         return Snapshot(self._image.version, self._image_term, encode_snapshot(self._image))
 
-    def look_elsewhere(self) -> None:
-        """Do nothing: a voter has no other source than its own log."""
-
     def hand_over(self) -> None:
         """If this voter leads, try to let another one lead. Nothing happens if no other voter can."""
         self._thread.hand_over()
-
-    async def failed(self) -> None:
-        await self._has_failed.wait()
-        raise MetadataLogFailed(str(self._failure)) from self._failure
 
     async def close(self) -> None:
         """Implements `MetadataLog`. Also tries to let another voter lead, and closes the links."""
@@ -274,18 +208,13 @@ class GroupMetadataLog:
 
     # --- on the event loop --------------------------------------------------------------------------------
 
-    def _enqueue(self, data: bytes) -> asyncio.Future[ProposeOutcome]:
-        outcome: asyncio.Future[ProposeOutcome] = self._loop.create_future()
-        outcome.add_done_callback(lambda _: self._room.release())
-        if self._closing:
-            outcome.set_result(NotApplied("the metadata log is closed"))
-        elif self._failure is not None:
-            outcome.set_result(NotApplied(f"the metadata log has failed: {self._failure}"))
-        else:
-            self._waiting.add(outcome)
-            outcome.add_done_callback(self._waiting.discard)
-            self._thread.propose(data, lambda told: None if outcome.done() else outcome.set_result(told))
-        return outcome
+    def _submit(self, envelope: Envelope, data: bytes, outcome: PendingOutcome) -> None:
+        self._waiting.add(outcome)
+        outcome.add_done_callback(self._waiting.discard)
+        self._thread.propose(data, lambda result: settle(outcome, result))
+
+    def _withdraw(self, outcome: PendingOutcome) -> bool:
+        return False  # the voter's thread has the proposal
 
     async def _run_barriers(self) -> None:
         while self._barrier_waiters:
@@ -323,8 +252,7 @@ class GroupMetadataLog:
 
     def _give_up_waiting(self, reason: str) -> None:
         for outcome in list(self._waiting):
-            if not outcome.done():
-                outcome.set_result(Unknown(reason))
+            settle(outcome, Unknown(reason))
 
     # --- on the voter's thread ----------------------------------------------------------------------------
 
@@ -335,15 +263,3 @@ class GroupMetadataLog:
     def _hand_on_failure(self, error: Exception) -> None:
         with suppress(RuntimeError):  # as above
             self._loop.call_soon_threadsafe(self._fail, error)
-
-
-def _named(directory: Path, start: Callable[[], T]) -> T:
-    """Call `start` and translate its errors."""
-    try:
-        return start()
-    except (JournalDamaged, JournalFailed, VoterFailed) as error:
-        raise StorageFailed(path=str(directory), reason=str(error)) from None
-    except OSError as error:
-        if error.errno in DISK_FULL:
-            raise StorageFull(path=str(directory)) from None
-        raise StorageFailed(path=str(directory), reason=str(error)) from None

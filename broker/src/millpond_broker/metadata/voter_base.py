@@ -1,0 +1,149 @@
+"""What the metadata logs of a single voter and of a group share: proposals, their outcomes, and watchers."""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import ClassVar, Protocol, TypeVar
+
+from millpond.wire.errors import StorageFailed, StorageFull
+from millpond_broker.core.metadata.apply import MetadataImage
+from millpond_broker.core.metadata.commands import Command, Envelope
+from millpond_broker.core.metadata.outcomes import NotApplied, ProposeOutcome, Unknown
+from millpond_broker.metadata.command_codec import CommandTooLarge, encode
+from millpond_broker.metadata.journal import JournalFailed
+from millpond_broker.metadata.journal_records import JournalDamaged
+from millpond_broker.metadata.log import MetadataLogFailed, Watchers
+from millpond_broker.storage.files import DISK_FULL
+
+T = TypeVar("T")
+PendingOutcome = asyncio.Future[ProposeOutcome]
+
+
+class RunBlocking(Protocol):
+    """Runs blocking calls off the event loop, one after another."""
+
+    def __call__(self, call: Callable[[], T], /) -> Awaitable[T]:
+        """Return or raise what `call()` does."""
+
+
+class VoterLogBase(ABC):
+    """Numbers proposals, limits how many are in flight, and waits for their outcomes. A subclass commits
+    them, sets `_image`, and tells the watchers.
+    """
+
+    _FIRST_STEP: ClassVar[str]
+    """What is done to a proposal first, for the reason of a time-out: "written" or "sent"."""
+
+    def __init__(self, image: MetadataImage, proposer: bytes, in_flight_max: int) -> None:
+        self._image = image
+        self._proposer = proposer
+        self._next_sequence = 1
+        self._room = asyncio.Semaphore(in_flight_max)
+        self._watchers = Watchers()
+        self._closing = False
+        self._failure: Exception | None = None
+        self._has_failed = asyncio.Event()
+
+    @property
+    def image(self) -> MetadataImage:
+        return self._image
+
+    async def propose(
+        self,
+        command: Command,
+        timeout: float,
+        *,
+        sequence: int | None = None,
+        controller_epoch: int | None = None,
+    ) -> ProposeOutcome:
+        if sequence is None:
+            sequence = self._next_sequence
+            self._next_sequence += 1
+        number = sequence
+
+        def envelope() -> Envelope:
+            epoch = self._image.controller_epoch if controller_epoch is None else controller_epoch
+            return Envelope(self._proposer, number, epoch, command)
+
+        return await self._propose(envelope, sequence, timeout)
+
+    async def propose_for(self, envelope: Envelope, timeout: float) -> ProposeOutcome:
+        return await self._propose(lambda: envelope, envelope.sequence, timeout)
+
+    def subscribe(self, callback: Callable[[MetadataImage], None]) -> Callable[[], None]:
+        return self._watchers.add(callback)
+
+    def look_elsewhere(self) -> None:  # noqa: B027 - empty on purpose
+        """Do nothing: a voter has no other source than its own log."""
+
+    async def failed(self) -> None:
+        await self._has_failed.wait()
+        raise MetadataLogFailed(str(self._failure)) from self._failure
+
+    @abstractmethod
+    def _submit(self, envelope: Envelope, data: bytes, outcome: PendingOutcome) -> None:
+        """Start to commit an encoded proposal. `outcome` must be settled in the end."""
+
+    @abstractmethod
+    def _withdraw(self, outcome: PendingOutcome) -> bool:
+        """Take back a proposal if that is still possible, and return whether it was."""
+
+    async def _propose(
+        self, envelope: Callable[[], Envelope], sequence: int, timeout: float
+    ) -> ProposeOutcome:
+        """`envelope` is called only when it is the proposal's turn."""
+        outcome: PendingOutcome | None = None
+        try:
+            async with asyncio.timeout(timeout):
+                await self._room.acquire()
+                try:
+                    outcome = self._enqueue(envelope())
+                except BaseException:  # releases the slot in every case; re-raised
+                    self._room.release()
+                    raise
+                result = await asyncio.shield(outcome)
+        except CommandTooLarge as error:
+            return NotApplied(str(error))
+        except TimeoutError:
+            if outcome is None or self._withdraw(outcome):
+                return NotApplied(f"the proposal was not {self._FIRST_STEP} within {timeout} s")
+            result = outcome.result() if outcome.done() else Unknown(f"no outcome within {timeout} s")
+        except asyncio.CancelledError:
+            if outcome is not None:
+                self._withdraw(outcome)
+            raise
+        return Unknown(result.reason, sequence) if isinstance(result, Unknown) else result
+
+    def _enqueue(self, envelope: Envelope) -> PendingOutcome:
+        data = encode(envelope)
+        outcome: PendingOutcome = asyncio.get_running_loop().create_future()
+        outcome.add_done_callback(lambda _: self._room.release())
+        if self._closing:
+            settle(outcome, NotApplied("the metadata log is closed"))
+        elif self._failure is not None:
+            settle(outcome, NotApplied(f"the metadata log has failed: {self._failure}"))
+        else:
+            self._submit(envelope, data, outcome)
+        return outcome
+
+
+def settle(outcome: PendingOutcome, result: ProposeOutcome) -> None:
+    """Set the outcome of a proposal, unless it has one."""
+    if not outcome.done():
+        outcome.set_result(result)
+
+
+@contextmanager
+def storage_errors(directory: Path, *others: type[Exception]) -> Iterator[None]:
+    """Raise errors of the journal and the disk, and `others`, as StorageFailed or StorageFull."""
+    errors: tuple[type[Exception], ...] = (JournalDamaged, JournalFailed, OSError, *others)
+    try:
+        yield
+    except errors as error:
+        if isinstance(error, OSError) and error.errno in DISK_FULL:
+            raise StorageFull(path=str(directory)) from None
+        raise StorageFailed(path=str(directory), reason=str(error)) from None
