@@ -92,13 +92,13 @@ MUTANTS: Final[dict[str, tuple[Patches, Callable[[], None]]]] = {
         _by_seed(70),
     ),
     "who cut bytes is elected (rule 15)": (
-        [([partition_transitions], "_uncut", lambda old, members: members)],
+        [([partition_transitions], "_untruncated_members", lambda old, members: members)],
         _by_seed(0),
     ),
     "whoever is alive is elected (rule 14)": (
         [(
             [partition_transitions],
-            "_first",
+            "_first_live_candidate",
             lambda old, candidates, alive, but=None: next(
                 (member for member in old.replicas if member in alive and member != but), None
             ),

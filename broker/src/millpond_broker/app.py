@@ -102,15 +102,15 @@ def main(argv: Sequence[str] | None = None) -> int:
         configure()
         asyncio.run(serve(config, parent=parent if arguments.exit_with_parent else None, alone=alone))
     except Exception as error:  # the top level of the process: reported in one line, the traceback is logged
-        return _failed(error)
+        return _report_failure(error)
     return 0
 
 
-def _failed(error: Exception) -> int:
+def _report_failure(error: Exception) -> int:
     """Report why the process ends, and return its exit status. Unexpected errors are logged with a
     traceback.
     """
-    causes = list(_leaves(error))
+    causes = list(_leaf_errors(error))
     if isinstance(causes[0], DryRunEnded):
         return 0
     if not all(isinstance(cause, MillpondError | MetadataLogFailed) for cause in causes):
@@ -119,11 +119,11 @@ def _failed(error: Exception) -> int:
     return USAGE_ERROR if isinstance(causes[0], InvalidConfig) else FAILED
 
 
-def _leaves(error: BaseException) -> Iterator[BaseException]:
+def _leaf_errors(error: BaseException) -> Iterator[BaseException]:
     """Yield the errors within nested exception groups. An error can occur more than once."""
     if isinstance(error, BaseExceptionGroup):
         for inner in error.exceptions:
-            yield from _leaves(inner)
+            yield from _leaf_errors(inner)
     else:
         yield error
 

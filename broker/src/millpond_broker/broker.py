@@ -411,7 +411,7 @@ class Broker:
     async def produce_stream(self) -> AsyncIterator[ProduceSession]:
         """Open the session of a new produce stream. Raises BrokerNotReady."""
         self._check_streams()
-        partitions = self._serving()
+        partitions = self._running_replicas()
         check_room = self.queues().backlogs.check_room
         session = ProduceSession(partitions, self._backlog, self._clock, self.metrics, check_room)
         self.metrics.produce_streams += 1
@@ -426,7 +426,7 @@ class Broker:
     async def fetch_stream(self) -> AsyncIterator[FetchSession]:
         """Open the session of a new fetch stream. Raises BrokerNotReady."""
         self._check_streams()
-        partitions = self._serving()
+        partitions = self._running_replicas()
         session = FetchSession(partitions, self.options.fetch, self.metrics)
         self.metrics.fetch_streams += 1
         self._streams[session] = None
@@ -460,8 +460,8 @@ class Broker:
         if len(self._streams) + self._watching >= self.options.streams_max:
             raise BrokerNotReady(reason=f"the limit of {self.options.streams_max} open streams is reached")
 
-    def _serving(self) -> ReplicaManager:
-        return self._running(self._partitions)
+    def _running_replicas(self) -> ReplicaManager:
+        return self._require_running(self._partitions)
 
     def _end(self, stream: Stream) -> None:
         self._streams.pop(stream, None)
@@ -501,51 +501,51 @@ class Broker:
 
     def metadata(self) -> MetadataImage:
         """Return the current metadata. Raises BrokerNotReady."""
-        return self._running(self._feed).image
+        return self._require_running(self._feed).image
 
     async def change(self, command: Command) -> int:
         """Change the metadata, and return the version that has the change. Raises as `Proposing.propose`."""
-        metadata = self._running(self._metadata)
+        metadata = self._require_running(self._metadata)
         await metadata.propose(command)
         return metadata.image.version
 
     def topics(self) -> Topics:
         """Return the administration of topics. Raises BrokerNotReady."""
-        return self._running(self._topics)
+        return self._require_running(self._topics)
 
     def groups(self) -> Groups:
         """Return the consumer groups. Raises BrokerNotReady."""
-        return self._running(self._features).groups
+        return self._require_running(self._features).groups
 
     def schedules(self) -> Schedules:
         """Return the scheduled messages. Raises BrokerNotReady."""
-        return self._running(self._features).schedules
+        return self._require_running(self._features).schedules
 
     def schemas(self) -> SchemaRegistry:
         """Return the schema registry. Raises BrokerNotReady."""
-        return self._running(self._features).schemas
+        return self._require_running(self._features).schemas
 
     def record_checks(self) -> RecordChecks:
         """Return the checker of records against schemas. Raises BrokerNotReady."""
-        return self._running(self._features).record_checks
+        return self._require_running(self._features).record_checks
 
     def transactions(self) -> Transactions:
         """Return the transactions. Raises BrokerNotReady."""
-        return self._running(self._features).transactions
+        return self._require_running(self._features).transactions
 
     def queues(self) -> WorkQueues:
         """Return the work queues. Raises BrokerNotReady."""
-        return self._running(self._features).queues
+        return self._require_running(self._features).queues
 
     def voters(self) -> Voters:
         """Return the administration of voters. Raises BrokerNotReady."""
-        return self._running(self._voters)
+        return self._require_running(self._voters)
 
     def credentials(self) -> Credentials:
         """Return the administration of tokens and users. Raises BrokerNotReady."""
-        return self._running(self._credentials)
+        return self._require_running(self._credentials)
 
-    def _running(self, part: T | None) -> T:
+    def _require_running(self, part: T | None) -> T:
         self.check_running()
         assert part is not None, "the broker is running"
         return part
@@ -554,11 +554,11 @@ class Broker:
         self, topic_id: bytes, number: int, timestamp: int | None, *, is_committed: bool = False
     ) -> tuple[Bounds, int | None]:
         """See `Partition.offsets`. Raises as `ReplicaManager.find` and `Log.find_time`."""
-        return self._serving().find(topic_id, number).offsets(timestamp, is_committed=is_committed)
+        return self._running_replicas().find(topic_id, number).offsets(timestamp, is_committed=is_committed)
 
     def counter(self, topic_id: bytes, number: int) -> Counter:
         """Return a record counter for a partition. Raises as `ReplicaManager.find`, and NotLeader."""
-        return Counter(self._serving().find(topic_id, number), self._clock.now_ms())
+        return Counter(self._running_replicas().find(topic_id, number), self._clock.now_ms())
 
     async def new_producer_id(self) -> int:
         """Return an id that no other producer of this cluster has ever had."""

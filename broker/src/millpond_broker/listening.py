@@ -38,7 +38,7 @@ def bind(listen: str, key: str, add_port: Callable[[str], int]) -> int:
     else:
         addresses, port = free_addresses(listen, key)
     for address in addresses:
-        target = _joined(address, port)
+        target = _host_and_port(address, port)
         try:
             port = add_port(target)
         except RuntimeError as error:  # taken since it was checked
@@ -87,10 +87,10 @@ def _bound_together(addresses: Sequence[str], port: int) -> tuple[list[str], int
     with ExitStack() as held:
         for address in addresses:
             try:
-                port = held.enter_context(_bound(address, port)).getsockname()[1]
+                port = held.enter_context(_bind_socket(address, port)).getsockname()[1]
                 present.append(address)
             except OSError as error:
-                told = OSError(error.errno, error.strerror, _joined(address, port))
+                told = OSError(error.errno, error.strerror, _host_and_port(address, port))
                 if error.errno not in _ABSENT:
                     raise told from None
                 absent = told
@@ -99,7 +99,7 @@ def _bound_together(addresses: Sequence[str], port: int) -> tuple[list[str], int
     return present, port
 
 
-def _bound(address: str, port: int) -> socket.socket:
+def _bind_socket(address: str, port: int) -> socket.socket:
     """Return a socket that is bound like a server's but does not listen. Raises OSError."""
     numeric = socket.getaddrinfo(address, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     family, _, _, _, socket_address = numeric[0]
@@ -121,7 +121,7 @@ def _parse(listen: str) -> tuple[str, int]:
     return host.strip("[]"), int(port)
 
 
-def _joined(address: str, port: int) -> str:
+def _host_and_port(address: str, port: int) -> str:
     return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
 
 

@@ -103,7 +103,7 @@ async def served_copy(
         closing(DiskThread("copy")) as disk,
     ):
         copy = Path(home)
-        with _unused(path):
+        with _keep_brokers_out(path):
             await _copy(path, copy, disk, say)
         try:
             original, me, logs, directory = await disk.run(partial(_take_over, path, copy))
@@ -112,8 +112,8 @@ async def served_copy(
         if len(original.brokers) > 1:
             say(f"what other brokers accepted after broker {me} had stopped or was cut off is not in {path}")
         losses = await losses_of(OsFiles(), directory, disk, original, logs)
-        absent, doubts = _lacking(original, me, logs, losses)
-        async with _running(copy, me, original, seconds_max) as (broker, address):
+        absent, doubts = _absent_and_doubtful(original, me, logs, losses)
+        async with _run_broker(copy, me, original, seconds_max) as (broker, address):
             if not await _finish_transactions(broker, seconds_max):
                 doubts.append(
                     ("", "some committed transactions could not be finished, and are there in part")
@@ -130,7 +130,7 @@ def _holds_temporary_files(path: Path) -> bool:
 
 
 @contextmanager
-def _unused(path: Path) -> Iterator[None]:
+def _keep_brokers_out(path: Path) -> Iterator[None]:
     """Keep brokers out of the directory, without writing to it. Raises DirectoryInUse."""
     if not (path / LOCK).exists():  # a broker would have made it
         yield
@@ -195,7 +195,7 @@ def _take_over(path: Path, copy: Path) -> tuple[MetadataImage, int, Logs, DataDi
         return old, me, logs_in(files, directory), directory
 
 
-def _lacking(
+def _absent_and_doubtful(
     image: MetadataImage, me: int, logs: Logs, losses: list[Gap]
 ) -> tuple[list[TopicPartition], list[tuple[str, str]]]:
     """Return `absent` and `doubts` of a `ServedCopy`."""
@@ -219,7 +219,7 @@ def _lacking(
 
 
 @asynccontextmanager
-async def _running(
+async def _run_broker(
     copy: Path, me: int, original: MetadataImage, seconds_max: float
 ) -> AsyncIterator[tuple[Broker, str]]:
     """Run the broker for as long as the block does, which gets it with its address."""

@@ -47,7 +47,7 @@ _count_sessions: Final[Callable[..., None]] = sessions.Sessions.__init__
 
 
 def _takes_any_commit(_self: Any, request: Any, _now_ms: int) -> Decision:
-    return Decision(machine._committed(request.group, request.positions), reply=())
+    return Decision(machine._commit_events(request.group, request.positions), reply=())
 
 
 _release: Final[Callable[..., None]] = share.Share.release

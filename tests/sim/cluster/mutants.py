@@ -182,7 +182,7 @@ def _begins_earlier_at_once(self: Any, answer: Any) -> Any:
     return _out_of_range(self, answer)
 
 
-_out_of_range: Final[Callable[..., Any]] = follower.Follower._out_of_range
+_out_of_range: Final[Callable[..., Any]] = follower.Follower._on_out_of_range
 
 
 def _sends_under_another_sequence(self: Any, batch: Any, **_arrived: Any) -> None:
@@ -352,7 +352,7 @@ MUTANTS: Final = (
     Mutant(
         "a log that was removed is taken for a new one (rule 15)",
         missing,
-        "_missing",
+        "_find_missing",
         lambda *_: None,
         ("isr-reaches-hw", "leader-completeness"),
         found_by=19,
@@ -370,7 +370,7 @@ MUTANTS: Final = (
     Mutant(
         "a log that was trimmed to its end begins earlier at once (rules 4 and 15)",
         follower.Follower,
-        "_out_of_range",
+        "_on_out_of_range",
         _begins_earlier_at_once,
         ("isr-reaches-hw", "leader-completeness"),
         found_by=15,

@@ -120,7 +120,7 @@ def _forgets_commits(sound: Any, self: Any, transaction: Any, answer: Any, *, is
 
 
 async def _under_a_new_name(sound: Any, self: Any, batch: Any) -> Any:
-    return await sound(self, await self._renamed(batch))
+    return await sound(self, await self._reopen_with_new_producer_id(batch))
 
 
 _ABORTS: Final = story("transactions", aborts=0.5, reporters=1, reporter_rests=0.3)
@@ -266,13 +266,13 @@ GROUPS: Final = (
     Mutant(
         "a group that starts at the end skips the beginning of new partitions",
         ("skipped",),
-        ((rebalance, "_grown", lambda *_: ()),),
+        ((rebalance, "_start_new_partitions", lambda *_: ()),),
         story("groups", "growth", seconds=5, starts_at_the_end=True, members=1, stays=1.0, stays_away=2.5),
     ),
     Mutant(
         "a group that starts at the end skips the beginning of a topic that was made anew",
         ("skipped",),
-        (around(rebalance, "_grown", _forgets_names),),
+        (around(rebalance, "_start_new_partitions", _forgets_names),),
         story("groups", "deletion", seconds=3, starts_at_the_end=True, members=1, deletion_every=1.5),
     ),
     Mutant(
@@ -452,7 +452,7 @@ COMPACTION: Final = (
     Mutant(
         "deletions go before every replica has them (rule 43)",
         ("compacted-returned",),
-        (around(Compaction, "_left", _removes_deletions_at_once),),
+        (around(Compaction, "_remainder_of", _removes_deletions_at_once),),
         story(
             "compaction",
             seconds=6,

@@ -20,4 +20,4 @@ async def test_a_push_that_is_followed_as_it_is_is_not_copied(log_start: int) ->
         following = node.partition().following
         assert following is not None
         push = Push(following.leader_epoch, 1, from_offset=1, high_watermark=1, log_start=log_start)
-        assert following._as_followed(push, node.log()) is push
+        assert following._limit_deletion(push, node.log()) is push

@@ -192,7 +192,7 @@ class Bootstrap:
         }
         founder = min(voter for voter, _ in self._options.voters)
         if founder == self._me and not waits and all(one.answer.first is None for one in told.values()):
-            await self._found(directory, told)
+            await self._found_cluster(directory, told)
             return True
         self._log_waits(waits or {founder: "it has not founded the cluster yet"})
         return False
@@ -237,7 +237,7 @@ class Bootstrap:
 
     # --- creating a cluster, and joining one -------------------------------------------------------------
 
-    async def _found(self, directory: DataDirectory, told: dict[int, _VoterAnswer]) -> None:
+    async def _found_cluster(self, directory: DataDirectory, told: dict[int, _VoterAnswer]) -> None:
         voters = tuple(
             Voter(
                 voter, directory.directory_id if voter == self._me else told[voter].peer.directory_id, address

@@ -222,7 +222,7 @@ class Heartbeats:
         if self._client is not None:
             self._client.follow()
 
-    def _registered(self) -> BrokerImage | None:
+    def _own_registration(self) -> BrokerImage | None:
         """Return this start's entry in the image, or None. Raises BrokerReplaced."""
         broker = self._metadata.image.brokers.get(self._broker_id)
         if broker is None:
@@ -236,7 +236,7 @@ class Heartbeats:
 
     async def _beat(self, lag_seconds: float) -> None:
         """Send one heartbeat and handle the answer. Without an answer, schedule the next one soon."""
-        broker = self._registered()
+        broker = self._own_registration()
         if broker is None:
             return
         image = self._metadata.image

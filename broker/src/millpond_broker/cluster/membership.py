@@ -63,9 +63,9 @@ class Membership:
 
     def registered(self) -> BrokerImage | None:
         """Return this start's entry in the image, or None."""
-        return self._in(self.metadata.image)
+        return self._registration_in(self.metadata.image)
 
-    def _in(self, image: MetadataImage) -> BrokerImage | None:
+    def _registration_in(self, image: MetadataImage) -> BrokerImage | None:
         broker = image.brokers.get(self.broker_id)
         return broker if broker is not None and broker.incarnation == self.incarnation else None
 
@@ -96,7 +96,7 @@ class Membership:
         while True:
             await self._wait_for_fencing()
             try:
-                lost = await self.partitions.recover_seats(self._latest)
+                lost = await self.partitions.recover_seats(self._fetch_latest_metadata)
                 registration = replace(registration, cuts=(*registration.cuts, *lost))
                 is_plain = self.metadata.image.feature_level < REPLICATION_LEVEL
                 plain = replace(registration, feature_level=0, previous_epoch=0, cuts=())
@@ -113,7 +113,7 @@ class Membership:
             else:
                 return
 
-    async def _latest(self) -> MetadataImage:
+    async def _fetch_latest_metadata(self) -> MetadataImage:
         """Return up-to-date metadata. Those of a voter that has just started may be as old as its last
         snapshot. Raises BrokerNotReady, OperationTimeout.
         """
@@ -138,7 +138,7 @@ class Membership:
             return  # the refused registration has the reason
 
     def _has_joined(self, image: MetadataImage) -> bool:
-        broker = self._in(image)
+        broker = self._registration_in(image)
         if broker is None or broker.state is BrokerState.FENCED:
             return False
         return not self.is_alone or image.feature_level >= REPLICATION_LEVEL
@@ -246,7 +246,7 @@ class Membership:
         return isinstance(reply, Pong)
 
     def _has_handed_over(self, image: MetadataImage) -> bool:
-        broker = self._in(image)
+        broker = self._registration_in(image)
         if broker is None or broker.state is BrokerState.FENCED:
             return True
         others = self._others_running(image)

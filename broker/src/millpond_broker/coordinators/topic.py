@@ -77,13 +77,13 @@ class Coordinators(Generic[H]):
                     async with asyncio.timeout(POLL_SECONDS_MAX):
                         await self._partitions.reached(version)
                 version = self._metadata.image.version + 1
-                for number, partition in self._led():
+                for number, partition in self._led_partitions():
                     hosted = self._hosted.get(number)
                     if hosted is None or hosted.host.leader is not partition.leader:
                         self._hosted[number] = hosted = self._start(partition)
                         tasks.create_task(self._run(number, hosted), name=str(partition.name))
 
-    def _led(self) -> Iterator[tuple[int, Partition]]:
+    def _led_partitions(self) -> Iterator[tuple[int, Partition]]:
         for number in range(self._topic.partitions if self.exists else 0):
             with suppress(MillpondError):  # the partition is on other brokers, or not open yet
                 partition = self._partitions.find(self._topic.topic_id, number)

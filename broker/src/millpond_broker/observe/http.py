@@ -227,11 +227,11 @@ class HttpServer:
         has_body = not isinstance(end, h11.EndOfMessage)
         if has_body or not request.target.startswith(b"/") or request.http_version not in (b"1.0", b"1.1"):
             return _plain(talk, HTTPStatus.BAD_REQUEST)
-        status, kind, body = self._routed(request.target.decode("ascii"))
+        status, kind, body = self._call_route(request.target.decode("ascii"))
         with_body = request.method == b"GET"
         return _encode(talk, status, kind, body, keep_alive=not is_last, with_body=with_body)
 
-    def _routed(self, target: str) -> tuple[int, str, bytes]:
+    def _call_route(self, target: str) -> tuple[int, str, bytes]:
         path = target if target in self._routes else target.partition("?")[0]
         route = self._routes.get(path)
         if route is None:

@@ -154,8 +154,10 @@ class Backlogs:
     # --- retention ------------------------------------------------------------------------------------
 
     def is_needed(self, partition: Partition, end: int, is_cut: bool) -> bool:
-        """Whether a queue has, or may have, an unsettled message before offset `end` (rule Q12). `is_cut`:
-        the messages are deleted in any case, because the topic exceeds its size limit.
+        """Return whether a queue has, or may have, an unsettled message before offset `end` (rule Q12).
+
+        `is_cut` says that the messages are deleted regardless, because the topic exceeds its size limit.
+        Unsettled messages that are about to be deleted are counted here.
         """
         today, found = day_of(self._clock.now_ms()), False
         behind: list[tuple[str, Progress]] = []
@@ -202,7 +204,7 @@ class Backlogs:
         for limit in self._limits.get(partition.topic_id, ()):
             led = [part for part in limit.parts if part.leader is not None and part.log is not None]
             share = -(-limit.depth * len(led) // limit.partitions)
-            room = share - sum(self._unsettled(limit.group, part) for part in led)
+            room = share - sum(self._count_unsettled(limit.group, part) for part in led)
             header = parse_header(batch)
             if header.record_count > room and partition.leading()[0].producers.check(header) is None:
                 topic = partition.name.topic
@@ -231,7 +233,7 @@ class Backlogs:
             found |= dict.fromkeys(topic_ids, limits)
         return found
 
-    def _unsettled(self, group: str, partition: Partition) -> int:
+    def _count_unsettled(self, group: str, partition: Partition) -> int:
         state = self.state(group, partition)
         if state is None:
             return 0

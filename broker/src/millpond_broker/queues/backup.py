@@ -48,7 +48,7 @@ class Restoring:
         partition = self._open(topic_id, number)
         if batches and partition.bounds().log_end == log_end:
             self._append(partition, batches)
-        return await _committed(partition)
+        return await _wait_until_committed(partition)
 
     def _append(self, partition: Partition, data: bytes) -> None:
         log, leader = partition.leading()
@@ -63,7 +63,7 @@ class Restoring:
         try:
             log.append_replica(batches)
         except (StorageFailed, CorruptBatch) as error:
-            self._failed(partition, error)
+            self._handle_log_failure(partition, error)
             raise
         self._partitions.request_sync(partition)
         partition.advance()
@@ -79,11 +79,11 @@ class Restoring:
             try:
                 log.restart_at(offset)
             except (StorageFailed, StorageFull) as error:
-                self._failed(partition, error)
+                self._handle_log_failure(partition, error)
                 raise
             leader.begin_at(offset)
             partition.advance()
-        return await _committed(partition)
+        return await _wait_until_committed(partition)
 
     def _open(self, topic_id: bytes, number: int) -> Partition:
         partition = self._partitions.find(topic_id, number)
@@ -92,7 +92,7 @@ class Restoring:
             raise InvalidRequest(reason=f"topic {partition.name.topic!r} is not being restored")
         return partition
 
-    def _failed(self, partition: Partition, error: MillpondError) -> None:
+    def _handle_log_failure(self, partition: Partition, error: MillpondError) -> None:
         partition.fail(error)
         self._partitions.request_sync(partition)  # this also schedules the repair of failed logs
 
@@ -126,7 +126,7 @@ class Restoring:
             await self._ask(StoreProgress(key, loaded.load, step, change))
 
 
-async def _committed(partition: Partition) -> Bounds:
+async def _wait_until_committed(partition: Partition) -> Bounds:
     """Wait until every replica in sync has the whole log. The caller has the deadline."""
     _, leader = partition.leading()
     answer = WaitingCaller(asyncio.get_running_loop().create_future())

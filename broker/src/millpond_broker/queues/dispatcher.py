@@ -191,7 +191,7 @@ class Dispatcher:
             topic=self.partition.name.topic, partition=self.partition.name.partition, outcome=Outcome.UNKNOWN
         )
         try:
-            if await self._loaded():
+            if await self._load_state():
                 await self._deliver()
             if self._is_leading and not self._has_lease():
                 error = BrokerNotReady(reason="no controller answers this broker")
@@ -218,7 +218,7 @@ class Dispatcher:
         """Whether messages may be leased, because no other broker can be the leader yet (rule Q3)."""
         return self._is_leading and self._has_lease()
 
-    async def _loaded(self) -> bool:
+    async def _load_state(self) -> bool:
         """Load the state. Return False if the leadership has ended."""
         while self._is_leading and self.partition.bounds().high_watermark < self.leader.epoch_start:
             # This leader does not know yet that the earlier records are committed, so it could not read

@@ -64,11 +64,11 @@ class Turns:
         """
         if self._free_since is not None and now - self._free_since >= OFFER_SECONDS:
             return False
-        wanted = self._preferred(table), self._takers.get(table.owner or "")
+        wanted = self._preferred_worker(table), self._takers.get(table.owner or "")
         credit = [taker.ready() for taker in wanted if taker is not None]
         return any(credit)
 
-    def _preferred(self, table: LeaseTable) -> Taker | None:
+    def _preferred_worker(self, table: LeaseTable) -> Taker | None:
         """Return the worker that should own the partition, if it is connected."""
         if table.members != self._chosen_of:
             self._chosen_of = table.members
@@ -80,7 +80,7 @@ class Turns:
         """Whether a worker may take messages. It must yield to the preferred worker if that one has
         credit.
         """
-        first = self._preferred(table)
+        first = self._preferred_worker(table)
         if first is taker and table.owner != taker.worker and not table.is_free:
             return True  # it gets nothing yet, and the owner's time to finish keeps running
         if first is None or first is taker or first.credit <= 0 or now < self._stays_until:

@@ -86,11 +86,11 @@ class QueueRegistry:
             except InvalidRequest:
                 if not has_begun:  # before level 4, both kinds of group could share a name; that stays
                     raise
-            await self._metadata.propose(SetQueue(topic.topic_id, group, (self._seen,)))
+            await self._metadata.propose(SetQueue(topic.topic_id, group, (self._seen_today_setting,)))
 
     @property
-    def _seen(self) -> tuple[str, str]:
-        """The setting that says when the group had workers. A new group counts as seen today."""
+    def _seen_today_setting(self) -> tuple[str, str]:
+        """Return the setting that records today as the last day with workers. New groups get it too."""
         return "seen", str(day_of(self._clock.now_ms()))
 
     def _is_registered(self, group: str, topic_id: str) -> bool:
@@ -114,11 +114,11 @@ class QueueRegistry:
         self._check(topic.queues.get(group, defaults), put, unset)
         settings = sorted(put.items())
         if group not in topic.queues:
-            settings.append(self._seen)
+            settings.append(self._seen_today_setting)
             if not may_create:
                 raise UnknownGroup(group=group)
             check_not_compacted(self._metadata.image, topic, group)
-            await self._coordinated(self._queues.ask(ClaimName(group, WORKERS)))
+            await self._await_coordinator(self._queues.ask(ClaimName(group, WORKERS)))
         await self._metadata.propose(SetQueue(topic.topic_id, group, tuple(settings), tuple(sorted(unset))))
         image = self._metadata.image
         return image.topics.get(topic.topic_id, topic), image.version
@@ -133,7 +133,7 @@ class QueueRegistry:
         image = self._metadata.image
         of_it = [each for each in image.topics if queue_topic(image, each, group) is topic]
         for topic_id in of_it:  # first: after an interruption, the queue can be deleted again
-            await self._coordinated(self._queues.ask(DeleteProgress(group, topic_id.hex())))
+            await self._await_coordinator(self._queues.ask(DeleteProgress(group, topic_id.hex())))
         for topic_id in of_it:
             if group in image.topics[topic_id].queues:
                 await self._metadata.propose(DeleteQueue(topic_id, group))
@@ -150,7 +150,7 @@ class QueueRegistry:
         await self._metadata.propose(SetQueueDefaults(pattern, tuple(sorted(put.items()))))
         return self._metadata.image.version
 
-    async def _coordinated(self, asking: Awaitable[object]) -> None:
+    async def _await_coordinator(self, asking: Awaitable[object]) -> None:
         """Await a coordinator's reply. Retriable failures become BrokerNotReady, which the client retries on
         any broker.
         """

@@ -109,7 +109,7 @@ async def post(
     if not allowed:
         reason = "neither public nor in the broker's setting queues.webhook_networks"
         raise PermissionError(f"{target.host} is {' and '.join(found) or 'nowhere'}, {reason}")
-    reader, writer = await _connected(target, allowed)
+    reader, writer = await _connect_to_any(target, allowed)
     try:
         head = {
             "host": target.authority,
@@ -126,7 +126,7 @@ async def post(
         writer.transport.abort()
 
 
-async def _connected(
+async def _connect_to_any(
     target: Target, addresses: Sequence[str]
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     """Try one address after the other. Raises the error of the last one."""

@@ -89,9 +89,9 @@ class Webhooks:
                 notice.dead.append(Dead(f"{name}-{number}-{offset}", attempts, reason))
         if place not in self._telling and self._tasks is not None:
             self._telling[place] = None
-            self._tasks.create_task(self._tell(place), name=f"webhook of {topic.name}")
+            self._tasks.create_task(self._deliver_notices(place), name=f"webhook of {topic.name}")
 
-    async def _tell(self, place: Place) -> None:
+    async def _deliver_notices(self, place: Place) -> None:
         try:
             while place in self._waiting:
                 await asyncio.sleep(GATHER_SECONDS)

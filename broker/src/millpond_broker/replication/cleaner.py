@@ -155,7 +155,7 @@ class Cleaner:
                 return PassResult(log.size_bytes, 0, 0) if is_forced or is_dry else None
             try:
                 async with asyncio.TaskGroup() as tasks:
-                    running = tasks.create_task(self._do(partition, log, job), name="clean a log")
+                    running = tasks.create_task(self._run_pass(partition, log, job), name="clean a log")
                     self._pass = partition, running
             finally:
                 self._pass = None
@@ -176,9 +176,9 @@ class Cleaner:
                 is_dry=is_dry,
             )
         finally:
-            self._look(partition, log)
+            self._report_log_failure(partition, log)
 
-    async def _do(self, partition: Partition, log: Log, job: CleaningJob) -> PassResult | MillpondError:
+    async def _run_pass(self, partition: Partition, log: Log, job: CleaningJob) -> PassResult | MillpondError:
         """Carry out a pass. Errors are returned, since an exception would end the group of this task."""
         size_bytes, removed_bytes = log.size_bytes, 0
 
@@ -208,7 +208,7 @@ class Cleaner:
                 return StorageFull(path=str(log.directory))
             return StorageFailed(path=str(log.directory), reason=str(error))
         finally:
-            self._look(partition, log)
+            self._report_log_failure(partition, log)
             if not job.is_dry:
                 await self._tidy(log)
 
@@ -238,7 +238,7 @@ class Cleaner:
             return error
         return CorruptBatch(reason=found.reason, offset=found.offset)
 
-    def _look(self, partition: Partition, log: Log) -> None:
+    def _report_log_failure(self, partition: Partition, log: Log) -> None:
         if partition.log is log and log.failure is not None:
             self._log_failed(partition)
 

@@ -127,28 +127,28 @@ class Following:
     def disconnected(self) -> None:
         """Handle the end of the stream to the leader."""
         self._send = None
-        self._do(self._machine.interrupted())
+        self._apply_effects(self._machine.interrupted())
         self._partition.followed()  # wakes readers, whom this replica no longer serves
 
     def answered(self, answer: Answer) -> None:
         """Handle the leader's answer to a statement, or the end of a session."""
         if (log := self._partition.log) is not None:
             if isinstance(answer, Serving):
-                answer = self._as_followed(answer, log)
+                answer = self._limit_deletion(answer, log)
             turn = self._machine.answered(answer, log.epochs)
             if self.state is FollowerState.FOLLOWING:
                 self.known_in_epoch = self.leader_epoch
-            self._do(turn)
+            self._apply_effects(turn)
 
     def pushed(self, push: Push, data: bytes) -> None:
         """Append the data that the leader has pushed."""
         log = self._partition.log
         if log is None:
             return  # the log is being truncated, so the session is over
-        push = self._as_followed(push, log)
+        push = self._limit_deletion(push, log)
         if not data:
             self._again_seconds = AGAIN_SECONDS_MIN
-            self._do(self._machine.pushed(push, None))
+            self._apply_effects(self._machine.pushed(push, None))
             return
         if (push.leader_epoch, push.session) != (self.leader_epoch, self.session):
             return  # the push belongs to an earlier session and is not parsed (rule 37)
@@ -162,19 +162,19 @@ class Following:
             return
         turn = self._machine.pushed(push, parsed.bounds)
         if not turn.append:
-            self._do(turn)
+            self._apply_effects(turn)
             return
         try:
             log.adopt_settled(push.settled_below)
             log.append_replica(parsed)
         except (StorageFull, StorageFailed, CorruptBatch, UnsupportedFormat) as error:
-            self._failed(log, error)
+            self._handle_log_failure(log, error)
             return
         self._again_seconds, self._write_error = AGAIN_SECONDS_MIN, ""
         self._host.request_sync(self._partition)
-        self._do(self._machine.appended(log.position()))
+        self._apply_effects(self._machine.appended(log.position()))
 
-    def _as_followed(self, message: FromLeader, log: Log) -> FromLeader:
+    def _limit_deletion(self, message: FromLeader, log: Log) -> FromLeader:
         """Return the leader's message without a deletion that this replica does not follow."""
         if not log.log_start < message.log_start <= log.log_end:
             return message
@@ -187,31 +187,31 @@ class Following:
         """Acknowledge what has become durable in the log."""
         log = self._partition.log
         if log is not None and self._machine.position != (position := log.position()):
-            self._do(self._machine.synced(position))
+            self._apply_effects(self._machine.synced(position))
 
     def log_ready(self) -> None:
         """Resume after the log was durably truncated or emptied, or reopened after a failure."""
         log = self._partition.log
         assert log is not None, "a log that is ready has been handed back"
         if self.state in (FollowerState.CUTTING, FollowerState.IDLE):
-            self._do(self._machine.cut(log.position()))
+            self._apply_effects(self._machine.cut(log.position()))
             self._begin()
 
     def log_failed(self) -> None:
         """Pause because the log has failed. Nothing is appended until it is reopened."""
         self._cancel_again()
-        self._do(self._machine.interrupted())
+        self._apply_effects(self._machine.interrupted())
 
     def log_corrupt(self) -> None:
         """Handle damage that was found in the log (rule 15)."""
         if self.state is not FollowerState.LEAVING:
-            self._do(self._machine.corrupt())
+            self._apply_effects(self._machine.corrupt())
 
     def withdraw(self) -> None:
         """The disk hangs: leave the ISR, and stay out of it (rule 40)."""
         self._is_withdrawn = True
         self._cancel_again()
-        self._do(self._machine.withdraw())
+        self._apply_effects(self._machine.withdraw())
 
     def resume(self) -> None:
         """The disk works again: rejoin the ISR like any other replica (rule 10)."""
@@ -224,7 +224,7 @@ class Following:
         if turn.state is not None and self._send is None:
             self._machine.interrupted()  # the statement is sent once there is a stream
         else:
-            self._do(turn)
+            self._apply_effects(turn)
 
     # --- effects --------------------------------------------------------------------------------------
 
@@ -232,9 +232,9 @@ class Following:
         self._cancel_again()
         log = self._partition.log
         if self._send is not None and log is not None and log.failure is None:
-            self._do(self._machine.begin())
+            self._apply_effects(self._machine.begin())
             if self._is_withdrawn:  # tell a new leader, which would otherwise wait for this replica
-                self._do(self._machine.withdraw())
+                self._apply_effects(self._machine.withdraw())
 
     def _begin_later(self) -> None:
         if self._again is None and not self._is_withdrawn:
@@ -247,10 +247,10 @@ class Following:
             self._again = None
 
     def _interrupt(self) -> None:
-        self._do(self._machine.interrupted())
+        self._apply_effects(self._machine.interrupted())
         self._begin_later()
 
-    def _do(self, turn: FollowerEffects) -> None:
+    def _apply_effects(self, turn: FollowerEffects) -> None:
         """Carry out the effects that the machine asks for, in order."""
         partition = self._partition
         if self._machine.high_watermark != self._shown:
@@ -259,14 +259,14 @@ class Following:
         while turn.trim_to is not None:
             log = partition.log
             assert log is not None, "the log is not being truncated"
-            self._tell(turn)
+            self._send_to_leader(turn)
             try:
                 log.trim(turn.trim_to)
             except MillpondError as error:
-                self._failed(log, error)
+                self._handle_log_failure(log, error)
                 return
             turn = self._machine.trimmed(log.position())
-        self._tell(turn)
+        self._send_to_leader(turn)
         if turn.cut_to is not None:
             event(_log, logging.INFO, "log_cut", log=str(partition.name), offset=turn.cut_to)
             self._host.cut(partition, turn.cut_to)
@@ -278,7 +278,7 @@ class Following:
         if turn.trouble is not None:
             self._trouble(turn.trouble)
 
-    def _tell(self, turn: FollowerEffects) -> None:
+    def _send_to_leader(self, turn: FollowerEffects) -> None:
         send, (topic_id, number) = self._send, self._partition.key
         if send is None:
             return
@@ -292,7 +292,7 @@ class Following:
         if trouble in (FollowerFault.BAD_BYTES, FollowerFault.BEGINS_ANEW):
             self._host.give_up(self._partition, leaves=True)
 
-    def _failed(self, log: Log, error: MillpondError) -> None:
+    def _handle_log_failure(self, log: Log, error: MillpondError) -> None:
         """Handle an operation on the log that failed completely or partly."""
         self._log_trouble("replica_not_written", error)
         if log.corruption is not None:

@@ -153,7 +153,7 @@ class StreamToFollower:
     def _take(self, message: object) -> None:
         match message:
             case Stated():
-                self._stated(message)
+                self._answer_statement(message)
             case Acknowledged(topic_id, number, acknowledgement):
                 if (partition := self._find((topic_id, number))) is not None:
                     partition.acknowledged(self._member, acknowledgement)
@@ -166,7 +166,7 @@ class StreamToFollower:
                 event(_log, logging.WARNING, "follower_message_refused", message=type(message).__name__)
                 self._stream.close()
 
-    def _stated(self, message: Stated) -> None:
+    def _answer_statement(self, message: Stated) -> None:
         key, statement = (message.topic_id, message.partition), message.statement
         if (statement.follower, statement.broker_epoch) != self._member:
             event(_log, logging.WARNING, "statement_refused", follower=self._member.broker_id)
@@ -220,7 +220,7 @@ class StreamToFollower:
             return False
         wait_seconds = max(throttle.wait_seconds() for throttle in self._throttles_of(partition))
         if wait_seconds:
-            self._later(key, wait_seconds)
+            self._throttle_for(key, wait_seconds)
         return wait_seconds > 0
 
     def _throttles_of(self, partition: Partition) -> list[CatchUpThrottle]:
@@ -232,7 +232,7 @@ class StreamToFollower:
             own = self._throttles[partition.key] = self._throttle.another(rate)
         return [self._throttle, own]
 
-    def _later(self, key: Key, seconds: float) -> None:
+    def _throttle_for(self, key: Key, seconds: float) -> None:
         self._throttled[key] = None
         loop = asyncio.get_running_loop()
         at = loop.time() + seconds
@@ -260,7 +260,7 @@ class StreamToFollower:
             due = partition.next_push(self._member.broker_id, bytes_max)
         except MillpondError as error:
             event(_log, logging.ERROR, "not_pushed", log=str(partition.name), error=str(error))
-            self._later(key, AGAIN_SECONDS)
+            self._throttle_for(key, AGAIN_SECONDS)
             return None
         if due is None:
             return None

@@ -175,7 +175,7 @@ class LogWork:
 
     async def open_all(self, partitions: Iterable[Partition], options: LogOptions) -> None:
         """Open all these logs. Must be called before `run`."""
-        await self._each(partitions, lambda partition: self._do_one(partition, Open(options)))
+        await self._for_each_partition(partitions, lambda partition: self._do_one(partition, Open(options)))
         await self._disk.run(self.inventory.begin)
 
     async def open_missing(self, partitions: Sequence[Partition], options: LogOptions) -> None:
@@ -184,9 +184,9 @@ class LogWork:
         """
         for partition in partitions:
             self.inventory.note(self.directory_of(partition).name, KnownEnd(0, 0, 0))
-        await self._each(partitions, lambda partition: self._do_one(partition, Open(options)))
+        await self._for_each_partition(partitions, lambda partition: self._do_one(partition, Open(options)))
 
-    async def _each(
+    async def _for_each_partition(
         self, partitions: Iterable[Partition], call: Callable[[Partition], Coroutine[None, None, None]]
     ) -> None:
         left = iter(partitions)
@@ -207,7 +207,7 @@ class LogWork:
             may_be_gone = isinstance(work, Reopen) or (isinstance(work, Clear) and partition.is_gone)
             if may_be_gone and log is not None and await self._is_gone(partition, log):
                 work, partition.log = Open(log.options), None
-            await self._do(partition, work)
+            await self._run_task(partition, work)
         except MillpondError as error:
             event(_log, logging.ERROR, "log_work_failed", log=str(partition.name), error=str(error))
             partition.fail(error)
@@ -236,7 +236,7 @@ class LogWork:
         log.abandon()
         return True
 
-    async def _do(self, partition: Partition, work: Work) -> None:
+    async def _run_task(self, partition: Partition, work: Work) -> None:
         await self._cleaner.forget(partition)
         await self._syncer.forget(partition)
         log = partition.log
@@ -252,7 +252,7 @@ class LogWork:
             return  # the log could not be opened, or the operation was requested twice
         partition.log = None
         if isinstance(work, SkipMissing):
-            await self._go_on(partition, log)
+            await self._skip_missing_records(partition, log)
             return
         if isinstance(work, Mend):
             await self._mend(partition, log, work.mending)
@@ -316,7 +316,7 @@ class LogWork:
         assert partition.log is not None, "it was opened"
         partition.has_lost |= partition.log.corruption is None and partition.log.log_end < log.log_end
 
-    async def _go_on(self, partition: Partition, log: Log) -> None:
+    async def _skip_missing_records(self, partition: Partition, log: Log) -> None:
         opened: list[Log] = []
         try:
             await self._disk.run(
@@ -344,7 +344,9 @@ class LogWork:
         """Close the logs. Each becomes durable and is marked as complete under its broker epoch; None leaves
         a log as it is. `run` must have ended.
         """
-        await self._each(partitions, lambda partition: self._close(partition, partitions[partition]))
+        await self._for_each_partition(
+            partitions, lambda partition: self._close(partition, partitions[partition])
+        )
         if self._inventory is not None and None not in partitions.values():
             try:
                 await self._disk.run(self._inventory.close)

@@ -310,11 +310,11 @@ class Partition:
 
     def fail(self, error: MillpondError) -> None:
         """Take the partition out of service until its log is opened again."""
-        error = self._located(error)
+        error = self._with_broker_id(error)
         self._enter(State.OFFLINE, error)
         self._step_down(error)
 
-    def _located(self, error: MillpondError) -> MillpondError:
+    def _with_broker_id(self, error: MillpondError) -> MillpondError:
         """Return an error of the disk with this broker in it, since all brokers may have the same paths."""
         if isinstance(error, StorageFull | StorageFailed):
             path = f"{error.path} on broker {self._host.broker_id}"
@@ -387,7 +387,7 @@ class Partition:
         seen, append_time = log.producers.check(header), None
         if seen is None:
             if self.options.batches is not AS_SENT:
-                batch = self._changed(batch)
+                batch = self._apply_batch_settings(batch)
                 if self.options.batches.has_append_time:
                     append_time = batch.header.base_timestamp
             base_offset = self._append(log, leader, batch)
@@ -395,11 +395,15 @@ class Partition:
             base_offset = seen.base_offset
             self._metrics.duplicates += 1
         settled = answer is None or leader.wait(base_offset + header.last_offset_delta + 1, acks, answer)
-        if settled and acks is Acks.LEADER and (lapsed := self._lapsed(Outcome.UNKNOWN)) is not None:
+        if (
+            settled
+            and acks is Acks.LEADER
+            and (lapsed := self._lease_expired_error(Outcome.UNKNOWN)) is not None
+        ):
             raise lapsed
         return Appended(base_offset, header.record_count, seen is not None, settled, append_time)
 
-    def _changed(self, batch: Batch) -> Batch:
+    def _apply_batch_settings(self, batch: Batch) -> Batch:
         return changed(
             batch,
             self.options.batches,
@@ -428,7 +432,7 @@ class Partition:
             else:
                 self.fail(error)
                 self._host.request_sync(self)  # this also schedules the repair of failed logs
-            raise self._located(error) from None
+            raise self._with_broker_id(error) from None
         except CorruptBatch as error:
             raise self._unreadable(error) from None
         self._latest.add(*appended, log.last_append)
@@ -447,14 +451,16 @@ class Partition:
             self.following.advance()
         elif leader is not None and log is not None:
             now_ms, first = self._monotonic_ms(), log.first_offset
-            self._do(leader.advance(log.log_start, log.log_end, log.durable_end, now_ms, first_offset=first))
+            self._apply_effects(
+                leader.advance(log.log_start, log.log_end, log.durable_end, now_ms, first_offset=first)
+            )
 
-    def _do(self, step: LeaderEffects[AckReceiver]) -> None:
+    def _apply_effects(self, step: LeaderEffects[AckReceiver]) -> None:
         """Carry out the effects that the `Leader` machine asks for."""
         leader = self.leader
         assert leader is not None, "only a leader has effects"
         for answer in step.written:
-            answer.settle(self._lapsed(Outcome.UNKNOWN))
+            answer.settle(self._lease_expired_error(Outcome.UNKNOWN))
         for answer in step.committed:
             answer.settle(None)
         for answer in step.too_few:
@@ -467,7 +473,7 @@ class Partition:
             self._wake_watchers()
             self._host.tell_later(self)
 
-    def _lapsed(self, outcome: Outcome) -> NotLeader | None:
+    def _lease_expired_error(self, outcome: Outcome) -> NotLeader | None:
         """Return an error if the lease has expired, since another broker may lead by now (rule 39)."""
         if self._host.has_lease():
             return None
@@ -478,19 +484,19 @@ class Partition:
     def committed(self, committed: Committed) -> None:
         """Apply the partition's metadata within the same leadership."""
         _, leader = self.leading()
-        self._do(leader.commit(committed, self._monotonic_ms()))
+        self._apply_effects(leader.commit(committed, self._monotonic_ms()))
 
     def altered(self, wanted: WantedIsr, outcome: AlterOutcome) -> None:
         """Handle the controller's answer to a request to change the ISR."""
         if self.leader is not None and self.leader.term.leader_epoch == wanted.leader_epoch:
-            self._do(self.leader.altered(wanted, outcome, self._monotonic_ms()))
+            self._apply_effects(self.leader.altered(wanted, outcome, self._monotonic_ms()))
 
     def tick(self) -> None:
         """Let the `Leader` machine check its time-outs. Costs next to nothing while all replicas are in
         sync.
         """
         if self.leader is not None and not self.leader.is_quiet:
-            self._do(self.leader.tick(self._monotonic_ms()))
+            self._apply_effects(self.leader.tick(self._monotonic_ms()))
 
     def stated(self, statement: Statement) -> Answered:
         """Handle a follower's statement of its position. The answer must be sent before any push."""
@@ -498,18 +504,18 @@ class Partition:
             refusal = FencedLeaderEpoch if statement.leader_epoch < self.last_epoch else UnknownLeaderEpoch
             return refusal(statement.leader_epoch, statement.session, max(0, self.last_epoch))
         answer, step = self.leader.stated(statement, self.log.epochs, self._monotonic_ms())
-        self._do(step)
+        self._apply_effects(step)
         return answer
 
     def acknowledged(self, sender: Member, acknowledgement: Acknowledgement) -> None:
         """Handle an acknowledgement of a follower."""
         if self.leader is not None:
-            self._do(self.leader.acknowledged(sender, acknowledgement, self._monotonic_ms()))
+            self._apply_effects(self.leader.acknowledged(sender, acknowledgement, self._monotonic_ms()))
 
     def lost(self, sender: Member, leader_epoch: int, session: int) -> None:
         """The stream of a follower's session was closed."""
         if self.leader is not None and self.leader.term.leader_epoch == leader_epoch:
-            self._do(self.leader.lost(sender, session, self._monotonic_ms()))
+            self._apply_effects(self.leader.lost(sender, session, self._monotonic_ms()))
 
     def is_in_sync(self, follower: int) -> bool:
         """Whether the follower is in the ISR of this leadership."""
@@ -561,7 +567,7 @@ class Partition:
         elif log.failure is not None:
             self.fail(error)
             self._host.request_sync(self)
-        return self._located(error)
+        return self._with_broker_id(error)
 
     def _monotonic_ms(self) -> int:
         return int(self._clock.monotonic() * 1000)
@@ -676,7 +682,7 @@ class Partition:
         # trimmed.
         start = log.log_start
         log.trim(min(before_offset, log.durable_end))
-        self._tell_deleted(log, start, "trim")
+        self._log_deletion(log, start, "trim")
         self.lost_records = tuple(lost for lost in self.lost_records if lost.next_offset > before_offset)
         self.advance()
         return log.log_start
@@ -709,18 +715,20 @@ class Partition:
         below = log.producers.transactions.kept_from(leader.high_watermark, self._monotonic_ms())
         start, now_ms = log.log_start, self._clock.retention_ms()
         log.retain(now_ms, min(below, log.durable_end), lambda *about: is_needed(self, *about))
-        self._tell_deleted(log, start, "retention")
+        self._log_deletion(log, start, "retention")
         self.advance()
 
-    def _tell_deleted(self, log: Log, start: int, why: str) -> None:
+    def _log_deletion(self, log: Log, start: int, why: str) -> None:
         """Log what the leader has deleted. Coordinators trim their logs all the time, and lose nothing."""
         if log.log_start > start and not is_internal(self.topic_id):
             fields = {"from_offset": start, "next_offset": log.log_start, "why": why}
             event(_log, logging.INFO, "records_deleted", log=str(self.name), **fields)
 
     def followed_start(self, log: Log, leaders_start: int) -> int:
-        """Return how far this follower deletes: as far as its leader, unless the records are too old only by
-        the clocks of other brokers (rule 45).
+        """Return the offset before which this follower deletes its records (rule 45).
+
+        Normally that is `leaders_start`, the leader's first offset. If only other brokers' clocks say that
+        the records have expired, the follower keeps them and returns an earlier offset.
         """
         age_ms_max, own_ms, now_ms = log.options.retention_ms, self._clock.own_ms(), self._clock.now_ms()
         is_behind, was_contradicted = now_ms - own_ms > SKEW_MS_MAX, leaders_start <= self._contradicted_start

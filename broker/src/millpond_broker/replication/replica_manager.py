@@ -199,7 +199,7 @@ class ReplicaManager:
             self._disk,
             self.troubles,
             can_be_spared=lambda partition: bool(set(self._isr_of(partition)) - {self._options.broker_id}),
-            damaged=self._damaged,
+            damaged=self._handle_scrubbed_damage,
         )
 
     # --- look-up --------------------------------------------------------------------------------------
@@ -602,7 +602,7 @@ class ReplicaManager:
                 self._stalls.meet(partition)
             self._place_again(partition.key)
 
-    def _damaged(self, partition: Partition) -> None:
+    def _handle_scrubbed_damage(self, partition: Partition) -> None:
         """Handle a log in which the scrubber has found damage."""
         if partition.log is not None and partition.log.failure is not None:
             self._log_failed(partition)

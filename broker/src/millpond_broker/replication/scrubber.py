@@ -113,11 +113,13 @@ class Scrubber:
                 continue
             # A log that knows of damage accepts no more records. That must not happen to a partition with no
             # other in-sync replica, just because of records that nobody reads.
-            if not self._can_be_spared(partition) or not self._lets_find(partition, log, step.next_offset):
+            if not self._can_be_spared(partition) or not self._verify_in_log(
+                partition, log, step.next_offset
+            ):
                 return f"at offset {step.next_offset}: {step.damage}"
         return None
 
-    def _lets_find(self, partition: Partition, log: Log, offset: int) -> bool:
+    def _verify_in_log(self, partition: Partition, log: Log, offset: int) -> bool:
         """Make the log verify the batch at the offset. Return whether the log has detected the damage."""
         try:
             log.verify_at(offset)

@@ -26,7 +26,9 @@ TURN_SECONDS: Final = 0.001
 """How long a round runs before other tasks get a turn. A turn costs more than an idle partition's upkeep."""
 
 IsNeeded = Callable[[Partition, int, bool], bool]
-"""Whether a queue still needs a partition's records before an offset (rule Q12)."""
+"""`is_needed(partition, end, is_cut)` returns whether a queue still needs records before offset `end` (rule
+Q12). `is_cut` says that the records are deleted regardless, because the topic exceeds its size limit.
+"""
 
 
 class Upkeep:

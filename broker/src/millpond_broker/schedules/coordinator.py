@@ -146,14 +146,14 @@ class ScheduleCoordinator:
         """
         while self._machine.staged and (found := self.host.next_committed()) is not None:
             transaction, offset, records = found
-            request = self._wanted(offset, records)
+            request = self._request_for_staged(offset, records)
             self.host.serve([Call(None, Release(transaction, offset, request))])
             self._released_to = self._machine.next_offset
             if isinstance(request, Schedule):
                 self._dispatcher.scheduled(min(message.due_ms for message in request.messages))
             await asyncio.sleep(0)
 
-    def _wanted(self, offset: int, records: Sequence[bytes]) -> Schedule | Remove:
+    def _request_for_staged(self, offset: int, records: Sequence[bytes]) -> Schedule | Remove:
         """Return the request that a staged batch amounts to in the current state."""
         if isinstance(first := CODEC.decode(records[0]), Cancelling):
             entry = self._find(bytes.fromhex(first.topic_id), first.id)
@@ -162,7 +162,7 @@ class ScheduleCoordinator:
             return self._removal(entry)
         now_ms = self._clock.now_ms()
         messages = [decode_message(data)._replace(number=at) for at, data in enumerate(records, offset)]
-        return Schedule([self._declared(each, now_ms) if each.cron else each for each in messages])
+        return Schedule([self._merge_declaration(each, now_ms) if each.cron else each for each in messages])
 
     async def _watch_clock(self) -> None:
         """Correct cron schedules after the clock is set back. A clock that was ahead, maybe the previous
@@ -212,8 +212,8 @@ class ScheduleCoordinator:
         if found is None:
             now_ms = self._clock.now_ms()
             new = [
-                self._declared(each, now_ms) if each.cron else each
-                for each in self._accepted(messages, guard)
+                self._merge_declaration(each, now_ms) if each.cron else each
+                for each in self._accept_messages(messages, guard)
             ]
             found = await self.host.schedule(producer, new)
             self._dispatcher.scheduled(min(each.due_ms for each in found))
@@ -228,7 +228,7 @@ class ScheduleCoordinator:
             return [await self._stage_cancellation(producer, messages[0], guard)]
         found = await self.host.repeated(producer, len(messages))
         if found is None:
-            new = self._accepted(messages, guard)
+            new = self._accept_messages(messages, guard)
             replaces = [self._machine.named(each.topic_id, each.id) is not None for each in new]
             first = await self.host.stage(producer, [encode_message(each) for each in new])
             found = [Stored(first + at, each.due_ms, replaces[at]) for at, each in enumerate(new)]
@@ -251,7 +251,7 @@ class ScheduleCoordinator:
             for new, each in zip(messages, found, strict=True)
         ]
 
-    def _accepted(self, messages: Sequence[NewMessage], guard: Guard) -> list[Message]:
+    def _accept_messages(self, messages: Sequence[NewMessage], guard: Guard) -> list[Message]:
         if not self._machine.has_room:
             raise BrokerNotReady(reason="this broker has seen too many topics since it became the leader")
         now_ms, limits = self._clock.now_ms(), self.host.partition.options.limits
@@ -261,13 +261,13 @@ class ScheduleCoordinator:
                 topic = topic_of(self._metadata, new.topic_id)
                 if new.id and partition_of(topic.name, new.id) != self._number:
                     raise InvalidRequest(reason=f"id {new.id!r} does not belong to this partition")
-                stored.append(self._owned(accepted(new, topic, now_ms, limits.batch_bytes_max), guard))
+                stored.append(self._with_owner(accepted(new, topic, now_ms, limits.batch_bytes_max), guard))
                 check_known_to_all(stored[-1], self._metadata.image.feature_level)
             except MillpondError as error:
                 raise RefusedMessage(position, error) from None
         return stored
 
-    def _owned(self, message: Message, guard: Guard) -> Message:
+    def _with_owner(self, message: Message, guard: Guard) -> Message:
         """Return the message with the owner to store. A message that an administrator replaces keeps its
         owner, whose program declares it again at its next start. Raises Forbidden.
         """
@@ -295,7 +295,7 @@ class ScheduleCoordinator:
     def _message(self, entry: Entry) -> Message:
         return decode_message(self.host.records([entry.offset])[entry.offset])
 
-    def _declared(self, message: Message, now_ms: int) -> Message:
+    def _merge_declaration(self, message: Message, now_ms: int) -> Message:
         """Merge a cron schedule with its earlier declaration, keeping a run that is due and not yet posted.
         Programs declare their schedules when they start, which may be right after an outage.
         """
@@ -420,7 +420,7 @@ class Schedules:
     ) -> list[ScheduledId]:
         """As `ScheduleCoordinator.schedule`, and raises as `Coordinators.at`."""
         _check_count(messages)
-        return await self._at(partition).schedule(producer, messages, guard)
+        return await self._coordinator_at(partition).schedule(producer, messages, guard)
 
     async def stage(
         self, partition: int, producer: Producer, messages: Sequence[NewMessage], guard: Guard = None
@@ -428,13 +428,15 @@ class Schedules:
         """As `ScheduleCoordinator.stage`, and raises as `Coordinators.at`."""
         _check_count(messages)
         check_can_stage(self._metadata.image)
-        return await self._at(partition).stage(producer, messages, guard)
+        return await self._coordinator_at(partition).stage(producer, messages, guard)
 
     async def cancel(
         self, partition: int, topic_id: bytes, message_id: str, *, repeated: bool, guard: Guard = None
     ) -> bool:
         """As `ScheduleCoordinator.cancel`, and raises as `Coordinators.at`."""
-        return await self._at(partition).cancel(topic_id, message_id, repeated=repeated, guard=guard)
+        return await self._coordinator_at(partition).cancel(
+            topic_id, message_id, repeated=repeated, guard=guard
+        )
 
     async def list(self, topic_id: bytes, limit: int) -> list[Listed]:
         """Return a topic's first messages, of those that this broker coordinates."""
@@ -448,7 +450,7 @@ class Schedules:
 
     async def waiting(self, partition: int, offset: int | None) -> tuple[dict[int, Message], int | None]:
         """As `ScheduledLog.waiting`, and raises as `Coordinators.at`."""
-        coordinator = self._at(partition)
+        coordinator = self._coordinator_at(partition)
         await coordinator.settled()
         return coordinator.host.waiting(offset)
 
@@ -468,7 +470,7 @@ class Schedules:
             yield "scheduled_late_seconds", labels, counts["late_ms"] / 1000
             yield "scheduled_posted_total", labels, self._posted[topic_id]
 
-    def _at(self, partition: int) -> ScheduleCoordinator:
+    def _coordinator_at(self, partition: int) -> ScheduleCoordinator:
         if self._metadata.image.feature_level < SCHEDULES_LEVEL:
             raise BrokerNotReady(reason="messages can be scheduled once all brokers have been upgraded")
         if partition >= SCHEDULED.partitions:

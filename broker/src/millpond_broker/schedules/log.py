@@ -149,10 +149,10 @@ class ScheduledLog(MachineHost):
             size = (seen.last_sequence - seen.first_sequence) % (1 << 31) + 1
             if seen.first_sequence == producer.base_sequence and size == count:
                 await self.ask(Post())
-                return self._found(range(seen.base_offset, seen.base_offset + count))
+                return self._look_up_offsets(range(seen.base_offset, seen.base_offset + count))
         return None
 
-    def _found(self, offsets: range) -> list[Stored]:
+    def _look_up_offsets(self, offsets: range) -> list[Stored]:
         """Return what is known of the messages at these offsets, which may have been posted since."""
         log_start = self.partition.bounds().log_start
         there = self.records(offset for offset in offsets if offset >= log_start)

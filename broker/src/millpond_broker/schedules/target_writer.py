@@ -174,14 +174,14 @@ class TargetWriter:
             await self._log.committed(first[0].offset + 1)
             if first[0].offset not in self._read:
                 await self._read_ahead()
-        async with self._working(len(messages.pending.due(self._number, TOGETHER_MESSAGES + 1))):
+        async with self._pace_work(len(messages.pending.due(self._number, TOGETHER_MESSAGES + 1))):
             chosen = self._choose(is_idle=is_idle)
         if chosen is not None:
             await chosen.wait()
         return chosen is not None or self._has_set_aside
 
     @asynccontextmanager
-    async def _working(self, messages: int) -> AsyncIterator[None]:
+    async def _pace_work(self, messages: int) -> AsyncIterator[None]:
         """Pace a block that works on this many messages.
 
         With many messages, writers run one at a time and pause afterwards: a million messages that are due at
@@ -227,12 +227,12 @@ class TargetWriter:
         is cancelled in between. Return None if there is nothing to append.
         """
         topic = self._topic()
-        due = self._due(topic)
+        due = self._next_due_messages(topic)
         self._chosen.clear()
         if not due and not (is_idle and self._sent):
             return None
-        opened = [] if topic is None else self._opened(topic, due)
-        again = [] if topic is None else self._again(due)
+        opened = [] if topic is None else self._plan_batches(topic, due)
+        again = [] if topic is None else self._next_runs(due)
         if topic is None and due:
             topic_id = self._target.topic_id.hex()
             event(_log, logging.INFO, "scheduled_dropped", topic_id=topic_id, messages=len(due))
@@ -243,7 +243,7 @@ class TargetWriter:
         self._sent.clear()
         return reply
 
-    def _due(self, topic: TopicImage | None) -> list[Due]:
+    def _next_due_messages(self, topic: TopicImage | None) -> list[Due]:
         """Return the next messages to post. Messages that the topic does not accept are set aside."""
         pending, limit, needs_keys = self._log.messages.pending, 0, False
         if topic is not None:
@@ -290,7 +290,7 @@ class TargetWriter:
         found = image.topic_ids.get(companion(named.name, PRIORITIES[self._target.priority]))
         return image.topics[found] if found and companion_id(found, named.topic_id) == found else named
 
-    def _again(self, due: Sequence[Due]) -> list[Message]:
+    def _next_runs(self, due: Sequence[Due]) -> list[Message]:
         """Return the next runs of these messages (rule S3). Missed runs are skipped."""
         return [
             message.after(message.due_ms)._replace(due_ms=self._next_run(message), number=NEW)
@@ -302,7 +302,7 @@ class TargetWriter:
         """Return the time of a cron message's next run. Raises InvalidRequest."""
         return next_run(message.cron, message.timezone, max(self._clock.now_ms(), message.due_ms))
 
-    def _opened(self, topic: TopicImage, due: Sequence[Due]) -> list[Opened]:
+    def _plan_batches(self, topic: TopicImage, due: Sequence[Due]) -> list[Opened]:
         """Return a batch for each partition that gets some of the due messages."""
         assert self._producer_id is not None, "it was taken before"
         # The clock picks the partition, so writers with few messages agree on one without communicating.
@@ -347,12 +347,12 @@ class TargetWriter:
                     await self._give_back(batch)
                     return
                 if not is_known:
-                    batch, is_known = await self._renamed(batch), True
+                    batch, is_known = await self._reopen_with_new_producer_id(batch), True
                 if batch.opened.posted_ms > latest_ms:
                     posted_ms = min(latest_ms, self._clock.now_ms())
-                    batch = await self._reopened(batch.opened._replace(posted_ms=posted_ms))
-                async with self._working(len(batch.offsets)):
-                    encoded = self._encoded(batch)
+                    batch = await self._commit_reopened(batch.opened._replace(posted_ms=posted_ms))
+                async with self._pace_work(len(batch.offsets)):
+                    encoded = self._encode_batch(batch)
                 await self._outbox.post(topic_id, partition, encoded)
             except OutOfOrderSequence:
                 # The topic has lost earlier batches, or forgotten this producer: it does not have this batch.
@@ -381,17 +381,17 @@ class TargetWriter:
         plain = [each._replace(number=NEW, id="", cron="", timezone="") for each in messages]
         await self._log.ask(Post([batch.place], again=plain))
 
-    async def _renamed(self, batch: Batch) -> Batch:
+    async def _reopen_with_new_producer_id(self, batch: Batch) -> Batch:
         """Reopen the batch under a new producer id."""
         producer_id = await self._new_producer_id()
-        return await self._reopened(batch.opened._replace(producer_id=producer_id, sequence=0))
+        return await self._commit_reopened(batch.opened._replace(producer_id=producer_id, sequence=0))
 
-    async def _reopened(self, opened: Opened) -> Batch:
+    async def _commit_reopened(self, opened: Opened) -> Batch:
         """Commit a changed version of an open batch, which must happen before it is sent, and return it."""
         await self._log.ask(Post(opened=[opened]))
         return self._log.messages.batches[Place(opened.topic_id, opened.priority, opened.partition)]
 
-    def _encoded(self, batch: Batch) -> bytes:
+    def _encode_batch(self, batch: Batch) -> bytes:
         """Encode a batch. Every call gives the same records."""
         opened = batch.opened
         messages = self._chosen.pop(opened.partition, None)

@@ -137,7 +137,7 @@ class SchemaRegistry:
         SchemaProtected.
         """
         check_subject(subject)
-        stored = await self._stored(schema, normalize=normalize, is_new=True)
+        stored = await self._validate_for_storage(schema, normalize=normalize, is_new=True)
         basis = UNCHECKED
         while True:
             found: Found | None = await self._ask(Register(subject, stored, basis, schema_id, version))
@@ -150,7 +150,7 @@ class SchemaRegistry:
     async def find(self, subject: str, schema: Schema, *, normalize: bool, deleted: bool) -> Found:
         """Return the version of a subject with this schema. Raises UnknownSchema and InvalidSchema."""
         await self.read(lambda schemas: schemas.version(subject, 0, deleted=deleted))
-        stored = await self._stored(schema, normalize=normalize)
+        stored = await self._validate_for_storage(schema, normalize=normalize)
         return await self.read(lambda schemas: schemas.find(subject, stored, deleted=deleted))
 
     async def check(
@@ -168,7 +168,7 @@ class SchemaRegistry:
             return Basis(level, () if level == "NONE" else (found,))
 
         basis = await self.read(basis_of)
-        stored = await self._stored(schema, normalize=normalize, is_new=True)
+        stored = await self._validate_for_storage(schema, normalize=normalize, is_new=True)
         return await self._compare(stored, basis)
 
     async def delete(self, subject: str, version: int | None, *, permanent: bool) -> tuple[int, ...]:
@@ -211,7 +211,7 @@ class SchemaRegistry:
 
     # --- validating and comparing ---------------------------------------------------------------------
 
-    async def _stored(self, schema: Schema, *, normalize: bool, is_new: bool = False) -> Schema:
+    async def _validate_for_storage(self, schema: Schema, *, normalize: bool, is_new: bool = False) -> Schema:
         """Validate a schema, and return it in the form in which it is stored."""
         check_schema(schema)
 

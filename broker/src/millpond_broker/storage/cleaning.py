@@ -95,7 +95,7 @@ def clean(files: Files, job: CleaningJob, pace: Pace = _unpaced) -> Iterator[Cle
     others has made room. Raises LogDamaged, and OSError: ENOSPC if there is no room for any, ENOENT if a
     segment was deleted meanwhile.
     """
-    latest, end = _latest(files, job, pace)
+    latest, end = _latest_by_key(files, job, pace)
     rules = replace(job.rules, clean_end=end)
     records_removed, deletions = 0, []
     is_short, passed_over, cleaned = False, 0, 0
@@ -117,8 +117,8 @@ def clean(files: Files, job: CleaningJob, pace: Pace = _unpaced) -> Iterator[Cle
                 continue
             cleaned += 1
             compaction = Compaction(latest, rules, start)
-            left = _left(_read(files, job, group, pace), compaction, next_offset)
-            size_bytes = _measured(left) if job.is_dry else _write(files, job, group, left, pace)
+            left = _surviving_batches(_read(files, job, group, pace), compaction, next_offset)
+            size_bytes = _stored_bytes(left) if job.is_dry else _write(files, job, group, left, pace)
             size_bytes_before = sum(info.size_bytes for info in group)
             yield CleanedSegment(start, next_offset, size_bytes, size_bytes_before)
         records_removed += compaction.records_removed
@@ -145,10 +145,12 @@ def _has_room(
     room_bytes = files.free_bytes(job.output) - job.spare_bytes
     if room_bytes >= sum(info.size_bytes for info in group):
         return True
-    return room_bytes >= _measured(_left(_read(files, job, group, pace), compaction, group[-1].next_offset))
+    return room_bytes >= _stored_bytes(
+        _surviving_batches(_read(files, job, group, pace), compaction, group[-1].next_offset)
+    )
 
 
-def _latest(files: Files, job: CleaningJob, pace: Pace) -> tuple[KeyMap, int]:
+def _latest_by_key(files: Files, job: CleaningJob, pace: Pace) -> tuple[KeyMap, int]:
     """Return the latest record of each key among those that were not compared yet, and the offset up to which
     they are in the map.
     """
@@ -215,7 +217,7 @@ def _read(files: Files, job: CleaningJob, segments: Sequence[SegmentInfo], pace:
             file.close()
 
 
-def _left(batches: Iterator[Batch], compaction: Compaction, next_offset: int) -> Iterator[Batch]:
+def _surviving_batches(batches: Iterator[Batch], compaction: Compaction, next_offset: int) -> Iterator[Batch]:
     for batch in batches:
         yield from compaction.take(batch)
     yield from compaction.finish(next_offset)
@@ -225,18 +227,18 @@ def _changes(batches: Iterator[Batch], compaction: Compaction, next_offset: int)
     """Whether compaction changes anything. If not, `compaction` has seen all batches."""
     taken: deque[Batch] = deque()
 
-    def noted() -> Iterator[Batch]:
+    def remember_batches() -> Iterator[Batch]:
         for batch in batches:
             taken.append(batch)
             yield batch
 
-    for left in _left(noted(), compaction, next_offset):
+    for left in _surviving_batches(remember_batches(), compaction, next_offset):
         if not taken or left is not taken.popleft():
             return True
     return bool(taken)
 
 
-def _measured(batches: Iterator[Batch]) -> int:
+def _stored_bytes(batches: Iterator[Batch]) -> int:
     return sum(FRAME_BYTES + batch.header.size_bytes for batch in batches)
 
 

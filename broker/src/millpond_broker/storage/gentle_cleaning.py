@@ -49,7 +49,7 @@ def clean_gently(job_line: bytes) -> Iterator[bytes]:
     try:
         for result in clean(files, job, Pacer()):
             if isinstance(result, CleanedSegment) and not job.is_dry:
-                yield from _holding(files, job, result)
+                yield from _keep_old_segments_open(files, job, result)
             else:
                 yield to_line(result)
     except LogDamaged as error:
@@ -58,7 +58,7 @@ def clean_gently(job_line: bytes) -> Iterator[bytes]:
         yield to_line(DiskFailed(error.errno, str(error)))
 
 
-def _holding(files: Files, job: CleaningJob, cleaned: CleanedSegment) -> Iterator[bytes]:
+def _keep_old_segments_open(files: Files, job: CleaningJob, cleaned: CleanedSegment) -> Iterator[bytes]:
     """Keep the old segments open until the broker has replaced them.
 
     The system frees a file when its last name and descriptor are gone, and the process that drops the last

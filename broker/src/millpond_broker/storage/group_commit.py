@@ -76,7 +76,7 @@ class GroupCommit:
         Never raises OSError.
         """
         if len(pending) <= self._one_by_one_max:
-            return [_synced(part, _sync_one(part)) for part in pending]
+            return [_sync_result(part, _sync_one(part)) for part in pending]
         devices = [_device(part) for part in pending]
         errors: dict[int | None, OSError | None] = {}  # the results of whole-device syncs
         for device, count in Counter(devices).items():
@@ -85,7 +85,7 @@ class GroupCommit:
                 # The error does not say which file is affected, so none on that device counts as durable.
                 errors[device] = _error_of(file_system.sync)
         return [
-            _synced(part, errors[device] if device in errors else _sync_one(part))
+            _sync_result(part, errors[device] if device in errors else _sync_one(part))
             for part, device in zip(pending, devices, strict=True)
         ]
 
@@ -96,7 +96,7 @@ class GroupCommit:
                 file_system.close()
 
 
-def _synced(part: PendingSync, error: OSError | None) -> Synced:
+def _sync_result(part: PendingSync, error: OSError | None) -> Synced:
     """Return the result. Whether the file still exists is checked in this thread, since that may take long on
     a busy disk.
     """

@@ -93,7 +93,7 @@ def open_log(
             stored = _begin_anew(files, inventory, directory, known, stored)
     log = Log.open(files, directory, partition, options)
     if known is not None:
-        return log, _missing(inventory, known, stored, bases, log)
+        return log, _find_missing(inventory, known, stored, bases, log)
     try:
         with _named_errors(directory):
             inventory.note(name, known_of(log))
@@ -127,7 +127,7 @@ def _begin_anew(
     return begun
 
 
-def _missing(
+def _find_missing(
     inventory: Inventory, known: KnownEnd, stored: Checkpoint | None, bases: Container[int], log: Log
 ) -> Missing | None:
     """Return the records that the log lacks according to the inventory, or None. `stored` is the checkpoint
@@ -174,7 +174,7 @@ def go_on(files: Files, inventory: Inventory, log: Log, missing: Missing | None)
                     given_out = inventory.next_offset_after(directory.name)
                     resumes_at = max(resumes_at, found.resumes_at, given_out)
                 _note_lost(inventory, log, LostRange(found.offset, found.resumes_at))
-                _without(files, log, found)
+                _record_missing_range(files, log, found)
                 log = opened_again()
             if log.corruption is None and resumes_at > log.log_end:
                 if missing is not None and missing.resumes_at > missing.lost.first_offset:
@@ -193,7 +193,7 @@ def go_on(files: Files, inventory: Inventory, log: Log, missing: Missing | None)
     return log
 
 
-def _without(files: Files, log: Log, found: Corruption) -> None:
+def _record_missing_range(files: Files, log: Log, found: Corruption) -> None:
     """Record the missing range, so that the next start treats it as lost and not as damage."""
     assert found.resumes_at is not None, "only missing files are skipped"
     directory = log.directory

@@ -104,8 +104,8 @@ def corruptions(files: Files, directory: Path) -> Iterator[Corruption]:
     """
     stored = Checkpoint.read(files, directory)
     segments = _segments(files, directory, CHUNK_BYTES, () if stored is None else stored.holes)
-    segments = _as_replaced(files, directory, segments)
-    checkpoint = stored or _assumed(segments)
+    segments = _segments_after_replacement(files, directory, segments)
+    checkpoint = stored or _default_checkpoint(segments)
     if (found := _missing_start(segments, checkpoint)) is not None:
         yield found
     if len(segments) > 1 and not segments[-1].size_bytes:  # as in `_without_empty_end`
@@ -131,7 +131,7 @@ def corruptions(files: Files, directory: Path) -> Iterator[Corruption]:
 
 def _start(files: Files, directory: Path, index_interval_bytes: int, stored: Checkpoint | None) -> Recovered:
     segments = _segments(files, directory, index_interval_bytes, () if stored is None else stored.holes)
-    checkpoint = stored or _assumed(segments)
+    checkpoint = stored or _default_checkpoint(segments)
     corruption = _missing_start(segments, checkpoint)
     if not segments:
         start = checkpoint.log_start
@@ -226,12 +226,12 @@ def _segments(
     ]
 
 
-def _assumed(segments: list[Segment]) -> Checkpoint:
+def _default_checkpoint(segments: list[Segment]) -> Checkpoint:
     """Return the checkpoint to assume for a log without one. Compaction may have left gaps."""
     return Checkpoint(log_start=segments[0].base_offset if segments else 0, may_have_gaps=bool(segments))
 
 
-def _as_replaced(files: Files, directory: Path, segments: list[Segment]) -> list[Segment]:
+def _segments_after_replacement(files: Files, directory: Path, segments: list[Segment]) -> list[Segment]:
     """Return the segments as `replacing.complete` would leave them, without changing a file."""
     by_base = {segment.base_offset: segment for segment in segments}
     for moved, first, end in replacing.begun(files, directory):

@@ -246,7 +246,7 @@ class Segments:
         this raises OSError, nothing has changed.
         """
         sealed = self.last
-        self._list.append(self._planned(sealed.next_offset).make())
+        self._list.append(self._plan_segment(sealed.next_offset).make())
         self._note_read(sealed)
 
     def cut(self, end: int, *, keep_none: bool) -> None:
@@ -270,18 +270,18 @@ class Segments:
     def begin(self, offset: int) -> None:
         """Create an empty segment at `offset` after `empty`. Durable when it returns. Raises OSError."""
         assert not self.size_bytes, "all batches were deleted"
-        self._list = [self._planned(offset)]
+        self._list = [self._plan_segment(offset)]
         self.last.make()
 
     def _drop_behind(self, kept: list[Segment], end: int, asides: Mapping[int, Path]) -> None:
         # List the files, because a failed truncation or roll may have left segments that are not in the list.
         held = {segment.base_offset: segment for segment in self._list}
         doomed = [
-            held.get(base) or self._planned(base)
+            held.get(base) or self._plan_segment(base)
             for base in segment_bases(self._files, self._directory)
             if not kept or base > kept[-1].base_offset
         ]
-        self._list = kept or [self._planned(end)]
+        self._list = kept or [self._plan_segment(end)]
         for segment in doomed:
             self._retire(segment)
         for segment in reversed(doomed):
@@ -319,7 +319,7 @@ class Segments:
             if segment in self._recently_read:
                 self._recently_read.remove(segment)
         moved = replacing.begin(self._files, new, self._directory, next_offset)
-        cleaned = self._planned(base_offset)
+        cleaned = self._plan_segment(base_offset)
         cleaned.size_bytes, cleaned.next_offset = size_bytes, next_offset
         self._unfinished = old, cleaned
         replacing.finish(self._files, moved, base_offset, [segment.base_offset for segment in old[1:]])
@@ -342,7 +342,7 @@ class Segments:
         self._list[first : first + len(old)] = [cleaned]
         self._unfinished = None
 
-    def _planned(self, base_offset: int) -> Segment:
+    def _plan_segment(self, base_offset: int) -> Segment:
         return Segment.planned(self._files, self._directory, base_offset, self._index_interval_bytes)
 
     def _drop(self, segment: Segment, aside: Path | None = None) -> None:

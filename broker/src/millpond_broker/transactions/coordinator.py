@@ -93,7 +93,7 @@ class TransactionCoordinator:
             clock=clock,
             has_lease=has_lease,
             feature_level=feature_level,
-            on_effects=self._have_effect,
+            on_effects=self._apply_effects,
         )
         self._markers = markers
         self._has_ended = has_ended
@@ -118,7 +118,7 @@ class TransactionCoordinator:
         async with asyncio.TaskGroup() as tasks:
             self._tasks = tasks
             try:
-                for decision in await self._untold():
+                for decision in await self._unannounced_decisions():
                     self._tell(decision)
                 tasks.create_task(self._forget(), name="retention")
                 while True:
@@ -132,8 +132,8 @@ class TransactionCoordinator:
             finally:
                 self._tasks = None  # the group accepts no more tasks
 
-    async def _untold(self) -> tuple[Decision, ...]:
-        """Transactions that ended under an earlier coordinator, and that a participant may think open."""
+    async def _unannounced_decisions(self) -> tuple[Decision, ...]:
+        """Return transactions that an earlier coordinator ended, but a participant may think open."""
         while True:
             try:
                 found: tuple[Decision, ...] = await self._ask(r.Untold())
@@ -219,7 +219,7 @@ class TransactionCoordinator:
 
     # --- announcing outcomes --------------------------------------------------------------------------
 
-    def _have_effect(self, effects: Sequence[object]) -> None:
+    def _apply_effects(self, effects: Sequence[object]) -> None:
         for effect in effects:
             if isinstance(effect, Transaction):
                 self._start_check(effect.producer_id)
@@ -242,12 +242,12 @@ class TransactionCoordinator:
             self._start_check(decision.transaction.producer_id)
         markers = self._markers.of(decision)
         if not decision.groups and decision.transaction not in self._asked:
-            told = _Replicated(len(markers), partial(self._have_markers, decision))
+            told = _Replicated(len(markers), partial(self._on_markers_written, decision))
             if self._markers.write_here(markers, told):
                 return
         self._announce_later(decision)
 
-    def _have_markers(self, decision: Decision, has_failed: bool) -> None:
+    def _on_markers_written(self, decision: Decision, has_failed: bool) -> None:
         """Note that a transaction's markers are replicated in all partitions, or retry if `has_failed`."""
         if not has_failed:
             self._told[decision.transaction] = None

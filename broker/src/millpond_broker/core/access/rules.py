@@ -107,7 +107,7 @@ def _nobody() -> Mapping[str, tuple[str, ...]]:
     return MappingProxyType({})
 
 
-def _nothing() -> Mapping[str, Mapping[str, int]]:
+def _empty_mapping() -> Mapping[str, Mapping[str, int]]:
     return MappingProxyType({})
 
 
@@ -119,7 +119,7 @@ class Rights:
     """Sorted, without duplicates."""
     members: Mapping[str, tuple[str, ...]] = field(default_factory=_nobody)
     """The principals of each `role:…` and `tenant:…`. Keys and values are sorted, and no value is empty."""
-    quotas: Mapping[str, Mapping[str, int]] = field(default_factory=_nothing)
+    quotas: Mapping[str, Mapping[str, int]] = field(default_factory=_empty_mapping)
     """Limits by principal or tenant, and by the names of `core.access.limits`, both sorted."""
 
 

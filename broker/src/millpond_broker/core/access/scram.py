@@ -81,7 +81,7 @@ class Exchange:
         found = _FINAL.fullmatch(text) if len(text) <= MESSAGE_CHARACTERS_MAX else None
         if found is None:
             raise InvalidRequest(reason="expected the last message of SCRAM")
-        header, proof = _decoded(found[2]), _decoded(found[4])
+        header, proof = _decode_base64(found[2]), _decode_base64(found[4])
         if header != self._first.header.encode() or found[3] != self._nonce or len(proof) != KEY_BYTES:
             raise InvalidRequest(reason="the last message of SCRAM does not belong to the first")
         messages = f"{self._first.bare},{self.challenge},{found[1]}".encode()
@@ -98,7 +98,7 @@ def is_key_of(verifier: Verifier, client_key: bytes) -> bool:
     return hmac.compare_digest(hashlib.sha256(client_key).digest(), verifier.stored_key)
 
 
-def _decoded(text: str) -> bytes:
+def _decode_base64(text: str) -> bytes:
     try:
         return base64.b64decode(text, validate=True)
     except ValueError:

@@ -147,7 +147,7 @@ def preferred_elections(image: MetadataImage, wanted: Iterable[tuple[bytes, int]
     running and in sync.
     """
     alive, elections = running(image), []
-    for topic_id, number, _topic, old in _each(image, wanted):
+    for topic_id, number, _topic, old in _find_partitions(image, wanted):
         preferred = old.target[0]
         if old.leader not in (None, preferred) and preferred in old.isr and preferred in alive:
             elections.append(
@@ -161,7 +161,7 @@ def unclean_elections(image: MetadataImage, wanted: Iterable[tuple[bytes, int]])
     some of them are lost (rule 14).
     """
     alive, elections = running(image), []
-    for topic_id, number, topic, old in _each(image, wanted):
+    for topic_id, number, topic, old in _find_partitions(image, wanted):
         if old.leader is not None:
             continue
         leader, kind = next_leader(old, alive), ElectionKind.CLEAN
@@ -205,7 +205,7 @@ def _commands(elections: list[Election]) -> Iterator[ElectLeaders]:
     )
 
 
-def _each(
+def _find_partitions(
     image: MetadataImage, wanted: Iterable[tuple[bytes, int]]
 ) -> Iterator[tuple[bytes, int, TopicImage, PartitionImage]]:
     for topic_id, number in wanted:

@@ -114,11 +114,15 @@ def grown_topics(image: MetadataImage) -> list[ReassignPartitions | SetTopicConf
     Once the added replicas are in sync, `min_insync` is raised to a majority.
     """
     topics = [image.topics[topic_id] for topic_id in _BY_ID if topic_id in image.topics]
-    commands = [_grown(image, topic) for topic in topics if image.feature_level >= REPLICATION_LEVEL]
+    commands = [
+        _next_growth_command(image, topic) for topic in topics if image.feature_level >= REPLICATION_LEVEL
+    ]
     return [command for command in commands if command is not None]
 
 
-def _grown(image: MetadataImage, topic: TopicImage) -> ReassignPartitions | SetTopicConfig | None:
+def _next_growth_command(
+    image: MetadataImage, topic: TopicImage
+) -> ReassignPartitions | SetTopicConfig | None:
     if any(partition.adding or partition.removing for partition in topic.partitions):
         return None
     replicas = min(REPLICAS_DEFAULT_MAX, len(running(image) - leaving(image)))

@@ -82,16 +82,16 @@ def plan(
     if image.cluster_id is None:
         return []
     if image.feature_level < REPLICATION_LEVEL:
-        alive = frozenset(member for member in live if _runs(image, member))
+        alive = frozenset(member for member in live if _is_running(image, member))
         changes = list(_first_elections(image, alive))
-        return [*_raised(image, live), *map(ChangePartitions, _chunks(changes))]
+        return [*_raise_feature_level(image, live), *map(ChangePartitions, _chunks(changes))]
     unfences = _unfences(image, live, now_ms, options)
     if broker_changes := [*_fences(image, live), *unfences, *_stops(image)]:
         return broker_changes
     elections, finishes = _next_steps(_PlanInput(image, live, running(image), now_ms, options))
     time_ms = time_to_store(live, image, now_ms)
     return [
-        *_raised(image, live),
+        *_raise_feature_level(image, live),
         *map(ElectLeaders, _chunks(elections)),
         *map(FinishReassignments, _chunks(finishes)),
         *([] if time_ms is None else [SetAgreedTime(time_ms)]),
@@ -108,7 +108,7 @@ def _chunks(items: Sequence[Item]) -> Iterator[tuple[Item, ...]]:
 # --- brokers (rules 12 and 39) ---------------------------------------------------------------------------
 
 
-def _raised(image: MetadataImage, live: Mapping[int, Session]) -> list[Command]:
+def _raise_feature_level(image: MetadataImage, live: Mapping[int, Session]) -> list[Command]:
     """Raise the feature level once all brokers have reported that they support the next one."""
     level = image.feature_level + 1
     supporters = tuple(
@@ -244,7 +244,7 @@ def _choice(
     """
     if (leader := next_leader(partition, inputs.alive)) is not None:
         return leader, ElectionKind.CLEAN
-    if partition.elr and (emptied := _emptied(partition)).issuperset(partition.elr):
+    if partition.elr and (emptied := _members_that_lost_everything(partition)).issuperset(partition.elr):
         # All members that were in sync have lost everything. Any other replica has at least as much, which it
         # would truncate if an empty one led. So wait for such a replica, unless the topic prefers
         # availability.
@@ -286,12 +286,12 @@ def unclean_leader(topic: TopicImage, partition: PartitionImage, alive: frozense
     """
     ranked = sorted(partition.cuts, key=lambda cut: cut.rank, reverse=True)
     preferred = [*recoverable(topic, partition), *(cut.broker_id for cut in ranked), partition.last_leader]
-    worst = _emptied(partition).union(partition.elr if partition.is_offline else ())
+    worst = _members_that_lost_everything(partition).union(partition.elr if partition.is_offline else ())
     ordered = sorted((*preferred, *partition.replicas), key=lambda member: member in worst)
     return next((member for member in ordered if member in alive), None)
 
 
-def _emptied(partition: PartitionImage) -> frozenset[int]:
+def _members_that_lost_everything(partition: PartitionImage) -> frozenset[int]:
     """Return the members that have reported the loss of everything. A log without batches that ends after
     offset 0 does not count: it was trimmed to its end, and knows how far the partition got.
     """
@@ -340,6 +340,6 @@ def elect(
     )
 
 
-def _runs(image: MetadataImage, broker_id: int) -> bool:
+def _is_running(image: MetadataImage, broker_id: int) -> bool:
     broker = image.brokers.get(broker_id)
     return broker is not None and broker.state is BrokerState.RUNNING

@@ -28,7 +28,7 @@ class Rollout:
 
     def why_wait(self, image: MetadataImage) -> str | None:
         """Return why no other broker should be stopped now, or None."""
-        behind = _behind(image)
+        behind = _count_lagging_replicas(image)
         reason = _why_wait(image, behind, self._broker_id, is_new=self._is_new)
         if reason is None:
             self._is_new = False
@@ -56,7 +56,7 @@ def _is_running(image: MetadataImage, broker_id: int) -> bool:
     return broker_id in image.brokers and image.brokers[broker_id].state is BrokerState.RUNNING
 
 
-def _behind(image: MetadataImage) -> Counter[int]:
+def _count_lagging_replicas(image: MetadataImage) -> Counter[int]:
     """Count the replicas of each broker that have to catch up. Those that a reassignment is adding do not
     count, nor those without a leader to catch up with.
     """

@@ -99,12 +99,12 @@ class Session:
 def time_of(live: Mapping[int, Session], image: MetadataImage, now_ms: int) -> ClusterTime | None:
     """Return the cluster's time at `now_ms`; None while there may be brokers that report no clock."""
     reports = _clocks(live, image, now_ms)
-    return cluster_time(reports, _expected(image), image.agreed_at_ms) if reports else None
+    return cluster_time(reports, _expected_broker_count(image), image.agreed_at_ms) if reports else None
 
 
 def time_to_store(live: Mapping[int, Session], image: MetadataImage, now_ms: int) -> int | None:
     """Return the time that most clocks agree on, if the one in the metadata is too far from it."""
-    time_ms = agreed_time(_clocks(live, image, now_ms), _expected(image))
+    time_ms = agreed_time(_clocks(live, image, now_ms), _expected_broker_count(image))
     if time_ms is None or -SKEW_MS_MAX <= time_ms - image.agreed_at_ms < FLOOR_STEP_MS:
         return None
     return time_ms
@@ -116,7 +116,7 @@ def _clocks(live: Mapping[int, Session], image: MetadataImage, now_ms: int) -> l
     return [session.clock.later(now_ms) for session in live.values() if session.clock is not None]
 
 
-def _expected(image: MetadataImage) -> int:
+def _expected_broker_count(image: MetadataImage) -> int:
     return len(members(image).union(image.voters))
 
 

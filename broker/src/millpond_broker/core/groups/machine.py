@@ -40,7 +40,7 @@ TOPICS_MAX: Final = 2000
 TEXT_CHARACTERS_MAX: Final = 1024
 """The maximum length of a member id, pattern, client id or address."""
 NOTE_CHARACTERS_MAX: Final = 256
-"""The maximum length of a position's note: an event with `COLUMN_ROWS_MAX` notes still fits in a record."""
+"""The maximum length of a position's note, so that `POSITIONS_PER_EVENT_MAX` notes fit in one record."""
 SESSION_MS_MIN: Final = 1000
 """Three heartbeats must fit in a session."""
 SESSION_MS_MAX: Final = 30 * 60_000
@@ -87,7 +87,7 @@ class GroupMachine:
             raise InvalidRequest(reason=f"group {name!r} has {MEMBERS_MAX} members, the most allowed")
         if request.previous in group.members:
             events.append(e.Left(name, (request.previous,), now_ms))
-        joined = _joined(request, self.state.epoch + 1)
+        joined = _joined_event(request, self.state.epoch + 1)
         epoch = joined.epoch
         if known is not None and _is_same(group, known, joined):
             epoch = group.epoch
@@ -134,7 +134,7 @@ class GroupMachine:
                 refused.append(partition)
             else:
                 stored[partition] = position
-        return Decision(_committed(request.group, stored), reply=tuple(refused))
+        return Decision(_commit_events(request.group, stored), reply=tuple(refused))
 
     def _stage(self, request: r.Stage, _now_ms: int) -> Decision:
         group = self._group_with(request.group, request.member)
@@ -228,7 +228,7 @@ class GroupMachine:
         _check_positions(request.positions)
         if group.is_staged(request.positions):
             raise BrokerNotReady(reason="a transaction that commits offsets of the group has not ended")
-        return Decision(_committed(request.group, request.positions, topics.version))
+        return Decision(_commit_events(request.group, request.positions, topics.version))
 
     def _delete(self, request: r.DeleteGroup, _now_ms: int) -> Decision:
         self._group_without_members(request.group)
@@ -293,7 +293,7 @@ class GroupMachine:
     }
 
 
-def _joined(request: r.Join, epoch: int) -> e.Joined:
+def _joined_event(request: r.Join, epoch: int) -> e.Joined:
     return e.Joined(
         request.group,
         request.member,
@@ -320,7 +320,7 @@ def _summary(name: str, group: Group) -> r.GroupSummary:
     return r.GroupSummary(name, group.kind, state, len(group.members))
 
 
-def _committed(
+def _commit_events(
     group: str, positions: Mapping[Partition, Position], metadata_version: int = 0
 ) -> list[e.Committed]:
     return [

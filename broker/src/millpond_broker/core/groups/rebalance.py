@@ -24,7 +24,11 @@ def rebalance(request: Rebalance, group: Group, epoch: int) -> Decision:
     subscriptions = _subscriptions(group, topics)
     partitions = _partitions(subscriptions, topics)
     deleted = [topic_id for topic_id in {**group.positions, **group.counted} if topic_id not in topics.by_id]
-    grown = [*_grown(name, group, topics, {**partitions, **group.positions})] if counts_partitions else []
+    grown = (
+        [*_start_new_partitions(name, group, topics, {**partitions, **group.positions})]
+        if counts_partitions
+        else []
+    )
     if group.is_balanced and not deleted and not grown and _holds_exactly(group, partitions):
         return Decision(reply=True)
     current = {partition: holding.target for partition, holding in group.held.items()}
@@ -42,7 +46,9 @@ def rebalance(request: Rebalance, group: Group, epoch: int) -> Decision:
     return Decision(events, reply=True, effects=effects)
 
 
-def _grown(name: str, group: Group, topics: Topics, topic_ids: Iterable[str]) -> Iterator[Event]:
+def _start_new_partitions(
+    name: str, group: Group, topics: Topics, topic_ids: Iterable[str]
+) -> Iterator[Event]:
     """Yield events that start the group at offset 0 in partitions newer than the group (rule G10).
 
     Such partitions were added to a topic that the group reads, or belong to a topic that was recreated.

@@ -15,8 +15,8 @@ from millpond_broker.core.transactions.log import Transaction
 CONSUMERS: Final = "consumers"
 WORKERS: Final = "workers"
 
-COLUMN_ROWS_MAX: Final = 500
-"""The most positions in one event."""
+POSITIONS_PER_EVENT_MAX: Final = 500
+"""The maximum number of partition positions in one `Committed` event. A larger commit is split."""
 DELETED_NAMES_MAX: Final = 1000
 """How many names of deleted topics a group remembers. A group with a pattern may keep seeing new names."""
 
@@ -159,13 +159,13 @@ class GroupsState:
         """Change the state as the event says."""
         self._handlers[type(event)](self, event)
 
-    def _created(self, event: e.GroupCreated) -> None:
+    def _apply_created(self, event: e.GroupCreated) -> None:
         assert event.group not in self.groups, "a name is taken once"
         self.groups[event.group] = Group(
             event.kind, event.at_ms, epoch=event.epoch, metadata_version=event.metadata_version
         )
 
-    def _joined(self, event: e.Joined) -> None:
+    def _apply_joined(self, event: e.Joined) -> None:
         group = self.groups[event.group]
         known = group.members.get(event.member)
         group.members[event.member] = Member(
@@ -185,7 +185,7 @@ class GroupsState:
         group.empty_since_ms = None
         self._members_changed(group, event.epoch)
 
-    def _left(self, event: e.Left) -> None:
+    def _apply_left(self, event: e.Left) -> None:
         group = self.groups[event.group]
         gone = frozenset(event.members)
         for member in event.members:
@@ -210,7 +210,7 @@ class GroupsState:
         group.epoch = max(group.epoch, epoch)
         self.epoch = max(self.epoch, epoch)
 
-    def _assigned(self, event: e.Assigned) -> None:
+    def _apply_assigned(self, event: e.Assigned) -> None:
         group = self.groups[event.group]
         partitions = [(event.topic_id, number) for number in event.partitions]
         if group.revoked:
@@ -219,7 +219,7 @@ class GroupsState:
         group.held.update(dict.fromkeys(partitions, Holding(event.member, event.epoch)))
         self._reached(group, event.epoch)
 
-    def _revoked(self, event: e.Revoked) -> None:
+    def _apply_revoked(self, event: e.Revoked) -> None:
         group = self.groups[event.group]
         for number in event.partitions:
             partition = (event.topic_id, number)
@@ -229,24 +229,24 @@ class GroupsState:
             group.hold(partition, Holding(held.member, held.since_epoch, since, event.receiver))
         self._reached(group, event.epoch)
 
-    def _released(self, event: e.Released) -> None:
+    def _apply_released(self, event: e.Released) -> None:
         group = self.groups[event.group]
         for number in event.partitions:
             group.hold((event.topic_id, number), None)
 
-    def _rebalanced(self, event: e.Rebalanced) -> None:
+    def _apply_rebalanced(self, event: e.Rebalanced) -> None:
         group = self.groups[event.group]
         group.is_balanced = True
         group.metadata_version = max(group.metadata_version, event.metadata_version)
 
-    def _committed(self, event: e.Committed) -> None:
+    def _apply_committed(self, event: e.Committed) -> None:
         group = self.groups[event.group]
         group.metadata_version = max(group.metadata_version, event.metadata_version)
         rows = zip(event.next_offsets, event.leader_epochs, event.notes, strict=True)
         positions = zip(event.partitions, map(Position._make, rows), strict=True)
         group.positions.setdefault(event.topic_id, {}).update(positions)
 
-    def _staged(self, event: e.Staged) -> None:
+    def _apply_staged(self, event: e.Staged) -> None:
         transactions = self.groups[event.group].staged
         transaction = Transaction(event.producer_id, event.epoch)
         staged = transactions.setdefault(transaction, StagedPositions(event.member))
@@ -254,14 +254,14 @@ class GroupsState:
         positions = zip(event.partitions, map(Position._make, rows), strict=True)
         staged.positions.setdefault(event.topic_id, {}).update(positions)
 
-    def _staged_ended(self, event: e.StagedEnded) -> None:
+    def _apply_staged_ended(self, event: e.StagedEnded) -> None:
         group = self.groups[event.group]
         staged = group.staged.pop(Transaction(event.producer_id, event.epoch))
         if event.is_committed:
             for topic_id, positions in staged.positions.items():
                 group.positions.setdefault(topic_id, {}).update(positions)
 
-    def _counted(self, event: e.Counted) -> None:
+    def _apply_counted(self, event: e.Counted) -> None:
         group = self.groups[event.group]
         if event.partitions:
             group.counted[event.topic_id] = event.partitions
@@ -270,32 +270,32 @@ class GroupsState:
         if len(group.named) > len(group.counted) + DELETED_NAMES_MAX:
             del group.named[min(name for name, its in group.named.items() if its not in group.counted)]
 
-    def _offsets_deleted(self, event: e.OffsetsDeleted) -> None:
+    def _apply_offsets_deleted(self, event: e.OffsetsDeleted) -> None:
         group = self.groups[event.group]
         group.positions.pop(event.topic_id, None)
         group.counted.pop(event.topic_id, None)
 
-    def _deleted(self, event: e.GroupDeleted) -> None:
+    def _apply_deleted(self, event: e.GroupDeleted) -> None:
         del self.groups[event.group]
 
-    def _epoch_reached(self, event: e.EpochReached) -> None:
+    def _apply_epoch_reached(self, event: e.EpochReached) -> None:
         self.epoch = max(self.epoch, event.epoch)
 
     _handlers: ClassVar[Mapping[type, Callable[[GroupsState, Any], None]]] = {
-        e.GroupCreated: _created,
-        e.Joined: _joined,
-        e.Left: _left,
-        e.Assigned: _assigned,
-        e.Revoked: _revoked,
-        e.Released: _released,
-        e.Rebalanced: _rebalanced,
-        e.Committed: _committed,
-        e.Staged: _staged,
-        e.StagedEnded: _staged_ended,
-        e.Counted: _counted,
-        e.OffsetsDeleted: _offsets_deleted,
-        e.GroupDeleted: _deleted,
-        e.EpochReached: _epoch_reached,
+        e.GroupCreated: _apply_created,
+        e.Joined: _apply_joined,
+        e.Left: _apply_left,
+        e.Assigned: _apply_assigned,
+        e.Revoked: _apply_revoked,
+        e.Released: _apply_released,
+        e.Rebalanced: _apply_rebalanced,
+        e.Committed: _apply_committed,
+        e.Staged: _apply_staged,
+        e.StagedEnded: _apply_staged_ended,
+        e.Counted: _apply_counted,
+        e.OffsetsDeleted: _apply_offsets_deleted,
+        e.GroupDeleted: _apply_deleted,
+        e.EpochReached: _apply_epoch_reached,
     }
 
     def snapshot(self) -> Iterator[Event]:
@@ -366,7 +366,7 @@ def committed(
 ) -> Iterator[e.Committed]:
     """Yield the events that commit positions in one topic."""
     rows = iter(positions.items())
-    while some := dict(islice(rows, COLUMN_ROWS_MAX)):
+    while some := dict(islice(rows, POSITIONS_PER_EVENT_MAX)):
         next_offsets, leader_epochs, notes = zip(*some.values(), strict=True)
         yield e.Committed(group, topic_id, tuple(some), next_offsets, leader_epochs, notes, metadata_version)
 

@@ -163,7 +163,7 @@ def register_broker(
         state, since = (BrokerState.FENCED, index) if same is None else (same.state, same.since)
         broker = replace(broker, state=state, since=since, feature_level=command.feature_level)
     elif same is None:
-        image = _without(image, command.broker_id)
+        image = _remove_previous_incarnation(image, command.broker_id)
     changed = with_broker(image, broker)
     if is_replicated and same is None and known is not None:
         changed = _with_losses(changed, command, known)
@@ -323,7 +323,7 @@ def _check_broker(broker_id: int, texts: Iterable[str]) -> None:
         raise InvalidRequest(reason=f"an address or name of more than {TEXT_CHARACTERS_MAX} characters")
 
 
-def _without(image: MetadataImage, broker_id: int) -> MetadataImage:
+def _remove_previous_incarnation(image: MetadataImage, broker_id: int) -> MetadataImage:
     """Remove a previous incarnation of a broker as leader and from all ISRs in a single step (rule 12)."""
     changed = {}
     for topic_id, topic in image.topics.items():

@@ -48,14 +48,14 @@ def set_token(image: MetadataImage, _index: int, command: SetToken) -> tuple[Met
     for _, key in sorted(ended)[: max(0, len(tokens) - TOKENS_MAX)]:
         del tokens[key]  # no room to keep this expired token
     _check(len(tokens) <= TOKENS_MAX, f"the cluster has {TOKENS_MAX} tokens, the most allowed")
-    return _with(image, tokens=tokens), Applied()
+    return _with_access(image, tokens=tokens), Applied()
 
 
 def revoke_token(image: MetadataImage, _index: int, command: RevokeToken) -> tuple[MetadataImage, Applied]:
     """Remove a token."""
     _check(command.token_id in image.access.tokens, f"there is no token {command.token_id!r}")
     left = {key: token for key, token in image.access.tokens.items() if key != command.token_id}
-    return withdrawn(_with(image, tokens=left)), Applied()
+    return withdrawn(_with_access(image, tokens=left)), Applied()
 
 
 def set_user(image: MetadataImage, _index: int, command: SetUser) -> tuple[MetadataImage, Applied]:
@@ -71,14 +71,14 @@ def set_user(image: MetadataImage, _index: int, command: SetUser) -> tuple[Metad
     _check(all(len(key) == KEY_BYTES for key in keys), f"the keys of a verifier have {KEY_BYTES} bytes")
     users = {**image.access.users, command.name: User(verifier)}
     _check(len(users) <= TOKENS_MAX, f"the cluster has {TOKENS_MAX} users, the most allowed")
-    return _with(image, users=users), Applied()
+    return _with_access(image, users=users), Applied()
 
 
 def delete_user(image: MetadataImage, _index: int, command: DeleteUser) -> tuple[MetadataImage, Applied]:
     """Remove a user."""
     _check(command.name in image.access.users, f"there is no user {command.name!r}")
     left = {name: user for name, user in image.access.users.items() if name != command.name}
-    return withdrawn(_with(image, users=left)), Applied()
+    return withdrawn(_with_access(image, users=left)), Applied()
 
 
 def withdrawn(image: MetadataImage) -> MetadataImage:
@@ -101,7 +101,7 @@ def _check_name(name: str) -> None:
     _check(is_principal_name(name), "a name has 1 to 100 of the characters a-z A-Z 0-9 @ . _ + -")
 
 
-def _with(
+def _with_access(
     image: MetadataImage, *, tokens: dict[str, Token] | None = None, users: dict[str, User] | None = None
 ) -> MetadataImage:
     access = image.access

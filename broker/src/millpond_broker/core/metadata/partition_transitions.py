@@ -27,17 +27,17 @@ def next_leader(old: PartitionImage, alive: Container[int], *, but: int | None =
     """
     if old.is_offline:
         return None
-    return _first(old, old.isr or _uncut(old, old.elr), alive, but)
+    return _first_live_candidate(old, old.isr or _untruncated_members(old, old.elr), alive, but)
 
 
-def _uncut(old: PartitionImage, members: Members) -> Members:
+def _untruncated_members(old: PartitionImage, members: Members) -> Members:
     if not old.cuts:
         return members
     cut = [cut.broker_id for cut in old.cuts]
     return tuple(member for member in members if member not in cut)
 
 
-def _first(
+def _first_live_candidate(
     old: PartitionImage, candidates: Members, alive: Container[int], but: int | None = None
 ) -> int | None:
     for member in old.replicas:
@@ -50,10 +50,12 @@ def led(old: PartitionImage, leader: int, min_insync: int) -> PartitionImage:
     """Return the partition with a leader that has all acknowledged records, in the next leader epoch. Without
     an ISR, the leader becomes the ISR.
     """
-    return _led(old, leader, min_insync, old.partition_epoch + 1)
+    return _with_new_leader(old, leader, min_insync, old.partition_epoch + 1)
 
 
-def _led(old: PartitionImage, leader: int, min_insync: int, partition_epoch: int) -> PartitionImage:
+def _with_new_leader(
+    old: PartitionImage, leader: int, min_insync: int, partition_epoch: int
+) -> PartitionImage:
     isr = old.isr or (leader,)
     return PartitionImage(
         leader=leader,
@@ -160,7 +162,7 @@ def without(
     leader, epoch, last = old.leader, old.leader_epoch, old.last_leader
     if leader is None or leader == broker_id:
         last = last if leader is None else leader
-        leader = _first(old, isr or _uncut(old, elr), alive)
+        leader = _first_live_candidate(old, isr or _untruncated_members(old, elr), alive)
     if leader is not None and leader != old.leader:
         epoch, last = epoch + 1, None
         if not isr:
@@ -226,7 +228,7 @@ def _cuts_of(old: PartitionImage, elr: Members) -> tuple[Truncation, ...]:
     return old.cuts and tuple(cut for cut in old.cuts if cut.broker_id in elr)
 
 
-def _unseated(old: PartitionImage, members: Container[int]) -> PartitionImage:
+def _remove_from_elr(old: PartitionImage, members: Container[int]) -> PartitionImage:
     """Remove members from the ELR. If none are left, remember the last leader (rule 14)."""
     elr = tuple(member for member in old.elr if member not in members)
     if elr == old.elr:
@@ -259,7 +261,7 @@ def registered(
     if broker_id not in old.elr:
         return old
     if lost_seat:
-        return _unseated(old, (broker_id,))
+        return _remove_from_elr(old, (broker_id,))
     cuts = old.cuts
     if report is not None:
         mine = Truncation(broker_id, report.last_epoch, report.end)
@@ -268,7 +270,7 @@ def registered(
             others = [cut for cut in old.cuts if cut.broker_id != broker_id]
             cuts = tuple(sorted([*others, mine], key=lambda cut: cut.broker_id))
     if cuts and (old.isr or _is_anybody_uncut(old, cuts, brokers)):
-        return _unseated(old, [cut.broker_id for cut in cuts])
+        return _remove_from_elr(old, [cut.broker_id for cut in cuts])
     if cuts == old.cuts and not old.is_offline:
         return old
     return PartitionImage(
@@ -302,7 +304,7 @@ def _is_anybody_uncut(
 def settled(old: PartitionImage, brokers: Mapping[int, BrokerImage]) -> PartitionImage:
     """Remove members with losses from the ELR, once one without losses has registered and is not lost."""
     if old.cuts and _is_anybody_uncut(old, old.cuts, brokers):
-        return _unseated(old, [cut.broker_id for cut in old.cuts])
+        return _remove_from_elr(old, [cut.broker_id for cut in old.cuts])
     return old
 
 
@@ -318,7 +320,7 @@ def _is_waited_for(old: PartitionImage, broker_id: int) -> bool:
 
 def has_last_copy(old: PartitionImage, broker_id: int) -> bool:
     """Whether a fenced broker may have acknowledged records that no other replica has."""
-    return _is_waited_for(old, broker_id) and set(_uncut(old, old.elr)) <= {broker_id}
+    return _is_waited_for(old, broker_id) and set(_untruncated_members(old, old.elr)) <= {broker_id}
 
 
 def without_disk(old: PartitionImage, broker_id: int) -> PartitionImage:
@@ -326,7 +328,7 @@ def without_disk(old: PartitionImage, broker_id: int) -> PartitionImage:
     it stays with a log that is known to be empty, so that any other replica is elected before it.
     """
     if not _is_waited_for(old, broker_id) or set(old.elr) - {broker_id}:
-        return _unseated(old, (broker_id,)) if old.isr or len(old.elr) > 1 else old
+        return _remove_from_elr(old, (broker_id,)) if old.isr or len(old.elr) > 1 else old
     return replace(
         old,
         elr=(broker_id,),
@@ -399,4 +401,6 @@ def finished(old: PartitionImage, alive: Container[int], min_insync: int) -> Par
         floors=tuple(floor for floor in old.floors if floor[0] in target),
     )
     leader = next_leader(changed, alive) if stays is None else None
-    return changed if leader is None else _led(changed, leader, min_insync, changed.partition_epoch)
+    return (
+        changed if leader is None else _with_new_leader(changed, leader, min_insync, changed.partition_epoch)
+    )

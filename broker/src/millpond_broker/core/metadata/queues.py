@@ -98,7 +98,7 @@ def set_queue_defaults(
         defaults[pattern] = changed(DEFAULTS, command.set)
     if len(defaults) > QUEUES_MAX:
         raise InvalidRequest(reason=f"{QUEUES_MAX} patterns have defaults for queues, the most allowed")
-    return replace(image, queue_defaults=_sorted(defaults)), Applied()
+    return replace(image, queue_defaults=_sorted_by_name(defaults)), Applied()
 
 
 def _topic(image: MetadataImage, topic_id: bytes) -> TopicImage:
@@ -111,8 +111,8 @@ def _topic(image: MetadataImage, topic_id: bytes) -> TopicImage:
 def _with_queues(
     image: MetadataImage, topic: TopicImage, queues: Mapping[str, QueueSettings]
 ) -> MetadataImage:
-    return with_topics(image, [replace(topic, queues=_sorted(queues))])
+    return with_topics(image, [replace(topic, queues=_sorted_by_name(queues))])
 
 
-def _sorted(queues: Mapping[str, QueueSettings]) -> Mapping[str, QueueSettings]:
+def _sorted_by_name(queues: Mapping[str, QueueSettings]) -> Mapping[str, QueueSettings]:
     return frozen({name: queues[name] for name in sorted(queues)})

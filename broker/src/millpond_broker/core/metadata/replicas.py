@@ -87,7 +87,7 @@ def alter_partitions(
         isr = _checked_isr(image, sender, old, item)
         return with_isr(old, isr, item.unseated, topic.min_insync_of(len(old.replicas)))
 
-    return _each(image, command.changes, change, check=_check_leader_epochs)
+    return _apply_each(image, command.changes, change, check=_check_leader_epochs)
 
 
 def _check_leader_epochs(old: PartitionImage, item: InSyncChange) -> None:
@@ -135,7 +135,7 @@ def give_up_partitions(
             raise InvalidRequest(reason=f"broker {broker_id} does not lead; {old.leader} does")
         return resigned(old, broker_id, alive, min_insync)
 
-    return _each(image, command.partitions, change)
+    return _apply_each(image, command.partitions, change)
 
 
 # --- decisions of the controller and of administrators ---------------------------------------------------
@@ -160,7 +160,7 @@ def elect_leaders(image: MetadataImage, _index: int, command: ElectLeaders) -> t
             return led(old, leader, min_insync)
         return led_in_recovery(old, leader)
 
-    return _each(image, command.elections, change)
+    return _apply_each(image, command.elections, change)
 
 
 def _why_not_elected(
@@ -220,7 +220,7 @@ def reassign_partitions(
             raise InvalidRequest(reason=f"broker {unknown[0]} has not registered")
         return reassigned(old, target)
 
-    return _each(image, command.reassignments, change)
+    return _apply_each(image, command.reassignments, change)
 
 
 def finish_reassignments(
@@ -235,7 +235,7 @@ def finish_reassignments(
             raise InvalidRequest(reason=why)
         return finished(old, alive, min_insync)
 
-    return _each(image, command.partitions, change)
+    return _apply_each(image, command.partitions, change)
 
 
 # --- helpers ---------------------------------------------------------------------------------------------
@@ -313,7 +313,7 @@ def _check_seen(old: PartitionImage, item: _Item) -> None:
         raise InvalidRequest(reason="this partition has no epochs left")
 
 
-def _each(
+def _apply_each(
     image: MetadataImage,
     items: Sequence[Item],
     change: Change[Item],

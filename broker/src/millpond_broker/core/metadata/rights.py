@@ -22,7 +22,7 @@ from millpond_broker.core.metadata.results import Applied
 def change_rules(image: MetadataImage, _index: int, command: ChangeRules) -> tuple[MetadataImage, Applied]:
     """Add and remove rules, all or none."""
     rights = changes.with_rules(image.access.rights, _rules(command.added), _rules(command.removed))
-    return _with(image, rights, removes=bool(command.removed)), Applied()
+    return _with_rights(image, rights, removes=bool(command.removed)), Applied()
 
 
 def change_members(
@@ -39,20 +39,20 @@ def change_members(
         if with_credentials:
             changes.check_may_leave(access.rights, min(with_credentials))
         rights = changes.without_grants(rights, left)
-    return _with(image, rights, removes=bool(left)), Applied()
+    return _with_rights(image, rights, removes=bool(left)), Applied()
 
 
 def change_quota(image: MetadataImage, _index: int, command: ChangeQuota) -> tuple[MetadataImage, Applied]:
     """Change limits of a principal or tenant, all or none."""
     rights = changes.with_quota(image.access.rights, command.subject, command.set, command.unset)
-    return _with(image, rights), Applied()
+    return _with_rights(image, rights), Applied()
 
 
 def _rules(rules: Iterable[RuleTexts]) -> list[Rule]:
     return [changes.rule_of(*texts) for texts in rules]
 
 
-def _with(image: MetadataImage, rights: Rights, *, removes: bool = False) -> MetadataImage:
+def _with_rights(image: MetadataImage, rights: Rights, *, removes: bool = False) -> MetadataImage:
     if rights == image.access.rights:
         return image
     image = replace(image, access=replace(image.access, rights=rights))

@@ -147,14 +147,14 @@ def _topic(topic: TopicImage) -> dict[str, Any]:
             [
                 *(state.leader, state.leader_epoch, state.partition_epoch),
                 *(list(state.replicas), list(state.isr), list(state.elr)),
-                *([rare] if (rare := _rare(state)) else []),
+                *([rare] if (rare := _rarely_set_fields(state)) else []),
             ]
             for state in topic.partitions
         ],
     }
 
 
-def _rare(state: PartitionImage) -> dict[str, Any]:
+def _rarely_set_fields(state: PartitionImage) -> dict[str, Any]:
     """Return the fields that are rarely set. None of them is used before level 2."""
     values = {
         "last_leader": state.last_leader,
@@ -215,14 +215,14 @@ def _to_proposer(values: Mapping[str, Any]) -> ProposerImage:
 
 
 def _result(result: CommandResult) -> dict[str, Any]:
-    return {"applied": _value(result.value)} if isinstance(result, Applied) else _refused(result)
+    return {"applied": _value(result.value)} if isinstance(result, Applied) else _refusal_fields(result)
 
 
 def _to_result(values: Mapping[str, Any]) -> CommandResult:
     return Applied(_to_value(values["applied"])) if "applied" in values else _to_refused(values)
 
 
-def _refused(refused: Refused) -> dict[str, Any]:
+def _refusal_fields(refused: Refused) -> dict[str, Any]:
     return {"refused": str(refused.code), "facts": [list(fact) for fact in refused.facts]}
 
 
@@ -235,7 +235,7 @@ def _value(value: Value) -> Any:
         case bytes():
             return {"bytes": value.hex()}
         case tuple():
-            return [[item.position, _refused(item.refused)] for item in value]
+            return [[item.position, _refusal_fields(item.refused)] for item in value]
         case _:
             return value
 

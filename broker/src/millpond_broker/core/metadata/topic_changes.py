@@ -40,14 +40,16 @@ def with_topics(
     topics.update(new)
     before = _summary(image)
     steps = () if before is None else (*before.steps, (before.mark, ids))[-STEPS_MAX:]
-    summary = TopicSummary(frozen(topics), _counted(tally(image), new.values(), old), object(), steps)
+    summary = TopicSummary(frozen(topics), _updated_tally(tally(image), new.values(), old), object(), steps)
     return replace(image, topics=summary.topics, topic_ids=topic_ids, summary=summary)
 
 
 def tally(image: MetadataImage) -> Tally:
     """Return the counts over all partitions."""
     summary = _summary(image)
-    return _counted(Tally(0, 0, {}, {}), image.topics.values(), ()) if summary is None else summary.tally
+    return (
+        _updated_tally(Tally(0, 0, {}, {}), image.topics.values(), ()) if summary is None else summary.tally
+    )
 
 
 def changed_topics(before: MetadataImage, after: MetadataImage) -> list[bytes]:
@@ -72,7 +74,7 @@ def _summary(image: MetadataImage) -> TopicSummary | None:
     return summary if summary is not None and summary.topics is image.topics else None
 
 
-def _counted(base: Tally, added: Iterable[TopicImage], taken: Iterable[TopicImage]) -> Tally:
+def _updated_tally(base: Tally, added: Iterable[TopicImage], taken: Iterable[TopicImage]) -> Tally:
     partitions, unsettled = base.partitions, base.unsettled
     preferred, held = Counter(base.preferred), Counter(base.held)
     for sign, topics in ((1, added), (-1, taken)):

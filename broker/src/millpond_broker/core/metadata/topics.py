@@ -66,7 +66,7 @@ def create_topic(image: MetadataImage, _index: int, command: CreateTopic) -> tup
             reason=f"{len(command.assignments)} partitions; 1 to {PARTITIONS_MAX} can be had"
         )
     _check_total(image, len(command.assignments))
-    config_set = _merged(image, (), command.config, ())
+    config_set = _merge_settings(image, (), command.config, ())
     topic = TopicImage(
         topic_id=command.topic_id,
         name=command.name,
@@ -104,7 +104,7 @@ def add_partitions(
     added = _new_partitions(image, command.assignments, topic.replicas)
     if image.feature_level >= COMPACTION_GUARDS_LEVEL:
         check_may_grow(topic)
-        config_set = _merged(image, topic.config_set, (("has_grown", "true"),), ())
+        config_set = _merge_settings(image, topic.config_set, (("has_grown", "true"),), ())
         topic = replace(topic, config=replace(topic.config, has_grown="true"), config_set=config_set)
     return with_topics(image, [replace(topic, partitions=topic.partitions + added)]), Applied()
 
@@ -125,7 +125,7 @@ def set_topic_config(
     the same step (rule 13).
     """
     topic = _topic(image, command.topic_id)
-    config_set = _merged(image, topic.config_set, command.set, command.unset)
+    config_set = _merge_settings(image, topic.config_set, command.set, command.unset)
     config = TopicConfig.parse(dict(config_set), level=image.feature_level)
     if config.flush != topic.config.flush:
         raise InvalidConfig(key="flush", reason="is fixed when the topic is created")
@@ -160,7 +160,9 @@ def change_partitions(
             old = changed.get(change.topic_id, {}).get(change.partition) or _partition(
                 topic, change.partition
             )
-            changed.setdefault(change.topic_id, {})[change.partition] = _changed(image, old, change)
+            changed.setdefault(change.topic_id, {})[change.partition] = _checked_partition_change(
+                image, old, change
+            )
         except MillpondError as error:
             refused.append(RefusedItem(position, Refused.of(error)))
     topics = []
@@ -186,7 +188,7 @@ def _new_partition(image: MetadataImage, assignment: Assignment, replicas: int) 
         raise InvalidRequest(reason=f"replicas {assignment[:REPLICAS_MAX]}, and there are to be {replicas}")
     if unknown := [member for member in assignment if member not in image.brokers]:
         raise InvalidRequest(reason=f"broker {unknown[0]} has not registered")
-    running = tuple(member for member in assignment if _runs(image, member))
+    running = tuple(member for member in assignment if _is_running(image, member))
     if not running:
         raise NotEnoughBrokers(replicas=replicas, brokers=0)
     return PartitionImage(
@@ -200,7 +202,9 @@ def _partition(topic: TopicImage, number: int) -> PartitionImage:
     return topic.partitions[number]
 
 
-def _changed(image: MetadataImage, old: PartitionImage, change: PartitionChange) -> PartitionImage:
+def _checked_partition_change(
+    image: MetadataImage, old: PartitionImage, change: PartitionChange
+) -> PartitionImage:
     """Return the partition as requested, after the checks of rule 11."""
     if change.partition_epoch_seen != old.partition_epoch:
         if change.partition_epoch_seen > old.partition_epoch:
@@ -251,12 +255,12 @@ def _check_members(image: MetadataImage, old: PartitionImage, change: PartitionC
     if change.leader is not None and change.leader not in isr:
         raise InvalidRequest(reason=f"leader {change.leader} is not in the ISR {change.isr}")
     if change.leader is not None and change.leader_epoch == old.leader_epoch:
-        if joining := sorted(member for member in isr - set(old.isr) if not _runs(image, member)):
+        if joining := sorted(member for member in isr - set(old.isr) if not _is_running(image, member)):
             raise InvalidRequest(reason=f"broker {joining[0]} does not run, and cannot join the ISR")
         return
     if not isr <= set(old.isr) and not (not old.isr and isr == {change.leader} and isr <= set(old.elr)):
         raise InvalidRequest(reason=f"ISR {change.isr} without a leader that let it in, of {old.isr}")
-    if change.leader is not None and not _runs(image, change.leader):
+    if change.leader is not None and not _is_running(image, change.leader):
         raise InvalidRequest(reason=f"broker {change.leader} does not run, and cannot lead")
 
 
@@ -270,7 +274,7 @@ def _topic(image: MetadataImage, topic_id: bytes) -> TopicImage:
     return topic
 
 
-def _runs(image: MetadataImage, broker_id: int) -> bool:
+def _is_running(image: MetadataImage, broker_id: int) -> bool:
     broker = image.brokers.get(broker_id)
     return broker is not None and broker.state is BrokerState.RUNNING
 
@@ -283,7 +287,7 @@ def _check_total(image: MetadataImage, added: int) -> None:
         )
 
 
-def _merged(image: MetadataImage, there: Pairs, put: Pairs, unset: Sequence[str]) -> Pairs:
+def _merge_settings(image: MetadataImage, there: Pairs, put: Pairs, unset: Sequence[str]) -> Pairs:
     """Return the explicit settings by key. Raises InvalidConfig for a repeated key, and for an unknown key to
     reset.
     """

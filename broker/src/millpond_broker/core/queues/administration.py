@@ -91,9 +91,9 @@ def describe(
     a range are transaction markers or aborted records.
     """
     progress = table.changes.progress
-    held, waiting = _who_has_what(table, now_ms)
+    held, waiting = _held_and_waiting(table, now_ms)
     letters = table.letters.offsets()
-    counted = Range(progress.head, _open_to(table, end))
+    counted = Range(progress.head, _unsettled_end(table, end))
     is_open = OffsetSet(progress.settled.missing(*counted))
     dead = sum(progress.dead.values()) + len(letters)
     for step in table.changes.unstored():
@@ -127,7 +127,7 @@ def list_records(
     table: LeaseTable, state: State, now_ms: int, start: int, limit: int, *, reason: str = ""
 ) -> list[Listed]:
     """List records in this state from offset `start` on, whose latest failure's reason contains `reason`."""
-    found = _listed(table, state, now_ms, start, has_failed=bool(reason))
+    found = _list_in_state(table, state, now_ms, start, has_failed=bool(reason))
     return list(islice((each for each in found if reason in each.reason), min(limit, LISTED_MAX)))
 
 
@@ -215,15 +215,15 @@ def _close_up_to(table: LeaseTable, end: int) -> None:
 # --- what is where ------------------------------------------------------------------------------------
 
 
-def _open_to(table: LeaseTable, end: int | None = None) -> int:
-    """The end of the offsets that can be unsettled for the group."""
+def _unsettled_end(table: LeaseTable, end: int | None = None) -> int:
+    """Return the offset after the last record that can be unsettled for the group."""
     last = table.next_offset if table.is_closed else table.high_watermark
     return last if end is None else min(last, end)
 
 
-def _who_has_what(table: LeaseTable, now_ms: int) -> tuple[dict[int, str], list[int]]:
+def _held_and_waiting(table: LeaseTable, now_ms: int) -> tuple[dict[int, str], list[int]]:
     """Return the held records and the waiting ones. In ordered delivery, workers hold the latter too."""
-    held, waiting = _held(table), _waiting(table, now_ms)
+    held, waiting = _holders_by_offset(table), _waiting(table, now_ms)
     if table.is_in_order:
         for offset in list(held):
             known = table.changes.latest(offset)
@@ -261,7 +261,7 @@ def _held_up(table: LeaseTable, held: Mapping[int, str], waiting: Sequence[int])
     return found
 
 
-def _held(table: LeaseTable) -> dict[int, str]:
+def _holders_by_offset(table: LeaseTable) -> dict[int, str]:
     """Return the worker that holds each record, by offset. The name is empty for a receipt. After a leader
     change, a record counts once its worker has reclaimed it: most doubtful records were never leased.
     """
@@ -303,11 +303,11 @@ def _reasons(dead: Mapping[str, int], again: Iterable[Redelivery]) -> dict[str, 
     return reasons
 
 
-def _listed(
+def _list_in_state(
     table: LeaseTable, state: State, now_ms: int, start: int, *, has_failed: bool
 ) -> Iterator[Listed]:
     progress = table.changes.progress
-    held, waiting = _who_has_what(table, now_ms)
+    held, waiting = _held_and_waiting(table, now_ms)
     letters = table.letters.offsets()
     offsets: Iterable[int] = ()
     match state:
@@ -318,8 +318,8 @@ def _listed(
         case State.DEAD if table.has_letters:
             offsets = sorted(letters)
         case State.DEAD:
-            is_open = OffsetSet(progress.settled.missing(progress.head, _open_to(table)))
-            offsets = _missing(
+            is_open = OffsetSet(progress.settled.missing(progress.head, _unsettled_end(table)))
+            offsets = _offsets_in_neither(
                 Range(max(start, table.log_start), table.high_watermark), progress.finished, is_open
             )
         case State.READY if has_failed:  # failed records are a few among millions
@@ -327,7 +327,9 @@ def _listed(
             offsets = (at for at in sorted(progress.again) if at not in busy and progress.is_open(at))
         case State.READY:
             busy = _offsets(held, waiting, letters)
-            offsets = _missing(Range(max(start, progress.head), _open_to(table)), progress.settled, busy)
+            offsets = _offsets_in_neither(
+                Range(max(start, progress.head), _unsettled_end(table)), progress.settled, busy
+            )
     for offset in offsets:
         if offset >= start:
             entry = table.changes.latest(offset) or Redelivery(0)
@@ -340,7 +342,7 @@ def _listed(
             )
 
 
-def _missing(records: Range, first: OffsetSet, second: OffsetSet) -> Iterator[int]:
+def _offsets_in_neither(records: Range, first: OffsetSet, second: OffsetSet) -> Iterator[int]:
     for part in first.missing(*records):
         for left in second.missing(*part):
             yield from range(*left)

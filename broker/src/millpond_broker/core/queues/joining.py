@@ -25,7 +25,7 @@ def join(
     changes, lost = table.changes, OffsetSet()
     for ticket, records in held:
         lost.add(*records)
-        for part, tried in [*table.take_back(ticket, records), *_out(table, ticket, records)]:
+        for part, tried in [*table.take_back(ticket, records), *_held_by_receipt(table, ticket, records)]:
             lost.discard(*part)
             entry = Redelivery(ticket, 0, tried.failures, tried.deaths, is_out=True, transaction=transaction)
             changes.again(part, entry)
@@ -33,7 +33,7 @@ def join(
     changes.pending.answers.append(Settled(caller, tuple(lost)))
 
 
-def _out(table: LeaseTable, ticket: int, records: Range) -> Iterator[tuple[Range, Tried]]:
+def _held_by_receipt(table: LeaseTable, ticket: int, records: Range) -> Iterator[tuple[Range, Tried]]:
     for part in table.receipts.held(ticket, records):
         known = table.changes.latest(part.start)
         assert known is not None, "it is out"

@@ -515,12 +515,14 @@ class LeaseTable:
             del self.workers[name]
             self.members += 1
             is_silent = now >= worker.silent_since + self.silence_s
-            self._died(worker, now_ms, "the lease ran out" if is_silent else "the worker was lost")
+            self._free_dead_workers_records(
+                worker, now_ms, "the lease ran out" if is_silent else "the worker was lost"
+            )
         self._arrange()
 
-    def _died(self, worker: Worker, now_ms: int, reason: str) -> None:
+    def _free_dead_workers_records(self, worker: Worker, now_ms: int, reason: str) -> None:
         """Free a dead worker's records. Only those that it may have started count a failure (rule Q6)."""
-        can_have_begun = self._begun(worker, now_ms)
+        can_have_begun = self._possibly_started(worker, now_ms)
         for held in worker.held.values():
             tried = Tried(
                 held.lease.failures, held.lease.deaths, worker.terms.retries_s, worker.terms.may_dead_letter
@@ -531,7 +533,7 @@ class LeaseTable:
                 for untouched in can_have_begun.missing(*part):
                     self._give_back(held, untouched)
 
-    def _begun(self, worker: Worker, now_ms: int) -> OffsetSet:
+    def _possibly_started(self, worker: Worker, now_ms: int) -> OffsetSet:
         if self.is_in_order:
             is_strict = "strict" in (self.settings.order, worker.terms.order)
             offsets = begun(worker, self.changes.latest, self.key_of, is_strict=is_strict, now_ms=now_ms)

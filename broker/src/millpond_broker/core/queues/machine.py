@@ -147,7 +147,7 @@ class QueueMachine:
 
     # --- applying -------------------------------------------------------------------------------------
 
-    def _loaded(self, event: e.ProgressLoaded) -> None:
+    def _apply_loaded(self, event: e.ProgressLoaded) -> None:
         stored = self._stored.setdefault(event[:3], _Stored())
         stored.load, stored.step = event.load, 0
         stored.epochs = tuple(zip(event.epochs, event.epoch_starts, strict=True))
@@ -155,30 +155,30 @@ class QueueMachine:
             stored.progress.cut_from(event.cut_from)
         self._load = max(self._load, event.load)
 
-    def _changed(self, event: e.ProgressChanged) -> None:
+    def _apply_changed(self, event: e.ProgressChanged) -> None:
         stored = self._stored[event[:3]]
         stored.step = event.step
         stored.progress.apply(change_of(event))
 
-    def _extended(self, event: e.ProgressExtended) -> None:
+    def _apply_extended(self, event: e.ProgressExtended) -> None:
         progress = self._stored[event[:3]].progress
         progress.apply(_with_rest(Change(), event))
         progress.hand_out(event.are_out)
         progress.join(event.joined, zip(event.producer_ids, event.epochs, strict=True))
 
-    def _deleted(self, event: e.ProgressDeleted) -> None:
+    def _apply_deleted(self, event: e.ProgressDeleted) -> None:
         for key in [key for key in self._stored if key[:2] == event]:
             del self._stored[key]
 
-    def _load_reached(self, event: e.LoadReached) -> None:
+    def _apply_load_reached(self, event: e.LoadReached) -> None:
         self._load = max(self._load, event.load)
 
     _appliers: ClassVar[Mapping[type, Callable[[QueueMachine, Any], None]]] = {
-        e.ProgressLoaded: _loaded,
-        e.ProgressChanged: _changed,
-        e.ProgressExtended: _extended,
-        e.ProgressDeleted: _deleted,
-        e.LoadReached: _load_reached,
+        e.ProgressLoaded: _apply_loaded,
+        e.ProgressChanged: _apply_changed,
+        e.ProgressExtended: _apply_extended,
+        e.ProgressDeleted: _apply_deleted,
+        e.LoadReached: _apply_load_reached,
     }
 
     def snapshot(self) -> Iterator[Event]:

@@ -36,7 +36,7 @@ class Outcomes:
         gone, dead = OffsetSet([settlement.records]), []
         for part in parts:
             gone.discard(*part)
-            if self._is_dead(settlement, part, tried, now_ms):
+            if self._apply_verdict(settlement, part, tried, now_ms):
                 dead.append(part)
         unknown = [part for lost in gone for part in self._changes.settled_in(lost)]
         for part in unknown:
@@ -66,7 +66,8 @@ class Outcomes:
                     dead.append(Range(offset, offset + 1))
         return dead
 
-    def _is_dead(self, settlement: Settlement, records: Range, tried: Tried, now_ms: int) -> bool:
+    def _apply_verdict(self, settlement: Settlement, records: Range, tried: Tried, now_ms: int) -> bool:
+        """Settle, release or fail the records as the worker asked. Return whether they are now dead."""
         match settlement.verdict:
             case Verdict.ACK | Verdict.EXPIRE:
                 self._changes.settle(records)

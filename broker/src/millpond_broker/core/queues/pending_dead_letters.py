@@ -47,13 +47,13 @@ class Letters:
     def next(self) -> list[Letter]:
         """The letters to post next, in one batch."""
         count = 1 if self.posting is None else max(1, self.posting.together)
-        return self._first(count) if self.has_next else []
+        return self._first_waiting(count) if self.has_next else []
 
     def after(self, letters: Sequence[Letter], count_max: int) -> list[Letter]:
         """Up to `count_max` letters that follow the `letters` being posted."""
-        return self._first(len(letters) + count_max)[len(letters) :]
+        return self._first_waiting(len(letters) + count_max)[len(letters) :]
 
-    def _first(self, count: int) -> list[Letter]:
+    def _first_waiting(self, count: int) -> list[Letter]:
         again = self._changes.progress.again
         return [(offset, again[offset]) for offset in islice(self._waiting.values(), count)]
 

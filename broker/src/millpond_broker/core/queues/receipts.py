@@ -60,17 +60,19 @@ class Receipts:
 
     def held(self, ticket: int, records: Range) -> list[Range]:
         """The parts of `records` that belong to the holder of this ticket."""
-        found = [offset for offset in self._named(records) if self._out.get(offset, (None,))[0] == ticket]
+        found = [
+            offset for offset in self._offsets_within(records) if self._out.get(offset, (None,))[0] == ticket
+        ]
         return list(OffsetSet((offset, offset + 1) for offset in found))
 
-    def _named(self, records: Range) -> Iterable[int]:
+    def _offsets_within(self, records: Range) -> Iterable[int]:
         if records.end - records.start <= len(self._out):
             return range(*records)
         return [offset for offset in self.offsets() if offset in records]
 
     def end(self, records: Range) -> None:
         """Remove records that have an outcome."""
-        for offset in self._named(records):
+        for offset in self._offsets_within(records):
             self._out.pop(offset, None)
             self.joined.discard(offset)
             self.not_to_dead_letter.discard(offset)

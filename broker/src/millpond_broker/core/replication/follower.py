@@ -239,7 +239,7 @@ class Follower:
             return FollowerEffects()
         match answer:
             case OutOfRange() if self.state in (FollowerState.STATING, FollowerState.FOLLOWING):
-                return self._out_of_range(answer)
+                return self._on_out_of_range(answer)
             case _ if self.state is not FollowerState.STATING:
                 return FollowerEffects()
             case FencedLeaderEpoch():
@@ -251,26 +251,26 @@ class Follower:
                 self._enter(FollowerState.IDLE)
                 return FollowerEffects(begin_later=True)
             case Diverging():
-                return self._diverging(answer, epochs)
+                return self._on_diverging(answer, epochs)
             case Serving():
-                return self._serving(answer)
+                return self._on_serving(answer)
         raise AssertionError(f"{answer} is not an answer")
 
-    def _serving(self, answer: Serving) -> FollowerEffects:
+    def _on_serving(self, answer: Serving) -> FollowerEffects:
         if answer.from_offset != self.position.log_end:
             return self._stop(FollowerFault.CONTRADICTION)
         self._enter(FollowerState.FOLLOWING)
         self._may_cut_committed = False  # from now on the high watermark is this leader's
-        return self._told(answer.high_watermark, answer.log_start)
+        return self._on_leaders_offsets(answer.high_watermark, answer.log_start)
 
-    def _diverging(self, answer: Diverging, epochs: LeaderEpochs) -> FollowerEffects:
+    def _on_diverging(self, answer: Diverging, epochs: LeaderEpochs) -> FollowerEffects:
         """Truncate to the end of the greatest epoch that both logs have, and ask again (rule 4)."""
         position = self.position
         own = epochs.end_offset_for(answer.epoch, position.log_end)
         own_end = position.log_start if own is None else own[1]
         return self._cut(max(min(answer.end, own_end), position.log_start))
 
-    def _out_of_range(self, answer: OutOfRange) -> FollowerEffects:
+    def _on_out_of_range(self, answer: OutOfRange) -> FollowerEffects:
         """Handle an answer that says the two logs have no range to compare (rule 4)."""
         position = self.position
         if position.last_epoch is None and answer.starts_at != position.log_end:
@@ -300,14 +300,14 @@ class Follower:
         if self.state is not FollowerState.FOLLOWING or not self._is_current(push):
             return FollowerEffects()
         if batches is None:
-            return self._told(push.high_watermark, push.log_start)
+            return self._on_leaders_offsets(push.high_watermark, push.log_start)
         position = self.position
         if push.from_offset != position.log_end or batches.base_offset < push.from_offset:
             self._enter(FollowerState.IDLE)
             return self._state()  # a push is missing; a new session repeats it
         if not (position.last_epoch or 0) <= batches.first_epoch <= batches.last_epoch <= self.leader_epoch:
             return self._stop(FollowerFault.CONTRADICTION)
-        self._note(push.high_watermark, push.log_start)
+        self._note_leaders_offsets(push.high_watermark, push.log_start)
         return FollowerEffects(append=True)
 
     def _is_current(self, said: Answer | Push) -> bool:
@@ -319,7 +319,7 @@ class Follower:
         """Note that the batches of an `append` effect are in the log."""
         assert self.state is FollowerState.FOLLOWING, "only a session's batches are appended"
         assert position.log_end > self.position.log_end, "it grew"
-        return self._moved(position)
+        return self._report_progress(position)
 
     def synced(self, position: Position) -> FollowerEffects:
         """Note that more of the log is durable. A sync that began before a truncation is ignored
@@ -328,11 +328,11 @@ class Follower:
         if self.state is FollowerState.CUTTING:
             return FollowerEffects()
         assert position.durable_end >= self.position.durable_end, "what is durable stays so"
-        return self._moved(position)
+        return self._report_progress(position)
 
     def trimmed(self, position: Position) -> FollowerEffects:
         """Note that the log was trimmed."""
-        return self._moved(position)
+        return self._report_progress(position)
 
     def cut(self, position: Position) -> FollowerEffects:
         """Note that the log was durably truncated or emptied. `begin` follows if there is a stream.
@@ -361,15 +361,15 @@ class Follower:
     def _counted_end(self) -> int:
         return self.position.durable_end if self._waits_for_sync else self.position.log_end
 
-    def _note(self, high_watermark: int, log_start: int) -> None:
+    def _note_leaders_offsets(self, high_watermark: int, log_start: int) -> None:
         self._leaders_high_watermark = high_watermark
         self._leaders_log_start = max(self._leaders_log_start, log_start)
 
-    def _told(self, high_watermark: int, log_start: int) -> FollowerEffects:
-        self._note(high_watermark, log_start)
-        return self._moved(self.position)
+    def _on_leaders_offsets(self, high_watermark: int, log_start: int) -> FollowerEffects:
+        self._note_leaders_offsets(high_watermark, log_start)
+        return self._report_progress(self.position)
 
-    def _moved(self, position: Position) -> FollowerEffects:
+    def _report_progress(self, position: Position) -> FollowerEffects:
         """Update the high watermark (rule 7), and acknowledge progress."""
         self.position = position
         if self._leaders_high_watermark is not None:

@@ -184,10 +184,12 @@ class Leader(Generic[W]):
             )
 
     def wait(self, next_offset: int, acks: Acks, token: W) -> bool:
-        """Return whether a batch can be acknowledged now. If not, a later event or `retire` returns the
-        token.
+        """Return True if the batch that ends before `next_offset` can be acknowledged now.
+
+        Otherwise keep `token`, which identifies the waiting caller. It comes back in the effects of a later
+        call, once the outcome is known, or from `retire`.
         """
-        assert acks is not Acks.NONE, "nobody waits for nothing"
+        assert acks is not Acks.NONE, "a write with Acks.NONE is never acknowledged"
         reached, waiters = (
             (self.high_watermark, self._for_high_watermark)
             if acks is Acks.ALL
@@ -361,7 +363,7 @@ class Leader(Generic[W]):
         # A joining replica counts at once (rule 10), so the ISR is determined before the high watermark.
         # Usually no replica joins or leaves; lagging members are only checked in a tick.
         if wanted is None and (moving or is_tick):
-            wanted = self._wanted(now_ms, is_tick=is_tick)
+            wanted = self._wanted_isr(now_ms, is_tick=is_tick)
         if self.in_sync.has_enough:
             ends.high_watermark = max(before, self._committed_end())
         ends.check()
@@ -401,7 +403,7 @@ class Leader(Generic[W]):
             and follower.log_start >= self._ends.log_start
         )
 
-    def _wanted(self, now_ms: int, *, is_tick: bool) -> WantedIsr | None:
+    def _wanted_isr(self, now_ms: int, *, is_tick: bool) -> WantedIsr | None:
         if self.in_sync.is_asking:
             return None
         joining, leaving, unseated = [], set(), set()

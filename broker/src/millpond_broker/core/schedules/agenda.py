@@ -286,7 +286,7 @@ class Pending:
         agendas = (self.later, *self._due.values(), *self._aside.values())
         return sum(agenda.size_bytes for agenda in agendas)
 
-    def _of(self, target: int) -> Iterator[Agenda]:
+    def _agendas_for(self, target: int) -> Iterator[Agenda]:
         """Yield the agendas that may hold messages for a target."""
         for agendas in (self._due, self._aside):
             if (agenda := agendas.get(target)) is not None:
@@ -318,7 +318,7 @@ class Pending:
 
     def move(self, when: int, number: int, offset: int) -> bool:
         """Record a message's new offset. Return whether the message was found."""
-        return any(agenda.move(when, number, offset) for agenda in self._of(target_of(when)))
+        return any(agenda.move(when, number, offset) for agenda in self._agendas_for(target_of(when)))
 
     def pop(self, when: int, number: int) -> int | None:
         """Remove a message and return its offset, or None if it is absent."""
@@ -337,7 +337,7 @@ class Pending:
         return list(found)
 
     def _pop(self, target: int, when: int, number: int) -> int | None:
-        found = (agenda.pop(when, number) for agenda in self._of(target))
+        found = (agenda.pop(when, number) for agenda in self._agendas_for(target))
         return next((offset for offset in found if offset is not None), None)
 
     def ripen(self, now_ms: int, count: int) -> int:
@@ -379,7 +379,9 @@ class Pending:
     def of_targets(self, targets: Collection[int], count: int) -> list[Entry]:
         """Return up to `count` messages for any of these targets, the due ones first."""
         count = min(count, sum(self.counts[target] for target in targets))
-        due = (agenda for target in targets for agenda in self._of(target) if agenda is not self.later)
+        due = (
+            agenda for target in targets for agenda in self._agendas_for(target) if agenda is not self.later
+        )
         found = sorted(entry for agenda in due for entry in agenda.head(count))[:count]
         if len(found) < count:
             found += self.later.matching(targets, count - len(found))

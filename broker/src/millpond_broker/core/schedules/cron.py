@@ -20,7 +20,9 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 TEXT_MAX: Final = 200
 """The maximum length of an expression, and of the name of a time zone."""
 INTERVAL_MS_MIN: Final = 1000
-"""Each run takes several replicated writes, and may be a fifth of a second late."""
+"""The shortest interval of a repeating schedule. A run takes several replicated writes and may be 200 ms
+late, so shorter intervals could not be kept.
+"""
 
 
 def next_run(expression: str, timezone: str, after_ms: int) -> int:

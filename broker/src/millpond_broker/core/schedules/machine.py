@@ -297,7 +297,7 @@ class ScheduleMachine:
 
     # --- applying -------------------------------------------------------------------------------------
 
-    def _scheduled(self, event: e.Scheduled) -> None:
+    def _apply_scheduled(self, event: e.Scheduled) -> None:
         head, offset, size = decode_head(event.data), self.next_offset, len(event.data)
         number = offset if head.number == NEW else head.number
         if (batch := self._posting.get(number)) is not None:
@@ -359,7 +359,7 @@ class ScheduleMachine:
             del self._named[name]
             self._recurring.pop(number, None)
 
-    def _removed(self, event: e.Removed) -> None:
+    def _apply_removed(self, event: e.Removed) -> None:
         dues = dict(zip(event.numbers, event.due_ms, strict=True))
         names = {number: self._names.get(number, (dues[number], number)) for number in event.numbers}
         for number in self._take_all(event):
@@ -367,7 +367,7 @@ class ScheduleMachine:
         while len(self._recently_removed) > REMOVED_MAX:
             del self._recently_removed[next(iter(self._recently_removed))]
 
-    def _opened(self, event: e.Opened) -> None:
+    def _apply_opened(self, event: e.Opened) -> None:
         batch = Batch(event, self._take_all(event))
         before = self.batches.get(batch.place)
         if before is not None:  # the batch was rewritten, or is posted under another producer id
@@ -376,12 +376,12 @@ class ScheduleMachine:
         self.batches[batch.place] = batch
         self._posting |= dict.fromkeys(event.numbers, batch)
 
-    def _closed(self, event: e.Closed) -> None:
+    def _apply_closed(self, event: e.Closed) -> None:
         if (batch := self.batches.pop(Place(*event), None)) is not None:
             for number in batch.opened.numbers:
                 del self._posting[number]
 
-    def _released(self, event: e.Released) -> None:
+    def _apply_released(self, event: e.Released) -> None:
         transaction = Transaction(event.producer_id, event.epoch)
         offsets = self.staged.get(transaction, ())
         if offsets and offsets[0] == event.offset:  # otherwise the log starts after that batch
@@ -390,9 +390,9 @@ class ScheduleMachine:
                 del self.staged[transaction]
 
     _appliers: ClassVar[Mapping[type, Callable[[ScheduleMachine, Any], None]]] = {
-        e.Scheduled: _scheduled,
-        e.Removed: _removed,
-        e.Opened: _opened,
-        e.Closed: _closed,
-        e.Released: _released,
+        e.Scheduled: _apply_scheduled,
+        e.Removed: _apply_removed,
+        e.Opened: _apply_opened,
+        e.Closed: _apply_closed,
+        e.Released: _apply_released,
     }

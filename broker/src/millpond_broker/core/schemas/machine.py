@@ -104,7 +104,7 @@ class SchemaMachine:
             raise SchemaProtected(by="mode", reason=f"subject {subject!r} is read-only")
         if mode == "IMPORT":
             return self._import(request)
-        if (found := self._known(request)) is not None:
+        if (found := self._matching_version(request)) is not None:
             return Decision(reply=found)
         if request.id or request.version:
             reason = f"subject {subject!r} is not in mode IMPORT, in which ids and versions are chosen"
@@ -112,13 +112,13 @@ class SchemaMachine:
         if self._is_outdated(request):
             return Decision(reply=None)
         state.used_by(schema, is_new=True)
-        return self._added(subject, max(state.subjects.get(subject, {0: None})) + 1, schema, 0)
+        return self._decide_new_version(subject, max(state.subjects.get(subject, {0: None})) + 1, schema, 0)
 
     def _is_outdated(self, request: Register) -> bool:
         """Whether something has changed since the schema was compared with other versions (rule C1)."""
         return self.state.basis(request.subject) != request.basis
 
-    def _known(self, request: Register) -> Found | None:
+    def _matching_version(self, request: Register) -> Found | None:
         """Return the subject's existing version that matches the request, or None."""
         try:
             found = self.state.find(request.subject, request.schema)
@@ -144,9 +144,9 @@ class SchemaMachine:
             raise SchemaProtected(by="mode", reason=f"{what} already has a different schema")
         if known is not None and not known.deleted:
             return Decision(reply=state.version(subject, version))
-        return self._added(subject, version, schema, request.id)
+        return self._decide_new_version(subject, version, schema, request.id)
 
-    def _added(self, subject: str, version: int, schema: Schema, chosen: int) -> Decision:
+    def _decide_new_version(self, subject: str, version: int, schema: Schema, chosen: int) -> Decision:
         state = self.state
         if len(state.subjects.get(subject, ())) >= VERSIONS_MAX:
             raise InvalidSchema(reason=f"subject {subject!r} has {VERSIONS_MAX} versions, the most allowed")

@@ -56,7 +56,7 @@ def changed(batch: Batch, settings: BatchSettings, *, topic: str, now_ms: int, b
         raise lacks_key(topic)
     codec = settings.codec
     if codec is not None and codec != batch.header.codec:
-        batch = _compressed(batch, codec, batch_bytes_max)
+        batch = _recompress(batch, codec, batch_bytes_max)
     if settings.has_append_time:
         header = batch.header
         attributes = header.attributes | Attributes.LOG_APPEND_TIME
@@ -65,7 +65,7 @@ def changed(batch: Batch, settings: BatchSettings, *, topic: str, now_ms: int, b
     return batch
 
 
-def _compressed(batch: Batch, codec: Codec, batch_bytes_max: int) -> Batch:
+def _recompress(batch: Batch, codec: Codec, batch_bytes_max: int) -> Batch:
     """Recompress a batch with `codec`, or store it uncompressed if compression saves nothing.
 
     A batch that would exceed `batch_bytes_max` by being decompressed stays as it is.

@@ -121,24 +121,24 @@ class Compaction:
         if self._left_out is not None and self._left_out.header.leader_epoch != header.leader_epoch:
             yield from self._kept_empty(self._left_out)
         if header.next_offset > rules.clean_end:
-            yield from self._unchanged(batch)
+            yield from self._pass_unchanged(batch)
             return
         if header.attributes & Attributes.CONTROL and header.next_offset > rules.settled_below:
-            yield from self._unchanged(batch)
+            yield from self._pass_unchanged(batch)
             return
-        batch = self._decided(batch)
+        batch = self._resolve_transaction(batch)
         header = batch.header
         is_remembered = header.base_offset in rules.remembered
         try:
-            left = self._left(batch)
+            left = self._remainder_of(batch)
             is_same = left.kept is None and left.delete_at == delete_at_ms(header)
             joins = header.next_offset <= rules.settled_below and not is_remembered
             if is_same and header.record_count and (not joins or header.size_bytes > SMALL_BYTES_MAX):
-                yield from self._unchanged(batch)
+                yield from self._pass_unchanged(batch)
                 return
             records = _records(batch, left.kept)
         except (CorruptBatch, UnsupportedFormat):  # the producer sent it so; readers get the error
-            yield from self._unchanged(batch)
+            yield from self._pass_unchanged(batch)
             return
         self.records_removed += header.record_count - len(records.values)
         if joins:
@@ -146,10 +146,10 @@ class Compaction:
             return
         yield from self._flush()
         if is_same and is_remembered:
-            yield from self._unchanged(batch)
+            yield from self._pass_unchanged(batch)
         elif is_remembered or records.values:
             yield from self._fill(header)
-            yield self._written(_rewritten(header, records, left.delete_at))
+            yield self._note_written(_rewritten(header, records, left.delete_at))
         else:
             self._left_out = batch
 
@@ -165,7 +165,7 @@ class Compaction:
 
     # --- which records are left -----------------------------------------------------------------------
 
-    def _decided(self, batch: Batch) -> Batch:
+    def _resolve_transaction(self, batch: Batch) -> Batch:
         """Resolve a transactional batch: empty it if it was aborted, else make it an ordinary batch."""
         header = batch.header
         if header.attributes & (Attributes.TRANSACTIONAL | Attributes.CONTROL) != Attributes.TRANSACTIONAL:
@@ -176,7 +176,7 @@ class Compaction:
         header = header._replace(attributes=header.attributes & ~Attributes.TRANSACTIONAL)
         return seal(header, memoryview(batch.data)[HEADER_BYTES:])
 
-    def _left(self, batch: Batch) -> _Remainder:
+    def _remainder_of(self, batch: Batch) -> _Remainder:
         """Decide what is left of a batch. Raises CorruptBatch and UnsupportedFormat for unreadable keys."""
         header = batch.header
         if not header.record_count:
@@ -214,7 +214,7 @@ class Compaction:
 
     # --- what is written ------------------------------------------------------------------------------
 
-    def _written(self, batch: Batch) -> Batch:
+    def _note_written(self, batch: Batch) -> Batch:
         assert batch.header.base_offset >= self._end, "offsets only increase"
         self._end, self._left_out = batch.header.next_offset, None
         return batch
@@ -223,18 +223,18 @@ class Compaction:
         """Yield a batch that was left out, without records."""
         yield from self._fill(batch.header)
         is_empty = not batch.header.record_count
-        yield self._written(batch if is_empty else _rewritten(batch.header, _NOTHING, None))
+        yield self._note_written(batch if is_empty else _rewritten(batch.header, _NOTHING, None))
 
-    def _unchanged(self, batch: Batch) -> Iterator[Batch]:
+    def _pass_unchanged(self, batch: Batch) -> Iterator[Batch]:
         yield from self._flush()
         yield from self._fill(batch.header)
-        yield self._written(batch)
+        yield self._note_written(batch)
 
     def _fill(self, following: BatchHeader) -> Iterator[Batch]:
         """Yield an empty batch to fill a gap before `following`, if the gap is below `settled_below`."""
         if self._end < following.base_offset <= self._rules.settled_below:
             header = _covering(following, self._end, following.base_offset)
-            yield self._written(_rewritten(header, _NOTHING, None))
+            yield self._note_written(_rewritten(header, _NOTHING, None))
 
     def _join(self, batch: Batch, records: DecodedBatch, delete_at: int | None) -> Iterator[Batch]:
         if self._joining and not self._fits(batch.header, len(records.values), delete_at):
@@ -274,7 +274,7 @@ class Compaction:
             yield joining[0]
             return
         covering = _covering(header, start, joining[-1].header.next_offset)
-        yield _rewritten(covering, _together(parts), delete_at)
+        yield _rewritten(covering, _join_columns(parts), delete_at)
 
 
 _NOTHING: Final = DecodedBatch([], None, None, [], [])
@@ -315,19 +315,19 @@ def _records(batch: Batch, kept: Sequence[int] | None) -> DecodedBatch:
     if kept is None:
         return decoded
     return DecodedBatch(
-        _taken(decoded.values, kept),
-        None if decoded.keys is None else _taken(decoded.keys, kept),
-        None if decoded.headers is None else _taken(decoded.headers, kept),
-        _taken(decoded.timestamps, kept),
-        _taken(decoded.offsets, kept),
+        _select_rows(decoded.values, kept),
+        None if decoded.keys is None else _select_rows(decoded.keys, kept),
+        None if decoded.headers is None else _select_rows(decoded.headers, kept),
+        _select_rows(decoded.timestamps, kept),
+        _select_rows(decoded.offsets, kept),
     )
 
 
-def _taken(column: Sequence[T], kept: Sequence[int]) -> list[T]:
+def _select_rows(column: Sequence[T], kept: Sequence[int]) -> list[T]:
     return [column[index] for index in kept]
 
 
-def _together(parts: Sequence[DecodedBatch]) -> DecodedBatch:
+def _join_columns(parts: Sequence[DecodedBatch]) -> DecodedBatch:
     """Join the columns of several batches."""
     if not parts:
         return _NOTHING

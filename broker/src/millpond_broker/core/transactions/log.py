@@ -52,7 +52,7 @@ def marker(transaction: Transaction, *, is_committed: bool) -> Batch:
         producer_epoch=transaction.epoch,
         base_sequence=_COMMITTED if is_committed else _ABORTED,
     )
-    return _controlling(header, Attributes.TRANSACTIONAL)
+    return _empty_control_batch(header, Attributes.TRANSACTIONAL)
 
 
 def concealed(header: BatchHeader) -> bytes | memoryview:
@@ -61,10 +61,10 @@ def concealed(header: BatchHeader) -> bytes | memoryview:
     Clients of every version skip control batches, while a gap would look like damage to them.
     """
     unnamed = header._replace(producer_id=NO_PRODUCER_ID, producer_epoch=-1, base_sequence=-1)
-    return _controlling(unnamed, 0).data
+    return _empty_control_batch(unnamed, 0).data
 
 
-def _controlling(header: BatchHeader, attributes: int) -> Batch:
+def _empty_control_batch(header: BatchHeader, attributes: int) -> Batch:
     """Return a control batch without records that covers the offsets of this header."""
     empty = rewritten(header, _NOTHING, Codec.NONE)
     header = empty.header._replace(attributes=empty.header.attributes | Attributes.CONTROL | attributes)

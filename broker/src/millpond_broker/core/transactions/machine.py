@@ -67,8 +67,8 @@ class TransactionMachine:
                     principal=request.principal, operation="use", resource=f"transactional id {name!r}"
                 )
             if request.is_again and request.instance != holder.instance:
-                raise _fenced(name, holder)
-            transaction = _after(holder.transaction, request.new_producer_id)
+                raise _fenced_error(name, holder)
+            transaction = _next_transaction(holder.transaction, request.new_producer_id)
         elif len(self.state.holders) >= IDS_MAX:
             events += self._make_room(request.principal)
         taken = e.Taken(
@@ -111,7 +111,7 @@ class TransactionMachine:
         if (repeated := self._answer_if_ended(holder, request)) is not None:
             return repeated
         if holder.instance != request.instance or holder.transaction != request.transaction:
-            raise _fenced(request.name, holder)
+            raise _fenced_error(request.name, holder)
         refusal = request.refusal if request.is_committed else ""
         decision = s.Decision(
             request.name,
@@ -122,8 +122,8 @@ class TransactionMachine:
             request.metadata_version,
             refusal,
         )
-        following = _after(holder.transaction, request.new_producer_id)
-        events = [*_told(request.told), *s.ended(decision, following, now_ms)]
+        following = _next_transaction(holder.transaction, request.new_producer_id)
+        events = [*_told_events(request.told), *s.ended(decision, following, now_ms)]
         return Decision(events, _why_aborted(decision) if refusal else following, [decision])
 
     def _answer_if_ended(self, holder: Holder, request: r.End) -> Decision | None:
@@ -170,17 +170,19 @@ class TransactionMachine:
                     reason = f"it was not committed within {holder.timeout_ms / 1000:g} s"
                     if inquiry.is_abandoned:
                         reason = f"its consumer is no longer a member of group {inquiry.group!r}"
-                    ended[transaction] = _aborted(name, holder, reason)
-                    events += s.ended(ended[transaction], _after(transaction, new_producer_id), now_ms)
+                    ended[transaction] = _abort_decision(name, holder, reason)
+                    events += s.ended(
+                        ended[transaction], _next_transaction(transaction, new_producer_id), now_ms
+                    )
                 elif transaction > holder.transaction:
                     events.append(e.AskedInVain(*transaction))
         return Decision(events, tuple(outcomes), list(ended.values()))
 
-    def _untold(self, _request: r.Untold, _now_ms: int) -> Decision:
+    def _list_untold(self, _request: r.Untold, _now_ms: int) -> Decision:
         return Decision(reply=tuple(self.state.untold.values()))
 
     def _told_all(self, request: r.Told, _now_ms: int) -> Decision:
-        return Decision(_told(request))
+        return Decision(_told_events(request))
 
     # --- administrators and time ------------------------------------------------------------------------
 
@@ -192,8 +194,8 @@ class TransactionMachine:
             return Decision(reply=holder.transaction)  # the transaction has ended, maybe by this same request
         if _has_unreported_abort(holder):  # the producer must learn of the earlier abort, not be fenced
             return Decision(reply=holder.transaction)
-        decision = _aborted(request.name, holder, "an administrator has aborted it")
-        events = s.ended(decision, _after(holder.transaction, request.new_producer_id), now_ms)
+        decision = _abort_decision(request.name, holder, "an administrator has aborted it")
+        events = s.ended(decision, _next_transaction(holder.transaction, request.new_producer_id), now_ms)
         return Decision(list(events), holder.transaction, [decision])
 
     def _forget(self, request: r.Forget, now_ms: int) -> Decision:
@@ -232,21 +234,21 @@ class TransactionMachine:
         r.End: _end,
         r.Inquire: _inquire,
         r.Told: _told_all,
-        r.Untold: _untold,
+        r.Untold: _list_untold,
         r.Abort: _abort,
         r.Forget: _forget,
         r.List: _list,
     }
 
 
-def _after(transaction: Transaction, new_producer_id: int) -> Transaction:
+def _next_transaction(transaction: Transaction, new_producer_id: int) -> Transaction:
     """Return the producer id and epoch of the next transaction."""
     if transaction.epoch >= EPOCH_MAX:
         return Transaction(new_producer_id, 0)
     return Transaction(transaction.producer_id, transaction.epoch + 1)
 
 
-def _fenced(name: str, holder: Holder) -> ProducerFenced:
+def _fenced_error(name: str, holder: Holder) -> ProducerFenced:
     producer_id, epoch = holder.transaction
     return ProducerFenced(producer_id=producer_id, epoch=epoch, transactional_id=name)
 
@@ -280,18 +282,18 @@ def _has_unreported_abort(holder: Holder) -> bool:
     last = holder.last
     if last is None or not last.reason:
         return False
-    return holder.transaction == _after(last.transaction, holder.transaction.producer_id)
+    return holder.transaction == _next_transaction(last.transaction, holder.transaction.producer_id)
 
 
 def _is_late(holder: Holder, inquiry: r.Inquiry) -> bool:
     return inquiry.is_abandoned or inquiry.open_ms >= holder.timeout_ms
 
 
-def _aborted(name: str, holder: Holder, reason: str) -> s.Decision:
+def _abort_decision(name: str, holder: Holder, reason: str) -> s.Decision:
     return s.Decision(name, holder.transaction, False, (), (), 0, reason)
 
 
-def _told(told: r.Told) -> Sequence[Event]:
+def _told_events(told: r.Told) -> Sequence[Event]:
     if not told.transactions:
         return ()
     return [e.Told(*map(tuple, zip(*told.transactions, strict=True)))]

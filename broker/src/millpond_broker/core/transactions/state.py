@@ -79,7 +79,7 @@ class TransactionsState:
         """Change the state as the event says."""
         self._handlers[type(event)](self, event)
 
-    def _taken(self, event: e.Taken) -> None:
+    def _apply_taken(self, event: e.Taken) -> None:
         known = self.holders.get(event.name)
         self.holders[event.name] = Holder(
             event.instance,
@@ -95,10 +95,10 @@ class TransactionsState:
             self.names.pop(known.transaction.producer_id, None)
         self.names[event.producer_id] = event.name
 
-    def _wrote(self, event: e.Wrote) -> None:
+    def _apply_wrote(self, event: e.Wrote) -> None:
         self._written.setdefault(event.name, []).append(Part(event.topic_id, event.partitions, event.group))
 
-    def _ended(self, event: e.Ended) -> None:
+    def _apply_ended(self, event: e.Ended) -> None:
         holder = self.holders[event.name]
         holder.last = decision = Decision(
             event.name,
@@ -115,27 +115,27 @@ class TransactionsState:
         self.names[event.next_producer_id] = event.name
         holder.at_ms = event.at_ms
 
-    def _told(self, event: e.Told) -> None:
+    def _apply_told(self, event: e.Told) -> None:
         for transaction in map(Transaction, event.producer_ids, event.epochs):
             decision = self.untold.pop(transaction, None)
             holder = None if decision is None else self.holders.get(decision.name)
             if holder is not None and decision is not None and holder.last is decision:
                 holder.last = decision._replace(written=(), groups=())  # all participants know now
 
-    def _forgotten(self, event: e.Forgotten) -> None:
+    def _apply_forgotten(self, event: e.Forgotten) -> None:
         for name in event.names:
             self.names.pop(self.holders.pop(name).transaction.producer_id, None)
 
-    def _asked_in_vain(self, event: e.AskedInVain) -> None:
+    def _apply_asked_in_vain(self, event: e.AskedInVain) -> None:
         """Nothing changes."""
 
     _handlers: ClassVar[Mapping[type, Callable[[TransactionsState, Any], None]]] = {
-        e.Taken: _taken,
-        e.Wrote: _wrote,
-        e.Ended: _ended,
-        e.Told: _told,
-        e.Forgotten: _forgotten,
-        e.AskedInVain: _asked_in_vain,
+        e.Taken: _apply_taken,
+        e.Wrote: _apply_wrote,
+        e.Ended: _apply_ended,
+        e.Told: _apply_told,
+        e.Forgotten: _apply_forgotten,
+        e.AskedInVain: _apply_asked_in_vain,
     }
 
     def snapshot(self) -> Iterator[Event]:

@@ -22,7 +22,7 @@ from millpond_broker.schemas.checker.values import Checker
 def read(schema: ResolvedSchema, *, normalize: bool) -> Stored:
     """Return the form in which a schema is stored. Raises InvalidSchema."""
     value = json_of(schema.text)
-    _parsed(schema)
+    _parse_schema(schema)
     named: dict[str, Any] = {}
     try:
         for _, text, _ in schema.used:
@@ -41,14 +41,14 @@ def read(schema: ResolvedSchema, *, normalize: bool) -> Stored:
 def compare(reader: ResolvedSchema, writer: ResolvedSchema) -> Sequence[str]:
     """Return why the reader cannot read what the writer has written."""
     checker: Any = ReaderWriterCompatibilityChecker()  # type: ignore[no-untyped-call]  # it has no types here
-    found = checker.get_compatibility(_parsed(reader), _parsed(writer))
+    found = checker.get_compatibility(_parse_schema(reader), _parse_schema(writer))
     if found.compatibility is SchemaCompatibilityType.compatible:
         return []
     where = ", ".join(sorted(found.locations))
-    return [f"{_told(message)} at {where}" for message in sorted(found.messages)]
+    return [f"{_complete_message(message)} at {where}" for message in sorted(found.messages)]
 
 
-def _told(message: str) -> str:
+def _complete_message(message: str) -> str:
     """Complete the library's message: for a field without a default, it gives only the name."""
     return f"field {message!r} is new and has no default" if message.isidentifier() else message
 
@@ -72,7 +72,7 @@ def checker(schema: ResolvedSchema) -> Checker:
     return check
 
 
-def _parsed(schema: ResolvedSchema) -> Any:
+def _parse_schema(schema: ResolvedSchema) -> Any:
     names = Names()
     try:
         for _, text, _ in schema.used:

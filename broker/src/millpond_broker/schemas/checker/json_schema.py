@@ -135,7 +135,7 @@ def _covers(new: Any, old: Any, registries: tuple[Any, Any]) -> bool:
         return True
     try:
         if registries[0] is not registries[1]:  # one name stands for different schemas
-            new, old = (_inlined(*each) for each in zip((new, old), registries, strict=True))
+            new, old = (_inline_references(*each) for each in zip((new, old), registries, strict=True))
             registries = None, None
         reader, writer = (
             jsonschema_rs.canonicalize(
@@ -152,7 +152,7 @@ def _covers(new: Any, old: Any, registries: tuple[Any, Any]) -> bool:
         return False
 
 
-def _inlined(value: Any, registry: Any) -> Any:
+def _inline_references(value: Any, registry: Any) -> Any:
     """Return the schema with its references inlined."""
     draft = None if _has_draft(value) else DRAFT
     return jsonschema_rs.dereference(value, registry=registry, draft=draft, base_uri=BASE, offline=True)
@@ -168,9 +168,15 @@ def _narrower(new: Any, old: Any, registries: tuple[Any, Any], path: str, looks:
         if looks[0] <= 0:
             return
         looks[0] -= 1
-        if not _covers(_alone(part, new), _alone(before, old), registries):
+        if not _covers(_with_definitions(part, new), _with_definitions(before, old), registries):
             is_below = True
-            yield from _narrower(_alone(part, new), _alone(before, old), registries, f"{path}/{name}", looks)
+            yield from _narrower(
+                _with_definitions(part, new),
+                _with_definitions(before, old),
+                registries,
+                f"{path}/{name}",
+                looks,
+            )
     if not is_below:
         required = sorted(set(new.get("required", ())) - set(old.get("required", ())))
         yield f"{path} (now required: {', '.join(map(str, required))})" if required else path
@@ -187,7 +193,7 @@ def _parts(new: dict[str, Any], old: dict[str, Any]) -> Iterator[tuple[str, Any,
             yield name, new[name], old[name]
 
 
-def _alone(part: Any, whole: dict[str, Any]) -> Any:
+def _with_definitions(part: Any, whole: dict[str, Any]) -> Any:
     """Return a part of a schema together with the definitions that it may reference."""
     if not isinstance(part, dict):
         return part

@@ -75,7 +75,7 @@ def _message(message: pb.DescriptorProto, *, is_proto3: bool) -> Iterator[str]:
     inner += _extensions(message.extension, is_proto3=is_proto3)
     for each in message.extension_range:
         inner.append(f"extensions {_range(each.start, each.end - 1, RANGE_END)};")
-    inner += _reserved([(each.start, each.end - 1) for each in message.reserved_range], RANGE_END)
+    inner += _reserved_ranges([(each.start, each.end - 1) for each in message.reserved_range], RANGE_END)
     inner += _reserved_names(message.reserved_name)
     yield from (f"  {line}" for line in inner)
     yield "}"
@@ -120,7 +120,7 @@ def _enum(enum: pb.EnumDescriptorProto) -> Iterator[str]:
         yield f"  {value.name} = {value.number}{_in_brackets([*_options(value.options)])};"
     reserved = [(each.start, each.end) for each in enum.reserved_range]
     yield from (
-        f"  {line}" for line in (*_reserved(reserved, ENUM_END), *_reserved_names(enum.reserved_name))
+        f"  {line}" for line in (*_reserved_ranges(reserved, ENUM_END), *_reserved_names(enum.reserved_name))
     )
     yield "}"
 
@@ -130,7 +130,7 @@ def _extensions(extensions: Iterable[Field], *, is_proto3: bool) -> Iterator[str
         yield f"extend {field.extendee} {{ {_field(field, {}, is_proto3=is_proto3)} }}"
 
 
-def _reserved(ranges: list[tuple[int, int]], end: int) -> list[str]:
+def _reserved_ranges(ranges: list[tuple[int, int]], end: int) -> list[str]:
     return [f"reserved {', '.join(_range(*each, end) for each in ranges)};"] if ranges else []
 
 

@@ -41,13 +41,13 @@ def read(schema: ResolvedSchema, *, normalize: bool) -> Stored:
     base64, which is what Confluent's client for Python sends. Raises InvalidSchema.
     """
     if not _ENCODED.fullmatch(schema.text.strip()):
-        descriptor = _encoded(compiled(schema.text, schema))
-        return Stored(printed(_decoded(descriptor)) if normalize else schema.text, descriptor)
-    descriptor = _encoded(_decoded(schema.text))
+        descriptor = _encode_descriptor(compiled(schema.text, schema))
+        return Stored(printed(_decode_descriptor(descriptor)) if normalize else schema.text, descriptor)
+    descriptor = _encode_descriptor(_decode_descriptor(schema.text))
     checker(schema._replace(descriptor=descriptor))
-    text = printed(_decoded(descriptor))
+    text = printed(_decode_descriptor(descriptor))
     try:
-        is_same = _encoded(compiled(text, schema)) == descriptor
+        is_same = _encode_descriptor(compiled(text, schema)) == descriptor
     except InvalidSchema:  # the descriptor has something that `printed` omits, such as a group
         is_same = False
     return Stored(text if is_same else schema.text, descriptor)
@@ -61,8 +61,8 @@ def compare(reader: ResolvedSchema, writer: ResolvedSchema) -> Sequence[str]:
 def checker(schema: ResolvedSchema) -> Checker:
     """Return a function that checks values against the schema. Raises InvalidSchema."""
     pool = DescriptorPool()
-    files = [(name, _decoded(descriptor)) for name, _, descriptor in schema.used]
-    files.append((_own_name(schema), _decoded(schema.descriptor)))
+    files = [(name, _decode_descriptor(descriptor)) for name, _, descriptor in schema.used]
+    files.append((_own_name(schema), _decode_descriptor(schema.descriptor)))
     _add_built_in(pool, [file for _, file in files], {name for name, _ in files})
     try:
         for name, file in files:
@@ -119,7 +119,10 @@ def _own_name(schema: ResolvedSchema) -> str:
 
 
 def _with_used(schema: ResolvedSchema) -> list[pb.FileDescriptorProto]:
-    return [_decoded(schema.descriptor), *(_decoded(descriptor) for _, _, descriptor in schema.used)]
+    return [
+        _decode_descriptor(schema.descriptor),
+        *(_decode_descriptor(descriptor) for _, _, descriptor in schema.used),
+    ]
 
 
 def compiled(text: str, schema: ResolvedSchema) -> pb.FileDescriptorProto:
@@ -132,7 +135,7 @@ def compiled(text: str, schema: ResolvedSchema) -> pb.FileDescriptorProto:
         place = Path(directory)
         used = pb.FileDescriptorSet()
         for name, _, descriptor in schema.used:
-            used.file.append(_decoded(descriptor))
+            used.file.append(_decode_descriptor(descriptor))
             used.file[-1].name = name
         (place / "used").write_bytes(used.SerializeToString())
         (place / "own").mkdir()
@@ -174,7 +177,7 @@ def _plain(told: str, place: str, own: str) -> str:
     return "; ".join(errors[:5]) or "protoc refuses it"
 
 
-def _decoded(encoded: str) -> pb.FileDescriptorProto:
+def _decode_descriptor(encoded: str) -> pb.FileDescriptorProto:
     try:
         found = pb.FileDescriptorProto.FromString(b64decode(encoded, validate=False))
     except (DecodeError, ValueError) as error:
@@ -184,7 +187,7 @@ def _decoded(encoded: str) -> pb.FileDescriptorProto:
     return found
 
 
-def _encoded(file: pb.FileDescriptorProto) -> str:
+def _encode_descriptor(file: pb.FileDescriptorProto) -> str:
     """Return the descriptor in base64, without the parts that do not affect the schema."""
     file.ClearField("name")
     file.ClearField("source_code_info")
