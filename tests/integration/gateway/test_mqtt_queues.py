@@ -256,7 +256,7 @@ async def test_queues_are_administered_by_messages(queues, queue, monkeypatch):
     await admin.subscribe(f"$admin/queue/{queue}/stats", qos=0)
     assert queues.is_binding
     for topic in (f"{queue}/kitchen", "elsewhere/kitchen"):
-        await queues.store_bound(admin, Publish(topic, b"21.5", qos=1))
+        await queues.copy_to_queues(admin, Publish(topic, b"21.5", qos=1))
     delivery = await admin.next()
     while delivery.publish.topic != f"$queue/{queue}":
         delivery = await admin.next()
@@ -267,7 +267,7 @@ async def test_queues_are_administered_by_messages(queues, queue, monkeypatch):
     assert (stats["queue"], stats["stored"], stats["groups"][0]["group"]) == (queue, 1, "workers")
     await queues.unsubscribe(admin, f"$admin/queue/{queue}/stats")
     await admin.ok(f"$admin/queue/{queue}/config", json.dumps({"retries": [1, 2], "binds": []}))
-    await queues.store_bound(admin, Publish(f"{queue}/kitchen", b"22", qos=1))
+    await queues.copy_to_queues(admin, Publish(f"{queue}/kitchen", b"22", qos=1))
     await admin.subscribe(f"$admin/queue/{queue}/config")
     config = {}
     while "settings" not in config:
@@ -282,7 +282,7 @@ async def test_a_queue_that_cannot_be_made_binds_nothing(queues, queue):
     wanted = {"name": queue, "partitions": 9000, "binds": [f"{queue}/#"]}
     answer = await admin.send("$admin/queue/create", json.dumps(wanted))
     assert answer.reason.is_failure
-    await queues.store_bound(admin, Publish(f"{queue}/kitchen", b"21.5", qos=1))
+    await queues.copy_to_queues(admin, Publish(f"{queue}/kitchen", b"21.5", qos=1))
     assert await queues._catalog.binding(f"{queue}/kitchen") == ()
 
 
@@ -298,7 +298,7 @@ async def test_a_job_that_may_be_lost_is_not_acknowledged(queues, queue, connect
     with pytest.raises(Unavailable):
         await sensor.send(f"$queue/{queue}")
     with pytest.raises(Unavailable):
-        await queues.store_bound(sensor, Publish(queue, b"", qos=1))
+        await queues.copy_to_queues(sensor, Publish(queue, b"", qos=1))
 
 
 async def test_without_reason_codes_a_job_for_a_missing_queue_is_not_acknowledged(connection, queue):

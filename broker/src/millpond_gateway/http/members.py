@@ -60,8 +60,8 @@ class Member:
         self.heard_at = 0.0
 
     @property
-    def done(self) -> str:
-        """The `done` value that confirms all records in hand."""
+    def done_token(self) -> str:
+        """The token that a caller sends back as `done` to commit the records that it was given."""
         offsets: Offsets = {}
         for record in self.in_hand:
             offsets.setdefault(record.topic, {})[record.partition] = record.offset + 1
@@ -120,7 +120,7 @@ class Members:
     async def poll(
         self, member: Member, done: str, *, limit: int, wait: float, is_gone: IsGone
     ) -> list[AnyRecord]:
-        """Commit what is done, and return the next records; or the last ones again, if they are not done.
+        """Commit the `done` token and return the next records, or the previous ones if not committed.
 
         Waits for some unless the caller is gone.
         """
@@ -140,7 +140,7 @@ class Members:
     async def commit(self, member: Member, done: str) -> None:
         """Commit a `done` value. If some partitions have moved, commit the rest and raise CommitFenced."""
         offsets = _offsets_of(done)
-        await self._assigned(member, offsets)
+        await self._wait_for_assignment(member, offsets)
         fenced: CommitFenced | None = None
         stored = dict(offsets)
         try:
@@ -161,7 +161,7 @@ class Members:
         if fenced is not None:
             raise fenced
 
-    async def _assigned(self, member: Member, offsets: dict[TopicPartition, int]) -> None:
+    async def _wait_for_assignment(self, member: Member, offsets: dict[TopicPartition, int]) -> None:
         """Wait for these partitions. Those of a lost gateway return only when its session has expired."""
         if member.in_hand:
             return

@@ -126,7 +126,7 @@ class Readers:
     @asynccontextmanager
     async def _reader(self, key: TopicPartition, start: int) -> AsyncIterator[_Reader]:
         with self.place():
-            reader = await self._at(key, start)
+            reader = await self._reader_at(key, start)
             try:
                 yield reader
             except BaseException:  # its position is not known, or its partition is gone
@@ -136,7 +136,7 @@ class Readers:
         if len(self._idle) > IDLE_MAX:
             await self._idle.pop(0).consumer.close()
 
-    async def _at(self, key: TopicPartition, start: int) -> _Reader:
+    async def _reader_at(self, key: TopicPartition, start: int) -> _Reader:
         for reader in self._idle:
             if reader.key == key and reader.consumer.assignment == [key] and reader.position == start:
                 self._idle.remove(reader)

@@ -53,7 +53,7 @@ class Columns(NamedTuple):
 
 
 class SendOptions(NamedTuple):
-    """What the messages of one call of the SDK have in common."""
+    """The options shared by the messages of one SDK call."""
 
     partition: int | None = None
     priority: Priority | None = None
@@ -91,9 +91,9 @@ class Sending:
                 id=message.id,
             )
         except MillpondError as error:
-            self._failed({index: error})
+            self._record_errors({index: error})
         except ValueError as error:  # such as an id that is empty
-            self._failed({index: InvalidRequest(reason=str(error))})
+            self._record_errors({index: InvalidRequest(reason=str(error))})
         else:
             self.results[index] = Result(id=made.id, at=round(1000 * made.at.timestamp()))
 
@@ -127,19 +127,19 @@ class Sending:
             )
         except PartialDelivery as error:
             sent = error.result
-            self._failed({indexes[at]: reason for at, reason in error.failed.items()})
+            self._record_errors({indexes[at]: reason for at, reason in error.failed.items()})
         except MillpondError as error:
             # The SDK sends nothing if a record is too large. The others are not to blame.
             large = self._larger_than(error.limit_bytes, indexes) if isinstance(error, RecordTooLarge) else []
-            self._failed(dict.fromkeys(large or indexes, error))
+            self._record_errors(dict.fromkeys(large or indexes, error))
             if 0 < len(large) < len(indexes):
                 await self.send(way, sorted(set(indexes).difference(large)), number)
         except ValueError as error:
-            self._failed(dict.fromkeys(indexes, InvalidRequest(reason=str(error))))
+            self._record_errors(dict.fromkeys(indexes, InvalidRequest(reason=str(error))))
         if sent is not None:
-            self._sent(sent, indexes)
+            self._record_results(sent, indexes)
 
-    def _sent(self, sent: SendResult, indexes: Sequence[int]) -> None:
+    def _record_results(self, sent: SendResult, indexes: Sequence[int]) -> None:
         times = sent.timestamps if self._key is None else repeat(None)
         found = [
             Result(partition=where, offset=offset, timestamp=timestamp)
@@ -162,7 +162,7 @@ class Sending:
 
         return [index for index in indexes if size(index) > limit_bytes]
 
-    def _failed(self, reasons: dict[int, MillpondError]) -> None:
+    def _record_errors(self, reasons: dict[int, MillpondError]) -> None:
         self.errors += reasons.values()
         for index, reason in reasons.items():
             self.results[index] = Result(error=object_of(reason))

@@ -85,19 +85,19 @@ class _KeepAliveTimer:
         """Call `handler` after this many seconds, unless cancelled. A call replaces the previous one."""
         self._handler, self._due = handler, self._loop.time() + seconds
         if self._timer is None:
-            self._timer = self._loop.call_at(self._due, self._look)
+            self._timer = self._loop.call_at(self._due, self._check_deadline)
         return self
 
     def cancel(self) -> None:
         """Cancel the timeout, because the next request has arrived."""
         self._handler = None
 
-    def _look(self) -> None:
+    def _check_deadline(self) -> None:
         self._timer = None
         if self._handler is None:
             return
         if self._loop.time() < self._due:
-            self._timer = self._loop.call_at(self._due, self._look)
+            self._timer = self._loop.call_at(self._due, self._check_deadline)
         else:
             self._handler()
 

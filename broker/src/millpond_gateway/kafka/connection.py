@@ -74,19 +74,19 @@ class Connection:
         """Queue a complete request."""
         self._frames.append(frame)
         self._count(len(frame))
-        self._pace()
+        self._pause_or_resume_reading()
         self._changed.set()
 
     def arriving(self, size: int) -> None:
         """Record that this many bytes of an incomplete request have arrived."""
         more, self._arrived = size - self._arrived, size
         self._caller.gateway.backlog.add(more)
-        self._pace()
+        self._pause_or_resume_reading()
 
     def stalled(self, *, is_stalled: bool) -> None:
         """Record that the client has stopped reading, or has resumed."""
         self._is_stalled = is_stalled
-        self._pace()
+        self._pause_or_resume_reading()
         self._changed.set()
 
     def lost(self) -> None:
@@ -135,7 +135,7 @@ class Connection:
             and self._bytes - sum(map(len, self._frames)) < UNANSWERED_BYTES_MAX
         )
 
-    def _pace(self) -> None:
+    def _pause_or_resume_reading(self) -> None:
         """Pause or resume reading, so that requests arrive no faster than they are handled."""
         if self._is_lost:
             return
@@ -144,10 +144,12 @@ class Connection:
         is_arriving = self._arrived > 0 and not is_busy
         if is_arriving is not self._is_in_line:
             self._is_in_line = is_arriving
-            (backlog.begin if is_arriving else backlog.end)(self._pace)
-        has_to_wait = bool(self._bytes or self._arrived) and not backlog.has_room_for(self._pace)
+            (backlog.begin if is_arriving else backlog.end)(self._pause_or_resume_reading)
+        has_to_wait = bool(self._bytes or self._arrived) and not backlog.has_room_for(
+            self._pause_or_resume_reading
+        )
         if has_to_wait:
-            backlog.wait(self._pace)
+            backlog.wait(self._pause_or_resume_reading)
         self._link.read(is_wanted=not (is_busy or has_to_wait))
 
     async def _work(self) -> None:
@@ -162,7 +164,7 @@ class Connection:
             try:
                 if self._caller.sign_in is not None and self._caller.sign_in.is_bare:
                     answer = await advance(self._caller, self._caller.sign_in, frame)
-                    self._done(slot, len(answer).to_bytes(4) + answer)
+                    self._complete_slot(slot, len(answer).to_bytes(4) + answer)
                     continue
                 header = header_of(frame)
                 self._caller.client_id = header.client_id
@@ -225,9 +227,9 @@ class Connection:
 
     def _finish(self, slot: _Slot, correlation_id: int, types: Types, answer: Any) -> None:
         """Send an answer, when those before it are sent."""
-        self._done(slot, b"" if answer is None else types.write(correlation_id, answer))
+        self._complete_slot(slot, b"" if answer is None else types.write(correlation_id, answer))
 
-    def _done(self, slot: _Slot, data: bytes) -> None:
+    def _complete_slot(self, slot: _Slot, data: bytes) -> None:
         slot.data, slot.is_done = data, True
         slots = self._slots
         while slots and slots[0].is_done:
@@ -237,5 +239,5 @@ class Connection:
                 self._link.write(first.data)
         if self._is_lost and self.is_idle:
             self._end()
-        self._pace()
+        self._pause_or_resume_reading()
         self._changed.set()

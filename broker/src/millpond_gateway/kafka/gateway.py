@@ -79,7 +79,7 @@ class Backlog:
         return not self.is_full or go_on == next(iter(self._arriving), None)
 
     def wait(self, go_on: Callable[[], None]) -> None:
-        """Have `go_on` called when there is room again."""
+        """Register `go_on` to be called when the backlog has room again."""
         self._waiting[go_on] = None
 
 

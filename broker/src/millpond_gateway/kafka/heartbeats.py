@@ -65,7 +65,7 @@ class Heartbeats:
 
     async def _exchange(self, client: millpond.Client) -> None:
         await client.admin.create_topic(GATEWAYS, partitions=1, config=CONFIG, exist_ok=True)
-        table: Any = client.table(GATEWAYS, on_change=self._changed)
+        table: Any = client.table(GATEWAYS, on_change=self._on_heartbeat)
         try:
             await table
             for key in table:
@@ -83,7 +83,7 @@ class Heartbeats:
             with suppress(MillpondError):
                 await table.close(LEAVE_SECONDS)
 
-    def _changed(self, key: bytes, value: bytes | None) -> None:
+    def _on_heartbeat(self, key: bytes, value: bytes | None) -> None:
         before = self._peers.all
         self._peers.changed(key, value, self._loop.time())
         if set(self._peers.all) - set(before):

@@ -175,9 +175,9 @@ class Connection:
                 self._backlog.append(error)
             else:
                 self._refuse(error)
-        self._pace()
+        self._pause_or_resume_reading()
 
-    def _pace(self) -> None:
+    def _pause_or_resume_reading(self) -> None:
         """Pause or resume reading, so that packets arrive no faster than they are handled."""
         is_busy = (
             len(self._backlog or ()) > BACKLOG_MAX
@@ -211,7 +211,7 @@ class Connection:
                 if isinstance(packet, Malformed):
                     raise packet
                 if not self._take(packet):
-                    await self._do(packet)
+                    await self._handle_with_cluster(packet)
             except Malformed as error:
                 self._refuse(error)
             except Unavailable as error:
@@ -223,7 +223,7 @@ class Connection:
                 self.end(Answer(ReasonCode.UNSPECIFIED_ERROR))
         self._backlog = None
         if not self.is_ended:
-            self._pace()
+            self._pause_or_resume_reading()
 
     def send(self, packet: Packet) -> None:
         """Send a packet."""
@@ -246,7 +246,7 @@ class Connection:
         self._wake()
         if not self.is_ended and self._hub is not None:
             self.pump()
-            self._pace()
+            self._pause_or_resume_reading()
 
     # --- the end ------------------------------------------------------------------------------------------
 
@@ -333,7 +333,7 @@ class Connection:
                 raise Malformed("a client may not send this packet now", ReasonCode.PROTOCOL_ERROR)
         return True
 
-    async def _do(self, packet: Packet) -> None:
+    async def _handle_with_cluster(self, packet: Packet) -> None:
         """Handle a packet that has to wait for the cluster."""
         match packet:
             case Connect():
@@ -373,12 +373,12 @@ class Connection:
         if self.is_ended:  # the client left while its session was opened
             hub.left(self, is_clean=False)
             return
-        self.send(Connack(ReasonCode.SUCCESS, is_present, self._terms(connect, client_id)))
+        self.send(Connack(ReasonCode.SUCCESS, is_present, self._connack_properties(connect, client_id)))
         for data in self.session.resumed():
             self._write(data)
         hub.joined(self)
 
-    def _terms(self, connect: Connect, client_id: str) -> Properties:
+    def _connack_properties(self, connect: Connect, client_id: str) -> Properties:
         """Return the CONNACK's properties: this server's limits, and an assigned client id."""
         if connect.version is not Version.V5_0:
             return NO_PROPERTIES
@@ -450,7 +450,7 @@ class Connection:
             self._storing.popleft()
             self._storing_bytes -= len(publish.payload)
             if len(self._storing) == RECEIVE_MAX // 2:
-                self._pace()
+                self._pause_or_resume_reading()
             if self.is_ended or not publish.qos:
                 continue
             self.session.incoming.acknowledged(publish, answer.reason)
@@ -462,7 +462,7 @@ class Connection:
             self.send(kind(publish.packet_id, answer.reason, properties))
         self._is_storing = False
         if not self.is_ended:
-            self._pace()
+            self._pause_or_resume_reading()
 
     async def _answer(self, publish: Publish, stored: Awaitable[object]) -> Answer:
         """Wait until a message is stored, and return the answer. After a transient error the connection ends

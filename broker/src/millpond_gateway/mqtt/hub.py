@@ -96,7 +96,7 @@ class Hub:
         self._live = Live(client, self._own, self._dispatch_live)
         self.catching_up = CatchingUp(self._log, self._routes)
         self._shares = Shares(client, self._background, self._has_share, self._say_soon)
-        table: Any = client.table(SESSIONS, on_change=self._changed)
+        table: Any = client.table(SESSIONS, on_change=self._on_session_changed)
         retained: Any = client.table(RETAINED, on_change=self._retained.changed)
         try:
             await table
@@ -184,7 +184,7 @@ class Hub:
 
     # --- what other hubs say ------------------------------------------------------------------------------
 
-    def _changed(self, key: bytes, value: bytes | None) -> None:
+    def _on_session_changed(self, key: bytes, value: bytes | None) -> None:
         """Handle a change in the table of sessions. Sessions that change before the hub opens are read
         then.
         """
@@ -299,7 +299,7 @@ class Hub:
         """
         retaining = None if retained is None else self._later(self._retained.put(retained))
         if self.queues.is_binding:
-            await self.queues.store_bound(client, publish)
+            await self.queues.copy_to_queues(client, publish)
         if retaining is not None:
             await result_of(retaining)
 
@@ -400,7 +400,7 @@ class Hub:
                 await queues.publish(absent, publish)
                 return
             if queues.is_binding:
-                await queues.store_bound(absent, publish)
+                await queues.copy_to_queues(absent, publish)
         except Unavailable as error:
             raise BrokerNotReady(reason=str(error)) from error
         will.at_ms = now_ms()
@@ -425,7 +425,7 @@ class Hub:
             if self._is_ordinary(held.subscription.filter):
                 self._routes.add(client, held)
             else:
-                client.begin(self._again(client, held), "mqtt-subscribe")
+                client.begin(self._restore_subscription(client, held), "mqtt-subscribe")
         for sent in session.retained_again:
             message = self._retained.of(sent.topic)
             if message is not None:
@@ -434,7 +434,7 @@ class Hub:
                 session.outgoing.add(due)
         client.pump()
 
-    async def _again(self, client: Connection, held: HeldSubscription) -> None:
+    async def _restore_subscription(self, client: Connection, held: HeldSubscription) -> None:
         """Restore a returning client's subscription to a queue, or its shared subscription."""
         answer = await self._subscribe_elsewhere(client, held)
         if answer.reason.is_failure:

@@ -117,12 +117,12 @@ class HubRunner:
                 await cluster.client()
                 async with hubs.queues(cluster) as queues:
                     self._hub = Hub(cluster, queues, hubs.background, hubs.options.refused_filters)
-                    await self._hub.run(self._opened)
+                    await self._hub.run(self._on_hub_opened)
         finally:
             self._hub = None
             self._decided.clear()
 
-    def _opened(self) -> None:
+    def _on_hub_opened(self) -> None:
         self._has_warned = False
         self._decided.set()
 

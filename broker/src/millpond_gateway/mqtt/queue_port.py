@@ -82,7 +82,7 @@ class Queues(Protocol):
 
     @property
     def is_binding(self) -> bool:
-        """Whether any queue binds ordinary topics, so that `store_bound` has to be called for messages."""
+        """Whether any queue binds ordinary topics, so that `copy_to_queues` has to be called for messages."""
         ...
 
     def owns(self, topic: str) -> bool:
@@ -114,7 +114,7 @@ class Queues(Protocol):
         """End the deliveries to a client that has gone. `is_clean`: the client sent a DISCONNECT."""
         ...
 
-    async def store_bound(self, client: Client, publish: Publish) -> None:
+    async def copy_to_queues(self, client: Client, publish: Publish) -> None:
         """Store a message of an ordinary topic in the queues that bind it. It is acknowledged after that.
 
         Raises Unavailable.

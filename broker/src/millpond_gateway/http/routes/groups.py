@@ -141,7 +141,7 @@ async def poll(gateway: Gateway, call: Call) -> Polled:
             wait=wanted.wait,
             is_gone=call.request.is_disconnected,
         )
-        return Polled(messages=[message_of(record) for record in records], done=member.done)
+        return Polled(messages=[message_of(record) for record in records], done=member.done_token)
 
 
 async def commit(gateway: Gateway, call: Call) -> Membership:

@@ -162,7 +162,7 @@ async def _admin(gateway: Gateway) -> Admin:
 
 
 async def _queue(gateway: Gateway, call: Call) -> tuple[Admin, str, str]:
-    """The administration, the topic, and the group that is meant."""
+    """Return the admin client, and the topic and group that the request refers to."""
     admin = await _admin(gateway)
     topic, group = call.path.topic, call.query.group
     if group is None:

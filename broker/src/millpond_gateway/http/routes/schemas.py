@@ -179,7 +179,7 @@ class _RegistryRequest:
         ]
 
     def _fields(self, schema: Schema) -> dict[str, Any]:
-        """The schema as Confluent's registry tells it, which leaves out what is usual."""
+        """Return a schema's fields as Confluent's registry does, which omits default values."""
         fields: dict[str, Any] = {"schema": self._text(schema)}
         if schema.kind != "AVRO":
             fields["schemaType"] = schema.kind
@@ -301,7 +301,7 @@ class _RegistryRequest:
     # --- settings ---------------------------------------------------------------------------------------
 
     async def _setting(self, name: str, subject: str | None = None) -> dict[str, Any]:
-        """Confluent's registry tells a compatibility under another name than it takes it."""
+        """Confluent's registry names the compatibility field differently in responses and requests."""
         is_mode = name == "mode"
         told = "mode" if is_mode else "compatibilityLevel"
         field, default = ("mode", "READWRITE") if is_mode else ("compatibility", "BACKWARD")

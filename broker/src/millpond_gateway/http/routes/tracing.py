@@ -151,7 +151,7 @@ class RecordedTraces(msgspec.Struct, kw_only=True):
     traces: list[Recorded]
 
 
-def _recorded(trace: Trace) -> Recorded:
+def _trace_response(trace: Trace) -> Recorded:
     return Recorded(
         id=trace.id,
         start_ms=trace.spans[0].start_ns / 1_000_000,
@@ -184,12 +184,12 @@ async def list_traces(gateway: Gateway, call: Call) -> RecordedTraces:
         until=wanted.until,
         limit=wanted.limit,
     )
-    return RecordedTraces(traces=[_recorded(trace) for trace in found])
+    return RecordedTraces(traces=[_trace_response(trace) for trace in found])
 
 
 async def describe_trace(gateway: Gateway, call: Call) -> Recorded:
     """Show one recorded trace."""
-    return _recorded(await (await gateway.cluster.client()).admin.describe_trace(call.path.id))
+    return _trace_response(await (await gateway.cluster.client()).admin.describe_trace(call.path.id))
 
 
 async def count_traces(gateway: Gateway, call: Call) -> TraceStats:

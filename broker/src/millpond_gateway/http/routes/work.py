@@ -131,15 +131,15 @@ async def extend(gateway: Gateway, call: Call) -> Settled | Response:
 async def _each(
     receipts: list[str], change: Callable[[list[int]], Awaitable[list[MillpondError | None]]]
 ) -> Settled | Response:
-    """Change what has a receipt. A text that is none keeps nobody else's message from being settled."""
+    """Apply a change to each receipt. An invalid one does not keep the others from being settled."""
     numbers = [number for number, receipt in enumerate(receipts) if is_receipt(receipt)]
     errors: list[MillpondError | None] = [InvalidRequest(reason="this is not a receipt")] * len(receipts)
     for number, error in zip(numbers, await change(numbers), strict=True):
         errors[number] = error
-    return _settled(errors)
+    return _settle_response(errors)
 
 
-def _settled(errors: list[MillpondError | None]) -> Settled | Response:
+def _settle_response(errors: list[MillpondError | None]) -> Settled | Response:
     results = [Result() if each is None else Result(error=object_of(each)) for each in errors]
     failed = [each for each in errors if each is not None]
     if not failed:

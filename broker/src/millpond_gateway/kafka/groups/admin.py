@@ -79,10 +79,10 @@ async def _describe_all(call: Call) -> Any:
 async def _describe(call: Call, name: str) -> Any:
     groups = groups_of(call)
     if (refusal := groups.refusal(name)) is not Code.NONE:
-        return _described(call, name, "", code=ErrorCode(refusal))
+        return _group_description(call, name, "", code=ErrorCode(refusal))
     group = groups.find(name)
     if group is not None and group.machine.members:
-        return _described(
+        return _group_description(
             call,
             name,
             group.machine.state,
@@ -95,9 +95,9 @@ async def _describe(call: Call, name: str) -> Any:
         ours = await client.admin.describe_group(name, timeout=ASK_SECONDS)
     except UnknownGroup:
         code = ErrorCode.group_id_not_found if call.version >= 6 else NONE
-        return _described(call, name, DEAD, code=code)
+        return _group_description(call, name, DEAD, code=code)
     except MillpondError as error:
-        return _described(call, name, "", code=code_of(error))
+        return _group_description(call, name, "", code=code_of(error))
     members = tuple(
         call.types.DescribedGroupMember(
             member_id=member.id,
@@ -109,7 +109,7 @@ async def _describe(call: Call, name: str) -> Any:
         )
         for member in ours.members
     )
-    return _described(call, name, _STATES.get(ours.state, State.STABLE), CONSUMER, members=members)
+    return _group_description(call, name, _STATES.get(ours.state, State.STABLE), CONSUMER, members=members)
 
 
 def _members(call: Call, group: Group) -> tuple[Any, ...]:
@@ -127,7 +127,7 @@ def _members(call: Call, group: Group) -> tuple[Any, ...]:
     )
 
 
-def _described(
+def _group_description(
     call: Call,
     name: str,
     state: str,

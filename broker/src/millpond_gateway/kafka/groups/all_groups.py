@@ -95,7 +95,7 @@ class AllGroups:
                 await self.has_ended(name)  # otherwise the two would share the partitions
                 return await group_delegate(await self._cluster.client(), name, on_change=on_change)
 
-            group = self._groups[name] = Group(name, open_delegate, self._emptied)
+            group = self._groups[name] = Group(name, open_delegate, self._on_group_empty)
         return group
 
     def returning(self, name: str, member_id: str, generation: int) -> Group | None:
@@ -111,7 +111,7 @@ class AllGroups:
             await asyncio.wait((leaving,))
         await self.served.has_ended(name)
 
-    def _emptied(self, group: Group) -> None:
+    def _on_group_empty(self, group: Group) -> None:
         if self._groups.get(group.name) is group:
             self._end(group, Code.UNKNOWN_MEMBER_ID)
 
@@ -163,10 +163,10 @@ class _Registry:
         if groups is None:
             background = self._gateway.background
             groups = self._by_cluster[cluster] = AllGroups(cluster, self._gateway.peers, background)
-            background.start(self._keep(cluster, groups), "kafka-groups")
+            background.start(self._watch_groups(cluster, groups), "kafka-groups")
         return groups
 
-    async def _keep(self, cluster: Cluster, groups: AllGroups) -> None:
+    async def _watch_groups(self, cluster: Cluster, groups: AllGroups) -> None:
         try:
             await groups.watch()
         finally:

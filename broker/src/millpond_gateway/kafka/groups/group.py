@@ -149,7 +149,7 @@ class Group:
                 # Subscribe first, so that a sole member waits for the delegate's partitions.
                 self._subscribe(self._topics | protocol.subscription_of(request.protocols[0].metadata).topics)
             self.machine.join(waiter, request, self._loop.time())
-            return cast(Joined, await self._answered(waiter))
+            return cast(Joined, await self._wait_for_answer(waiter))
 
     @contextmanager
     def _in_use(self) -> Iterator[None]:
@@ -176,9 +176,9 @@ class Group:
             self._changed()  # the delegate may have gained partitions since
             if withheld:  # of a topic that this gateway has yet to hear of
                 self._loop.call_later(HOLD_SECONDS, self._changed)
-        return cast(Synced, await self._answered(waiter))
+        return cast(Synced, await self._wait_for_answer(waiter))
 
-    async def _answered(self, waiter: asyncio.Future[Joined | Synced]) -> Joined | Synced:
+    async def _wait_for_answer(self, waiter: asyncio.Future[Joined | Synced]) -> Joined | Synced:
         self._settle()
         try:
             return await waiter  # the machine answers in the end, whatever the others do
@@ -343,7 +343,7 @@ class Group:
                     future.set_result(reply)
             if self.machine.generation != self._generation:
                 self._generation = self.machine.generation
-                self._begun()
+                self._begin_generation()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -359,7 +359,7 @@ class Group:
         self._settle()
         self._look_for_end()
 
-    def _begun(self) -> None:
+    def _begin_generation(self) -> None:
         """Begin a generation: take the subscriptions and owned partitions from the members' joins."""
         if self.machine.protocol_type == protocol.CONSUMER:
             members = self.machine.members.values()

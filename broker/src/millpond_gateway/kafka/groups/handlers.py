@@ -80,15 +80,15 @@ async def _join(call: Call, join: Join) -> Any:
     groups = groups_of(call)
     code = groups.refusal(name)
     if code is not Code.NONE:
-        return _joined(call, Joined(code, join.member_id))
+        return _join_response(call, Joined(code, join.member_id))
     groups.returning(name, join.member_id, 0)
     group = groups.get(name)
     if group is None:
-        return _joined(call, Joined(Code.COORDINATOR_NOT_AVAILABLE, join.member_id))
-    return _joined(call, await group.join(join))
+        return _join_response(call, Joined(Code.COORDINATOR_NOT_AVAILABLE, join.member_id))
+    return _join_response(call, await group.join(join))
 
 
-def _joined(call: Call, joined: Joined) -> Any:
+def _join_response(call: Call, joined: Joined) -> Any:
     types = call.types
     return types.JoinGroupResponse(
         throttle_time=NO_TIME,

@@ -218,7 +218,7 @@ class GroupMachine:
         ):
             # The answer was lost, or a follower rejoins unchanged: no rebalance is needed.
             member.expires_at = now + member.session_s
-            self._answers.append(Answer(waiter, self._joined(member)))
+            self._answers.append(Answer(waiter, self._join_answer(member)))
             return
         self._await(member, waiter, request, now)
         self._complete(now)
@@ -240,7 +240,7 @@ class GroupMachine:
             and self._same_subscription(told, member.metadata(self.protocol))
         ):
             member.expires_at = now + member.session_s
-            joined = self._joined(member)
+            joined = self._join_answer(member)
             if was_leader and request.can_skip:
                 joined = joined._replace(skips_assignment=True)
             elif was_leader:  # name another leader, so that the member does not assign
@@ -293,7 +293,7 @@ class GroupMachine:
 
     @property
     def _deadline(self) -> float:
-        """Until when members can join again, or ask for their assignment."""
+        """The deadline for members to rejoin, or to ask for their assignment."""
         longest = max((member.rebalance_s for member in self.members.values()), default=0.0)
         return self._began_at + min(longest, max(self._waits_until - self._began_at, HURRY_SECONDS))
 
@@ -314,7 +314,7 @@ class GroupMachine:
             if member.instance_id is None:
                 self._drop(member)
         if not self.members:
-            self._emptied()
+            self._become_empty()
             return
         if all(member.joining is None for member in self.members.values()):
             self._began_at = now  # only static members are left, and none is there: they keep what they have
@@ -328,7 +328,7 @@ class GroupMachine:
         for member in self.members.values():
             member.has_synced, member.has_joined = False, member.joining is not None
             if member.joining is not None:
-                self._answers.append(Answer(member.joining, self._joined(member)))
+                self._answers.append(Answer(member.joining, self._join_answer(member)))
                 member.joining, member.expires_at = None, now + member.session_s
 
     def _choose(self) -> str:
@@ -341,7 +341,7 @@ class GroupMachine:
         )
         return max(common, key=votes.__getitem__)
 
-    def _joined(self, member: Member) -> Joined:
+    def _join_answer(self, member: Member) -> Joined:
         rows: Iterable[Member] = self.members.values() if member.id == self.leader else ()
         return Joined(
             Code.NONE,
@@ -422,7 +422,7 @@ class GroupMachine:
             member_id = self._static.get(instance_id, "")
         code = self._refusal_of(member_id, instance_id)
         if code is Code.NONE:
-            self._gone([self.members[member_id]], now)
+            self._remove_members([self.members[member_id]], now)
         return code
 
     def lost(self, waiter: object, now: float) -> None:
@@ -443,7 +443,7 @@ class GroupMachine:
             self._drop(member)
         self._promised.clear()
         self._has_begun = True
-        self._emptied()
+        self._become_empty()
 
     def tick(self, now: float) -> None:
         """Expire members, and complete a rebalance that is due."""
@@ -458,7 +458,7 @@ class GroupMachine:
                 if not member.has_synced and member not in dead and member.instance_id is None
             ]
         if dead:
-            self._gone(dead, now)
+            self._remove_members(dead, now)
         self._complete(now)
 
     def due_at(self) -> float:
@@ -473,12 +473,12 @@ class GroupMachine:
             times.append(self._deadline)
         return min(times, default=math.inf)
 
-    def _gone(self, members: Iterable[Member], now: float) -> None:
+    def _remove_members(self, members: Iterable[Member], now: float) -> None:
         for member in members:
             self._answer_waiters(member, Code.UNKNOWN_MEMBER_ID)
             self._drop(member)
         if not self.members:
-            self._emptied()
+            self._become_empty()
             return
         self.rebalance(now)
         self._complete(now)
@@ -491,7 +491,7 @@ class GroupMachine:
         if self.leader == member.id:
             self.leader = next(iter(self.members), "")
 
-    def _emptied(self) -> None:
+    def _become_empty(self) -> None:
         self.state, self.leader, self.protocol = State.EMPTY, "", None
         self.generation += 1
         self._held_until = 0.0

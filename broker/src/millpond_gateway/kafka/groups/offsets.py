@@ -153,7 +153,7 @@ async def _find_beginnings(client: millpond.Client, commits: Commits) -> None:
 async def without_offsets(
     client: millpond.Client, name: str, partitions: Iterable[TopicPartition]
 ) -> dict[TopicPartition, GroupOffset]:
-    """What to commit so that clients of Kafka are told no offset in these partitions."""
+    """Return the commits that make these partitions appear to Kafka clients to have no offset."""
     known = await committed_offsets(client, name, timeout=FETCH_SECONDS) or {}
     return {key: known[key]._replace(note=FORGOTTEN) for key in partitions if key in known}
 

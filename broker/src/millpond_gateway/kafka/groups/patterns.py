@@ -12,7 +12,7 @@ PATTERN_BYTES_MAX: Final = 1 << 20
 
 
 @lru_cache(maxsize=1000)
-def _compiled(pattern: str) -> Any | None:
+def _compile_pattern(pattern: str) -> Any | None:
     import re2  # noqa: PLC0415 - few clients use patterns
 
     options = re2.Options()
@@ -25,11 +25,11 @@ def _compiled(pattern: str) -> Any | None:
 
 
 def is_pattern(pattern: str) -> bool:
-    """Whether this is a regular expression of Kafka's, which are those of RE2."""
-    return _compiled(pattern) is not None
+    """Whether this is a valid regular expression in RE2 syntax, which Kafka uses."""
+    return _compile_pattern(pattern) is not None
 
 
 def matching(pattern: str, names: Iterable[str]) -> frozenset[str]:
     """Return the names that a pattern matches in full."""
-    compiled = _compiled(pattern)
+    compiled = _compile_pattern(pattern)
     return frozenset(name for name in names if compiled is not None and compiled.fullmatch(name))

@@ -1,4 +1,4 @@
-"""What consumers tell the leader of their group, and what it tells them, as far as a gateway has to know.
+"""The parts of Kafka's consumer protocol that a gateway needs: subscriptions and assignments.
 
 Kafka's clients pass these through the coordinator as bytes, in which all of them agree on the beginning:
 `ConsumerProtocolSubscription` and `ConsumerProtocolAssignment`. Groups of other programs, such as the

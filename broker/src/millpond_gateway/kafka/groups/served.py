@@ -245,11 +245,11 @@ class ServedGroup:
         if said.epoch == 0:
             return await self._join(said, known)
         if known is None or known.delegate is None or known.is_returning:
-            return await self._return(said)
+            return await self._resume_member(said)
         if not known.delegate.is_in_touch:
             known.expires_at = self._loop.time() + SESSION_SECONDS  # the member itself is alive
             return HeartbeatReply(Code.COORDINATOR_NOT_AVAILABLE, said.member_id)
-        self._hear(known, said)
+        self._apply_heartbeat(known, said)
         return self._answer(known, is_full=said.is_full)
 
     def _refusal(self, said: Heartbeat, known: ServedMember | None) -> Code:
@@ -277,7 +277,7 @@ class ServedGroup:
         self.members.pop(member.id, None)
         member.id, member.is_away = said.member_id, False  # a static one has another id after a restart
         self._add(member)
-        self._hear(member, said)
+        self._apply_heartbeat(member, said)
         code = await self._open(member, is_returning=False)
         if code is not Code.NONE:
             return HeartbeatReply(code, said.member_id)
@@ -287,7 +287,7 @@ class ServedGroup:
             member.first_epoch = member.heard_epoch = member.delegate.epoch
         return self._answer(member, is_full=True)
 
-    async def _return(self, said: Heartbeat) -> HeartbeatReply:
+    async def _resume_member(self, said: Heartbeat) -> HeartbeatReply:
         """Resume a member from another gateway, if brokers still know it."""
         if not said.is_full:  # the client then looks up its coordinator, and sends a full heartbeat
             code = Code.UNKNOWN_MEMBER_ID
@@ -298,7 +298,7 @@ class ServedGroup:
         self._add(member)
         member.first_epoch = member.epoch = said.epoch
         member.is_returning = True
-        self._hear(member, said)
+        self._apply_heartbeat(member, said)
         code = await self._open(member, is_returning=True)
         if code is Code.NONE and not await member.until(
             lambda delegate: not delegate.is_starting, START_SECONDS
@@ -351,7 +351,7 @@ class ServedGroup:
             except UnknownMember:
                 raise refusal from None
 
-    def _hear(self, member: ServedMember, said: Heartbeat) -> None:
+    def _apply_heartbeat(self, member: ServedMember, said: Heartbeat) -> None:
         """Apply the fields of a heartbeat to its member."""
         member.expires_at = self._loop.time() + SESSION_SECONDS
         member.heard_epoch = said.epoch

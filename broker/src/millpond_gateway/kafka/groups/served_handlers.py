@@ -28,9 +28,9 @@ class _ConnectionMembers:
 
     def __init__(self, caller: Caller) -> None:
         self.members: dict[ServedMember, ServedGroup] = {}
-        caller.on_leaving(self._lost)
+        caller.on_leaving(self._on_connection_lost)
 
-    def _lost(self) -> None:
+    def _on_connection_lost(self) -> None:
         for member, group in self.members.items():
             group.lost(member)
 
@@ -44,14 +44,16 @@ async def _beat(call: Call) -> Any:
     request, groups = call.request, groups_of(call)
     code = groups.refusal(request.group_id)
     if code is not Code.NONE:
-        return _refused(call, code)
+        return _error_response(call, code)
     client = await call.caller.cluster.client()
     group = groups.served.get(request.group_id, request.member_id, client)
     if group is None:
-        return _refused(call, Code.COORDINATOR_NOT_AVAILABLE, "this gateway has too many members of groups")
-    told = await group.beat(_said(call, call.gateway.part(TopicIds).of(client)))
+        return _error_response(
+            call, Code.COORDINATOR_NOT_AVAILABLE, "this gateway has too many members of groups"
+        )
+    told = await group.beat(_parse_heartbeat(call, call.gateway.part(TopicIds).of(client)))
     if told.code is not Code.NONE:
-        return _refused(call, told.code)
+        return _error_response(call, told.code)
     if (member := group.members.get(told.member_id)) is not None:
         call.caller.part(_ConnectionMembers).members = {member: group}
     topics = view_of(client).topics
@@ -74,7 +76,7 @@ async def _beat(call: Call) -> Any:
     )
 
 
-def _refused(call: Call, code: Code, text: str | None = None) -> Any:
+def _error_response(call: Call, code: Code, text: str | None = None) -> Any:
     return call.types.ConsumerGroupHeartbeatResponse(
         throttle_time=NO_TIME,
         error_code=ErrorCode(code),
@@ -86,7 +88,7 @@ def _refused(call: Call, code: Code, text: str | None = None) -> Any:
     )
 
 
-def _said(call: Call, names: Mapping[UUID, str]) -> Heartbeat:
+def _parse_heartbeat(call: Call, names: Mapping[UUID, str]) -> Heartbeat:
     request = call.request
     topics, owned = request.subscribed_topic_names, request.topic_partitions
     rebalance_s = request.rebalance_timeout.total_seconds()

@@ -69,7 +69,7 @@ async def metadata(call: Call) -> Any:
         ]
     else:
         may_create = getattr(request, "allow_auto_topic_creation", True)
-        topics = await _wanted(call, client, request.topics, may_create=may_create)
+        topics = await _describe_requested(call, client, request.topics, may_create=may_create)
     return types.MetadataResponse(
         throttle_time=NO_TIME,
         brokers=tuple(
@@ -127,7 +127,7 @@ def address_of(call: Call, peer: Peer) -> dict[str, Any]:
     return {"host": host, "port": port}
 
 
-async def _wanted(
+async def _describe_requested(
     call: Call, client: millpond.Client, wanted: Iterable[Any], *, may_create: bool
 ) -> list[Any]:
     """Describe the requested topics, which are given by name or id."""
@@ -140,14 +140,14 @@ async def _wanted(
         if name is None and topic_id is not None:
             name = names.get(topic_id)
         if name is None:
-            return _failed(call, None, topic_id, ErrorCode.unknown_topic_id)
+            return _topic_with_error(call, None, topic_id, ErrorCode.unknown_topic_id)
         if (known := view_of(client).topics.get(name)) is not None:
             return _topic(call, known)
         try:
             async with room:
                 return _topic(call, await _find(call, client, name, may_create=may_create))
         except MillpondError as error:
-            return _failed(call, name, topic_id, code_of(error))
+            return _topic_with_error(call, name, topic_id, code_of(error))
 
     return await asyncio.gather(*(one(each) for each in wanted))
 
@@ -192,7 +192,7 @@ def _topic(call: Call, topic: TopicView) -> Any:
     )
 
 
-def _failed(call: Call, name: str | None, topic_id: UUID | None, code: ErrorCode) -> Any:
+def _topic_with_error(call: Call, name: str | None, topic_id: UUID | None, code: ErrorCode) -> Any:
     return call.types.MetadataResponseTopic(
         error_code=code,
         name=name if name is not None or call.version >= 12 else "",

@@ -77,7 +77,8 @@ async def produce(call: Call) -> Any:
     acks = ACKS.get(request.acks)
     if acks is None:
         return _answer(
-            call, [_every(call, _Outcome(ErrorCode.invalid_required_acks)) for _ in request.topic_data]
+            call,
+            [_repeat_outcome(call, _Outcome(ErrorCode.invalid_required_acks)) for _ in request.topic_data],
         )
     call.caller.wants_answers = acks != "none"
     client = await call.caller.cluster.client()
@@ -98,12 +99,12 @@ async def produce(call: Call) -> Any:
         for outcome in chain.from_iterable(topics):
             if isinstance(outcome, _Outcome):
                 raise Malformed(f"records that it sent with acks=0 were refused: {outcome.text}")
-        return Later(_sent(chain.from_iterable(topics)))
+        return Later(_wait_until_sent(chain.from_iterable(topics)))
     timeout_s = min(max(request.timeout.total_seconds(), 0.1), ANSWER_SECONDS_MAX)
-    return Later(_answered(call, topics, timeout_s))
+    return Later(_wait_for_batches(call, topics, timeout_s))
 
 
-async def _sent(batches: Iterable[Awaitable[Written] | _Outcome]) -> None:
+async def _wait_until_sent(batches: Iterable[Awaitable[Written] | _Outcome]) -> None:
     """Wait until the batches are sent, so that a client cannot send faster than the cluster accepts."""
     for batch in batches:
         if isinstance(batch, asyncio.Future):
@@ -120,7 +121,7 @@ async def _topic(client: millpond.Client, wanted: Any, names: Mapping[UUID, str]
     try:
         return await find_topic(client, name, FIND_SECONDS)
     except MillpondError as error:
-        return _refused(error)
+        return _error_outcome(error)
 
 
 def _write(
@@ -144,24 +145,26 @@ def _write(
     except Refused as refused:
         return _Outcome(ErrorCode(refused.code), text="the transaction does not have this batch")
     except MillpondError as error:
-        return _refused(error)
-    answer.add_done_callback(_seen)  # retrieves the error, in case nobody awaits it
+        return _error_outcome(error)
+    answer.add_done_callback(_retrieve_exception)  # retrieves the error, in case nobody awaits it
     return answer
 
 
-def _seen(answer: asyncio.Future[Written]) -> None:
+def _retrieve_exception(answer: asyncio.Future[Written]) -> None:
     if not answer.cancelled():
         answer.exception()
 
 
-def _refused(error: MillpondError) -> _Outcome:
+def _error_outcome(error: MillpondError) -> _Outcome:
     code = code_of(error)
     if isinstance(error, InvalidRecord) and error.facts().get("timestamp_max") is not None:
         code = ErrorCode.invalid_timestamp
     return _Outcome(code, text=str(error))
 
 
-async def _answered(call: Call, topics: list[list[Awaitable[Written] | _Outcome]], timeout_s: float) -> Any:
+async def _wait_for_batches(
+    call: Call, topics: list[list[Awaitable[Written] | _Outcome]], timeout_s: float
+) -> Any:
     """Wait for the batches, up to the time that the client waits."""
     waiting = [each for topic in topics for each in topic if isinstance(each, asyncio.Future)]
     if waiting:
@@ -181,14 +184,14 @@ def _outcome(answer: Awaitable[Written] | _Outcome) -> _Outcome:
         return _Outcome(NONE, offset, append_time=append_time)
     if not isinstance(error, MillpondError):
         raise error
-    return _refused(error)
+    return _error_outcome(error)
 
 
 def _time(milliseconds: int | None) -> datetime | None:
     return None if milliseconds is None else EPOCH + timedelta(milliseconds=milliseconds)
 
 
-def _every(call: Call, outcome: _Outcome) -> list[_Outcome]:
+def _repeat_outcome(call: Call, outcome: _Outcome) -> list[_Outcome]:
     return [outcome] * max(len(topic.partition_data) for topic in call.request.topic_data)
 
 

@@ -28,7 +28,7 @@ OWN: Final = "millpond."
 
 
 class Type(IntEnum):
-    """What a value is, as DescribeConfigs says it."""
+    """The type of a setting's value, as DescribeConfigs reports it."""
 
     BOOLEAN = 1
     STRING = 2
@@ -74,7 +74,7 @@ def _same(value: str) -> str:
     return value
 
 
-def _whole(value: str) -> int:
+def _parse_int(value: str) -> int:
     try:
         return int(value)
     except ValueError:
@@ -83,7 +83,7 @@ def _whole(value: str) -> int:
 
 def _unlimited(value: str) -> str:
     """Translate a limit. Kafka says "no limit" with -1 or with a huge number."""
-    return "-1" if _whole(value) >= OURS_MAX else value
+    return "-1" if _parse_int(value) >= OURS_MAX else value
 
 
 def _kafka_unlimited(value: str) -> str:
@@ -92,7 +92,7 @@ def _kafka_unlimited(value: str) -> str:
 
 def _retention_ms(value: str) -> str:
     """Translate retention.ms. Users set 0 to empty a topic, and a millisecond does that too."""
-    return "1" if _whole(value) == 0 else _unlimited(value)
+    return "1" if _parse_int(value) == 0 else _unlimited(value)
 
 
 def _words(ours: Mapping[str, str]) -> tuple[Callable[[str], str], Callable[[str], str]]:
@@ -135,19 +135,19 @@ def _flush_ms(value: str) -> str:
     """Clamp flush.ms to the cluster's range. By default, records are synced before the acknowledgement
     anyway.
     """
-    if _whole(value) < 0:
+    if _parse_int(value) < 0:
         raise ValueError("must be at least 0")
-    return str(min(max(_whole(value), FLUSH_MS_MIN), FLUSH_MS_MAX))
+    return str(min(max(_parse_int(value), FLUSH_MS_MIN), FLUSH_MS_MAX))
 
 
-def _flush(value: str) -> str:
+def _from_flush_messages(value: str) -> str:
     """Translate flush.messages. Syncing before each acknowledgement satisfies any count."""
-    if _whole(value) < 1:
+    if _parse_int(value) < 1:
         raise ValueError("must be at least 1")
     return "commit"
 
 
-def _flush_messages(value: str) -> str:
+def _to_flush_messages(value: str) -> str:
     return "1" if value == "commit" else str(UNLIMITED)
 
 
@@ -170,7 +170,7 @@ SETTINGS: Final = (
     Setting("cleanup.policy", "cleanup_policy", Type.LIST, "delete", _policy, _kafka_policy),
     Setting("compression.type", "compression", Type.STRING, "producer", *_words(_STORED_AS)),
     Setting("delete.retention.ms", "delete_retention_ms", Type.LONG, str(_DAY_MS), _same, _same),
-    Setting("flush.messages", "flush", Type.LONG, "commit", _flush, _flush_messages),
+    Setting("flush.messages", "flush", Type.LONG, "commit", _from_flush_messages, _to_flush_messages),
     Setting("flush.ms", "flush_interval_ms", Type.LONG, "1000", _flush_ms, _same),
     Setting(LAG_MAX, "compaction_lag_ms_max", Type.LONG, "-1", _unlimited, _kafka_unlimited),
     Setting("max.message.bytes", "record_bytes_max", Type.INT, str(1 << 20), _same, _same),
@@ -225,7 +225,7 @@ def from_kafka(settings: Iterable[tuple[str, str]]) -> TopicSettings:
         value = _as_read(given)
         try:
             if name == MIN_INSYNC:
-                min_insync = _whole(value)
+                min_insync = _parse_int(value)
             elif (found := _BY_NAME.get(name)) is not None:
                 if name in ("flush.messages", LAG_MAX) and value == str(UNLIMITED):
                     continue  # nothing is asked for, and older brokers do not know the latter

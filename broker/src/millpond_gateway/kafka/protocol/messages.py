@@ -35,7 +35,7 @@ class Malformed(Exception):
 
 
 class Header(NamedTuple):
-    """What each request begins with. `end` is where the rest of the header is."""
+    """The common start of every request. `end` is the position of the rest of the header."""
 
     key: int
     version: int
@@ -113,7 +113,7 @@ def types_of(key: int, version: int) -> Types:
 
 
 def _modules(key: int, version: int) -> tuple[ModuleType, ModuleType]:
-    """Where the classes of the request are, and those of the answer."""
+    """Return the modules that define the request's classes and the response's classes."""
     if (key, version) == (LIST_OFFSETS, 0):
         return list_offsets_v0, list_offsets_v0
     if (key, version) == (OFFSET_COMMIT, 1):  # it is answered like the next one

@@ -178,7 +178,7 @@ def to_kafka(batch: Batch, *, has_zstd: bool = True) -> bytes:
     header = batch.header
     attributes = header.attributes & LOG_APPEND_TIME
     if header.attributes & Attributes.CONTROL or not header.record_count:
-        return _sealed(batch, attributes, b"", 0, 0)
+        return _build_kafka_batch(batch, attributes, b"", 0, 0)
     decoded = decode_batch(batch)
     body = _body(decoded, header.base_offset)
     codec = int(header.codec)
@@ -187,7 +187,7 @@ def to_kafka(batch: Batch, *, has_zstd: bool = True) -> bytes:
     if codec:
         body = pack(codec, body)
     first, latest = decoded.timestamps[0], max(decoded.timestamps)
-    return _sealed(batch, attributes | codec, body, first, latest)
+    return _build_kafka_batch(batch, attributes | codec, body, first, latest)
 
 
 def _body(decoded: DecodedBatch, base_offset: int) -> bytes:
@@ -202,7 +202,7 @@ def _body(decoded: DecodedBatch, base_offset: int) -> bytes:
     return bytes(memoryview(builder.build())[HEADER.size :])
 
 
-def _sealed(batch: Batch, attributes: int, body: bytes, first: int, latest: int) -> bytes:
+def _build_kafka_batch(batch: Batch, attributes: int, body: bytes, first: int, latest: int) -> bytes:
     """Return a batch in Kafka's format, without a producer id. Only filtering transactions would need one,
     and brokers have already removed aborted records.
     """

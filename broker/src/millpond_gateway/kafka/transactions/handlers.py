@@ -128,7 +128,7 @@ async def _init(call: Call) -> Any:
     code, identity = NONE, Identity(-1, -1)
     try:
         if request.transactional_id is None:
-            identity = _drawn(before)
+            identity = _plain_producer_identity(before)
         elif not _is_here(call):
             code = ErrorCode.not_coordinator
         else:
@@ -147,7 +147,7 @@ async def _init(call: Call) -> Any:
     )
 
 
-def _drawn(before: Identity) -> Identity:
+def _plain_producer_identity(before: Identity) -> Identity:
     """Return the identity of a producer without transactions: a random id, or its id with the next epoch."""
     if before.producer_id >= 0 and 0 <= before.epoch < EPOCH_MAX:
         return Identity(before.producer_id, before.epoch + 1)

@@ -189,16 +189,16 @@ class TransactionalProducer:
             try:
                 await self._delegate.end(self._partitions, self._groups, commit=commit, timeout=END_SECONDS)
             except TransactionAborted as error:  # it took too long, or an administrator has ended it
-                self._ended(is_committed=False)
+                self._on_transaction_ended(is_committed=False)
                 await self._take_again()
                 if commit:
                     raise Refused(code_of(error)) from error
             except MillpondError as error:  # if the outcome is unknown, the client asks again
                 raise Refused(code_of(error)) from error
             else:
-                self._ended(is_committed=commit)
+                self._on_transaction_ended(is_committed=commit)
 
-    def _ended(self, *, is_committed: bool) -> None:
+    def _on_transaction_ended(self, *, is_committed: bool) -> None:
         self._ended_with = is_committed
         self._partitions.clear()
         self._groups.clear()

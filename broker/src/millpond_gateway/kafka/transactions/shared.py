@@ -1,4 +1,4 @@
-"""What several gateways have to know of transactions: the topic `kafka.transactions`.
+"""The transaction state that gateways share through the topic `kafka.transactions`.
 
 A transaction is known by one gateway, and all its batches have to come there. So for clients that write in
 transactions, each partition belongs to the gateway that coordinates these, which their client id decides.

@@ -16,7 +16,7 @@ STRING_BYTES_MAX: Final = 65_535
 
 
 class Malformed(ValueError):
-    """What was received is not a packet, or not one that may come here. It ends the connection."""
+    """The received bytes are not a valid packet, or one not allowed now. The connection is closed."""
 
     def __init__(self, text: str, reason: ReasonCode = ReasonCode.MALFORMED_PACKET) -> None:
         super().__init__(text)

@@ -6,7 +6,7 @@ from enum import IntEnum
 
 
 class ReasonCode(IntEnum):
-    """What became of a request. Version 3.1.1 gets the nearest that it knows."""
+    """The result of a request. Clients of MQTT 3.1.1 get the closest code of their version."""
 
     SUCCESS = 0x00
     """Also a normal disconnection, and QoS 0 granted."""
@@ -55,5 +55,5 @@ class ReasonCode(IntEnum):
 
     @property
     def is_failure(self) -> bool:
-        """Whether what was asked for was not done."""
+        """Whether the code reports a failure."""
         return self >= 0x80

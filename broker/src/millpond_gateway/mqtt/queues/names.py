@@ -1,4 +1,4 @@
-"""What a topic under `$queue/` or `$admin/` asks for, and which topic of the cluster has a queue's messages.
+"""Parses MQTT topics under `$queue/` and `$admin/`, and maps queues to topics of the cluster.
 
 A queue `tasks/resize` is the topic `tasks--resize`. One whose name the cluster allows is a topic of that
 name, so that workers of every kind share it. The mapping is reversible, and no two queues meet in one topic.
@@ -98,7 +98,7 @@ def address_of(topic: str) -> Address:
     queue, _, verb = rest.rpartition("/")
     if rest == topic or verb not in (Verb.CONFIG, Verb.STATS):
         raise BadName(f"{topic!r} is not one of {ADMIN}create, {ADMIN}NAME/config and {ADMIN}NAME/stats")
-    return Address(Verb(verb), _checked(queue))
+    return Address(Verb(verb), _check_queue_name(queue))
 
 
 def _of_queue(rest: str) -> Address:
@@ -107,10 +107,10 @@ def _of_queue(rest: str) -> Address:
     if verb is Verb.MESSAGES:
         queue = rest
     is_dead = queue.startswith(DEAD)
-    return Address(verb, _checked(queue.removeprefix(DEAD)), is_dead=is_dead)
+    return Address(verb, _check_queue_name(queue.removeprefix(DEAD)), is_dead=is_dead)
 
 
-def _checked(queue: str) -> str:
+def _check_queue_name(queue: str) -> str:
     if not queue:
         raise BadName("the name of the queue is missing")
     if "+" in queue or "#" in queue:
@@ -125,7 +125,7 @@ def _checked(queue: str) -> str:
 @lru_cache(KNOWN_MAX)
 def topic_of(queue: str) -> str:
     """The topic that has a queue's messages. Raises BadName for a name that is too long for one."""
-    topic = _SPECIAL.sub(_replaced, queue).replace("/", "--")
+    topic = _SPECIAL.sub(_escape_match, queue).replace("/", "--")
     if len(topic) > TOPIC_CHARACTERS_MAX:
         raise BadName(
             f"the name of the queue is too long: as a topic it has {len(topic)} characters,"
@@ -134,7 +134,7 @@ def topic_of(queue: str) -> str:
     return topic
 
 
-def _replaced(found: re.Match[str]) -> str:
+def _escape_match(found: re.Match[str]) -> str:
     return f"-.{'.'.join(f'{ord(character):x}' for character in found[0])}-"
 
 

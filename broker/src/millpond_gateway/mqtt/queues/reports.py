@@ -1,4 +1,4 @@
-"""What `$admin/queue/…/stats` and `…/config` tell those who subscribe to them."""
+"""The reports sent to subscribers of `$admin/queue/…/stats` and `…/config`."""
 
 from __future__ import annotations
 

@@ -168,7 +168,7 @@ class QueueWriter:
         if settings is not None and len(payload) > settings.message_bytes:
             raise RecordTooLarge(size_bytes=len(payload), limit_bytes=settings.message_bytes)
 
-    async def store_bound(self, publish: Publish) -> None:
+    async def copy_to_queues(self, publish: Publish) -> None:
         """Store a message of an ordinary topic in all queues that bind it. Raises Unavailable.
 
         A queue that is full stores nothing, which the log tells: those who publish to an ordinary topic are

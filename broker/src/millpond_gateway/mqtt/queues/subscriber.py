@@ -115,7 +115,7 @@ class Subscriber:
             if held is not None and held[0] is message:
                 del self._held[message.id]
                 message.release()
-                self._look()
+                self._report_if_idle()
 
     async def _deliver(self, message: Message[Any, Any]) -> None:
         if message.outcome is not None:
@@ -176,7 +176,7 @@ class Subscriber:
         if held is not None and held[0] is message:
             del self._held[message.id]
             self._has_room.set()
-            self._look()
+            self._report_if_idle()
         return settlement
 
     def expire(self, now: float) -> None:
@@ -198,7 +198,7 @@ class Subscriber:
         """Stop delivering, and end once the client has settled the messages that it holds."""
         self.pause()
         self.is_over = True
-        self._look()
+        self._report_if_idle()
 
     def give_back(self, *, has_failed: bool) -> None:
         """Release the client's messages to other workers. If its connection was lost, the first message may
@@ -211,8 +211,8 @@ class Subscriber:
                 has_failed = False
             else:
                 message.release()
-        self._look()
+        self._report_if_idle()
 
-    def _look(self) -> None:
+    def _report_if_idle(self) -> None:
         if self.is_over and not self._held:
             self._idle(self)

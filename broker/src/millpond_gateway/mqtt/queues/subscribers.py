@@ -82,7 +82,7 @@ class Subscribers:
         if source is None:
             source = self._sources[place] = Source(self._cluster, place, self._prepare)
         source.users += 1
-        subscriber = Subscriber(client, terms, source, self._ended)
+        subscriber = Subscriber(client, terms, source, self._remove_subscriber)
         self._found.setdefault(client.id, {})[subscriber] = None
         try:
             await source.open()
@@ -205,7 +205,7 @@ class Subscribers:
         for subscriber in self._all():
             _end(subscriber, has_failed=False)
 
-    def _ended(self, subscriber: Subscriber) -> None:
+    def _remove_subscriber(self, subscriber: Subscriber) -> None:
         key = subscriber.client.id
         found = self._found.get(key, {})
         if subscriber not in found:

@@ -108,10 +108,10 @@ class WorkQueues:
     async def disconnected(self, client: Client, *, is_clean: bool) -> None:
         self._subscribers.lose(client, is_clean=is_clean)
 
-    async def store_bound(self, client: Client, publish: Publish) -> None:
+    async def copy_to_queues(self, client: Client, publish: Publish) -> None:
         with self._storing.room_for(publish) as has_room:
             if has_room:
-                await self._storing.store_bound(publish)
+                await self._storing.copy_to_queues(publish)
 
     # --- what clients publish -------------------------------------------------------------------------
 

@@ -1,4 +1,4 @@
-"""Retained messages, in the compacted topic `mqtt.retained`, which every hub has as a table."""
+"""Retained MQTT messages. The compacted topic `mqtt.retained` stores them; each hub keeps a copy."""
 
 from __future__ import annotations
 
@@ -15,12 +15,17 @@ from millpond_gateway.mqtt.sessions.agenda import DeadlineQueue
 
 RETAINED: Final = "mqtt.retained"
 
-SLICE: Final = 500
-"""Other tasks run after each slice of this many messages while the table is loaded."""
+YIELD_MESSAGES: Final = 500
+"""Other tasks run after this many messages while the table is loaded."""
 
-TOGETHER: Final = 200
+REMOVALS_MAX: Final = 200
+"""The most expired messages that one call of `remove_expired` removes."""
+
 LINGER_MS: Final = 2_261_000
-"""How long an expired message is kept: an odd duration, since devices republish at round intervals."""
+"""How long an expired message is kept before it is removed.
+
+Devices republish at round intervals, so an odd duration makes a removal unlikely to race with a new message.
+"""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -42,7 +47,7 @@ class Retained:
         self._table = table
         for index, key in enumerate(table):
             self.changed(key, table.get(key))
-            if index % SLICE == 0:
+            if index % YIELD_MESSAGES == 0:
                 await asyncio.sleep(0)
 
     def changed(self, key: bytes, value: bytes | None) -> None:
@@ -52,7 +57,7 @@ class Retained:
         if value is not None:
             if is_topic(topic):
                 self._topics.add(topic)
-                expires_ms = _expires_ms(_read(topic, value))
+                expires_ms = _expires_ms(_decode_message(topic, value))
             if topic in self._removing:
                 self._removing[topic] = value
         elif topic not in self._newer:
@@ -61,7 +66,7 @@ class Retained:
 
     async def remove_expired(self, now_ms: int) -> None:
         """Remove some messages that expired a while ago. One gateway does it for all."""
-        expired = self._agenda.take(now_ms - LINGER_MS, TOGETHER)
+        expired = self._agenda.take(now_ms - LINGER_MS, REMOVALS_MAX)
         try:
             async with asyncio.TaskGroup() as tasks:
                 for topic in expired:
@@ -108,7 +113,7 @@ class Retained:
         if (newer := self._newer.get(topic)) is not None:
             return newer if newer.payload else None
         value = self._table.get(topic.encode())
-        return None if value is None else _read(topic, value)
+        return None if value is None else _decode_message(topic, value)
 
     def matching(self, topic_filter: str) -> Iterator[Message]:
         """The messages of all topics that a filter matches."""
@@ -117,7 +122,7 @@ class Retained:
                 yield message
 
 
-def _read(topic: str, value: bytes) -> Message | None:
+def _decode_message(topic: str, value: bytes) -> Message | None:
     try:
         return restored(value)
     except ValueError as error:

@@ -54,22 +54,22 @@ class Routes(Generic[C]):
             matching: dict[C, list[HeldSubscription]] = {}
             for client, held in self._tree.match(topic):
                 matching.setdefault(client, []).append(held)
-            found = [_wanted(client, held) for client, held in matching.items()]
+            found = [_route_for(client, held) for client, held in matching.items()]
             if len(self._known) >= TOPICS_MAX:
                 self._known.clear()
             self._known[topic] = found
         return found
 
 
-def _wanted(client: C, held: Sequence[HeldSubscription]) -> Route[C]:
-    together = _together(client, held)
+def _route_for(client: C, held: Sequence[HeldSubscription]) -> Route[C]:
+    together = _merge_subscriptions(client, held)
     others = [each for each in held if not each.subscription.no_local]
     if len(others) == len(held):
         return together._replace(own=together, is_plain=not together.subscription_ids)
-    return together._replace(own=_together(client, others)) if others else together
+    return together._replace(own=_merge_subscriptions(client, others)) if others else together
 
 
-def _together(client: C, held: Sequence[HeldSubscription]) -> Route[C]:
+def _merge_subscriptions(client: C, held: Sequence[HeldSubscription]) -> Route[C]:
     return Route(
         client,
         max(each.subscription.qos for each in held),

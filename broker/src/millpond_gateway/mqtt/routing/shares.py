@@ -84,7 +84,7 @@ class Share:
             group=group_of(self.name),
             start="end",
             commit="manual",
-            on_revoke=self._revoked,
+            on_revoke=self._commit_before_revocation,
             trouble_timeout=math.inf,
         )
         self._tasks = [
@@ -199,7 +199,7 @@ class Share:
             )
             self._committed |= new
 
-    async def _revoked(self, partitions: list[TopicPartition]) -> None:
+    async def _commit_before_revocation(self, partitions: list[TopicPartition]) -> None:
         """Wait briefly for acknowledgements and commit, before these partitions move to another hub."""
         gone = {partition for _, partition in partitions}
         with suppress(TimeoutError):

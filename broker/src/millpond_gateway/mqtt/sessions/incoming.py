@@ -53,7 +53,7 @@ class Incoming:
         properties = publish.properties
         alias = properties.topic_alias
         if alias is not None:
-            publish = self._resolved(publish, alias)
+            publish = self._resolve_alias(publish, alias)
         elif not publish.topic:
             raise Malformed("there is neither a topic nor an alias", ReasonCode.PROTOCOL_ERROR)
         if not is_topic(publish.topic):
@@ -78,7 +78,7 @@ class Incoming:
             self.held[publish.packet_id] = False
         return publish
 
-    def _resolved(self, publish: Publish, alias: int) -> Publish:
+    def _resolve_alias(self, publish: Publish, alias: int) -> Publish:
         if not 0 < alias <= TOPIC_ALIAS_MAX:  # [MQTT-3.3.2-8] and -9
             raise Malformed(f"the topic alias {alias} is not valid", ReasonCode.TOPIC_ALIAS_INVALID)
         if publish.topic:

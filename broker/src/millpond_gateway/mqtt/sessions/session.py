@@ -53,7 +53,7 @@ def expiry_of(connect: Connect) -> int:
 
 
 class Session:
-    """The state of a client. `before` is what was stored of it, if the session goes on."""
+    """The state of a client. `before` is its stored state, if the session is resumed."""
 
     def __init__(self, client_id: str, connect: Connect, before: StoredSession | None = None) -> None:
         self.id: Final = client_id
@@ -94,7 +94,7 @@ class Session:
     def _resume(self, sent: Sequence[Sent]) -> None:
         for each in sent:
             if each.is_released:
-                due = OutgoingMessage(_nothing(), 2, packet_id=each.packet_id, is_released=True)
+                due = OutgoingMessage(_placeholder_message(), 2, packet_id=each.packet_id, is_released=True)
                 self.outgoing.sent[each.packet_id] = due
                 if each.partition >= 0:
                     self.progress.done.add((each.partition, each.offset))
@@ -219,7 +219,7 @@ class Session:
             data = self.writer.message(due, now_ms)
             if data is None:  # [MQTT-3.1.2-25]: as if it had been sent
                 self.outgoing.dropped(due)
-                self._settled(due)
+                self._record_progress(due)
             else:
                 yield due, data
 
@@ -247,12 +247,12 @@ class Session:
         else:
             due, reason = self.outgoing.on_pubcomp(packet.packet_id), ReasonCode.SUCCESS
         if due is not None:
-            self._settled(due)
+            self._record_progress(due)
             if due.delivery is not None:
                 due.delivery.acknowledged(reason)
         return answer
 
-    def _settled(self, due: OutgoingMessage) -> None:
+    def _record_progress(self, due: OutgoingMessage) -> None:
         if due.message.offset >= 0 and self.is_kept:
             self.progress.ended(due.message.partition, due.message.offset)
 
@@ -296,8 +296,10 @@ class Session:
 
     def stored(self, hub: str, ends: Sequence[int], will: Message | None) -> StoredSession:
         """Return the state that another gateway needs to resume the session."""
-        sent = [_sent(due) for due in self.outgoing.sent.values() if due.delivery is None or due.qos == 2]
-        waiting = [_sent(due) for due in self.outgoing.waiting if due.message.offset < 0]
+        sent = [
+            _to_sent_entry(due) for due in self.outgoing.sent.values() if due.delivery is None or due.qos == 2
+        ]
+        waiting = [_to_sent_entry(due) for due in self.outgoing.waiting if due.message.offset < 0]
         return StoredSession(
             hub=hub,
             epoch=self.epoch,
@@ -320,7 +322,7 @@ def _size_of(held: HeldSubscription) -> int:
     return SUBSCRIPTION_BYTES + len(held.subscription.filter) + properties
 
 
-def _sent(due: OutgoingMessage) -> Sent:
+def _to_sent_entry(due: OutgoingMessage) -> Sent:
     if due.delivery is not None:
         # Its queue or group hands the message out again. But the client has to forget the packet id, or it
         # would take the next message with that id for a repetition, and acknowledge it unseen.
@@ -330,6 +332,6 @@ def _sent(due: OutgoingMessage) -> Sent:
     return Sent(due.packet_id, due.qos, message.partition, message.offset, topic, due.is_released)
 
 
-def _nothing() -> Message:
+def _placeholder_message() -> Message:
     """Return a placeholder for a released message, whose content is no longer needed."""
     return Message("", b"", qos=2, retain=False, properties=NO_PROPERTIES, sender="", at_ms=0)

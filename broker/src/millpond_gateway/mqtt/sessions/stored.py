@@ -1,4 +1,4 @@
-"""A session as the cluster keeps it, so that every gateway can go on with it: JSON, by client."""
+"""The stored form of a session, from which any gateway can resume it: JSON, keyed by client id."""
 
 from __future__ import annotations
 

@@ -126,7 +126,7 @@ class Sessions:
 
     def is_too_large(self, holder: Holder) -> bool:
         """Whether a client's session is too large for a record."""
-        return len(self._of(holder).to_bytes()) > SESSION_BYTES_MAX
+        return len(self._to_stored_session(holder).to_bytes()) > SESSION_BYTES_MAX
 
     async def save(self, holder: Holder) -> None:
         """Return once the cluster has the session as it is now, or later. Calls may share a write."""
@@ -137,16 +137,16 @@ class Sessions:
         await result_of(following)
 
     async def _save(self, holder: Holder) -> None:
-        async with self._turn(f"save/{holder.session.id}"):
+        async with self._named_lock(f"save/{holder.session.id}"):
             del self._saving[holder.session.id]
             if self.connected.get(holder.session.id) is holder:
-                await self.put(holder.session.id, self._of(holder))
+                await self.put(holder.session.id, self._to_stored_session(holder))
 
-    def _of(self, holder: Holder) -> StoredSession:
+    def _to_stored_session(self, holder: Holder) -> StoredSession:
         return holder.session.stored(self._peers.own, self._log.ends, holder.will)
 
     @asynccontextmanager
-    async def _turn(self, name: str) -> AsyncIterator[None]:
+    async def _named_lock(self, name: str) -> AsyncIterator[None]:
         """Hold the lock with this name, which exists only while it is in use."""
         turn = self._turns.setdefault(name, _NamedLock())
         turn.waiting += 1
@@ -169,7 +169,7 @@ class Sessions:
             if (old := self.connected.get(client_id)) is not None:
                 old.taken_over()
                 await asyncio.shield(self._background.start(self.close(old), "mqtt-close"))
-            async with self._turn(f"client/{client_id}"):
+            async with self._named_lock(f"client/{client_id}"):
                 if client_id not in self.connected:
                     return await self._open(holder, client_id, connect)
 
@@ -215,7 +215,7 @@ class Sessions:
         await result_of(self._looking)
 
     async def _look(self) -> None:
-        async with self._turn("look/"):
+        async with self._named_lock("look/"):
             self._looking = None
             await self.table.delete(LOOK + self._peers.own.encode())
 
@@ -268,7 +268,7 @@ class Sessions:
         """Close the session of a connection that has ended: publish its will if due, and store or delete it.
         Retries transient errors until the hub stops. A second call does nothing.
         """
-        async with self._turn(f"client/{holder.session.id}"):
+        async with self._named_lock(f"client/{holder.session.id}"):
             await self._close(holder)
 
     async def _close(self, holder: Holder) -> None:
@@ -294,7 +294,7 @@ class Sessions:
 
     async def expire(self, client_id: str) -> None:
         """Publish the will of a client that is away, and end its session, as far as that is due."""
-        async with self._turn(f"client/{client_id}"):
+        async with self._named_lock(f"client/{client_id}"):
             left, at_ms = self.stored(client_id), now_ms()
             if left is None or left.hub or client_id in self.connected:
                 return
@@ -320,7 +320,7 @@ class Sessions:
                     tasks.create_task(self._adopt(client_id), name="mqtt-adopt")
 
     async def _adopt(self, client_id: str) -> None:
-        async with self._turn(f"client/{client_id}"):
+        async with self._named_lock(f"client/{client_id}"):
             before = self.stored(client_id)
             if before is None or not before.hub or client_id in self.connected:
                 return
