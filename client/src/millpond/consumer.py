@@ -165,7 +165,9 @@ class Consumer(Openable, Generic[K, V]):
             on_bad_record == "deliver",
         )
         self._has_group = False
-        self._hand: RecordReader[K, V] = RecordReader(self._fetcher, reading, self._skipped, self._diverged)
+        self._hand: RecordReader[K, V] = RecordReader(
+            self._fetcher, reading, self._on_records_skipped, self._diverged
+        )
         self._fetching: FetchStreams | None = None
         self._closed = False
         self._missing: frozenset[str] = frozenset()
@@ -573,7 +575,7 @@ class Consumer(Openable, Generic[K, V]):
             self._since_yield = 0
             await asyncio.sleep(0)
 
-    def _skipped(self, gap: FetchedGap) -> None:
+    def _on_records_skipped(self, gap: FetchedGap) -> None:
         self.records_skipped += gap.skipped
         where = f"{gap.cursor.key.topic}-{gap.cursor.key.partition}"
         what = "%d records were deleted or lost before they were read; continuing at offset %d"

@@ -301,7 +301,7 @@ class GroupConsumer(Consumer[K, V]):
                 case Revoke(partitions=partitions):
                     self._share.revoke(partitions)
                 case PartitionsLost(partitions=partitions, is_fenced=is_fenced):
-                    self._lost(partitions, is_fenced=is_fenced)
+                    self._on_partitions_lost(partitions, is_fenced=is_fenced)
         self._begin_postponed()
         self._giving_up.step()
         self._tell_all()
@@ -348,7 +348,7 @@ class GroupConsumer(Consumer[K, V]):
         self._fetcher.fail(error)
         self._ready.set()
 
-    def _lost(self, partitions: Sequence[Partition], *, is_fenced: bool) -> None:
+    def _on_partitions_lost(self, partitions: Sequence[Partition], *, is_fenced: bool) -> None:
         lost = self._share.lose(partitions, is_fenced=is_fenced)
         self._callbacks.lost(lost)
         if is_fenced:
@@ -432,7 +432,9 @@ class GroupConsumer(Consumer[K, V]):
                 self._membership.wake()
 
     def _committed(self, error: MillpondError | None) -> None:
-        if error is not None and not isinstance(error, CommitFenced):  # `_lost` logs fenced commits
+        if error is not None and not isinstance(
+            error, CommitFenced
+        ):  # `_on_partitions_lost` logs fenced commits
             _log.warning("offsets of group %r could not be committed: %s", self._group, error)
 
     # --- records -----------------------------------------------------------------------------------------

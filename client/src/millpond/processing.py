@@ -278,7 +278,7 @@ class _Jobs:
             try:
                 await self._commit(jobs)
             except Exception as error:  # includes errors of serializers, which count as a job's failure
-                self._failed(jobs, error)
+                self._on_commit_failed(jobs, error)
             except BaseException:  # cancelled: the transaction may or may not have acknowledged the messages
                 for job in jobs:
                     self._give_back(job)
@@ -325,7 +325,7 @@ class _Jobs:
             has_run.cancel()
         return False
 
-    def _failed(self, jobs: list[_Job], error: Exception) -> None:
+    def _on_commit_failed(self, jobs: list[_Job], error: Exception) -> None:
         """Handle a failed commit: release the messages, unless a job is to blame, which then fails."""
         is_over = isinstance(error, ProducerFenced) or self._producer._pipeline.closed  # noqa: SLF001 - its other half
         if isinstance(error, MillpondError) and is_over:

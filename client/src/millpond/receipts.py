@@ -98,10 +98,10 @@ class Receipts:
         await connection.topic(topic, deadline)
         until = connection.deadline(wait)
         while True:
-            places = self._places(topic, group)
+            places = self._partitions_to_ask(topic, group)
             found = await self._take(places, max_messages, lease or 0.0, deadline)
             if found or connection.left_s(until) <= 0:
-                return list(map(_received, found))
+                return list(map(_to_received_message, found))
             await receiving.look(connection, places, until)
             deadline = connection.deadline(timeout)
 
@@ -140,7 +140,7 @@ class Receipts:
         with suppress(MillpondError):  # if this fails, the leases expire
             await self.settle(outcomes)
 
-    def _places(self, topic: str, group: str) -> list[QueuePartition]:
+    def _partitions_to_ask(self, topic: str, group: str) -> list[QueuePartition]:
         """Return the partitions to ask, urgent priorities usually first, with redriven dead letters."""
         topics = self._connection.view.topics
         if topic not in topics:
@@ -228,7 +228,7 @@ def _places_of(name: str, topic: TopicView, group: str, *, redriven_only: bool) 
     ]
 
 
-def _received(each: LeasedMessage) -> Received:
+def _to_received_message(each: LeasedMessage) -> Received:
     message: Received = tuple.__new__(Received, (*each.record[:6], mark_steering(each.record.headers)))
     message.receipt, message.attempt = str(each.receipt), each.failures + 1
     message.is_last_attempt = each.is_last

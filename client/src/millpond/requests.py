@@ -68,12 +68,12 @@ class Request:
     @contextmanager
     def timed(self) -> Iterator[None]:
         """Convert a TimeoutError in the block into this request's OperationTimeout."""
-        with _timed(self.topic, self.deadline):
+        with _raising_reply_timeout(self.topic, self.deadline):
             yield
 
 
 @contextmanager
-def _timed(topic: str, deadline: Deadline) -> Iterator[None]:
+def _raising_reply_timeout(topic: str, deadline: Deadline) -> Iterator[None]:
     try:
         yield
     except TimeoutError as error:
@@ -101,7 +101,7 @@ class Requests:
     async def begin(self, topic: str, headers: object, timeout: Duration | None) -> Request:
         """Return a new request with its headers, after making sure that replies are being read."""
         deadline = self._connection.deadline(timeout)
-        with _timed(topic, deadline):
+        with _raising_reply_timeout(topic, deadline):
             async with asyncio.timeout_at(deadline.at), self._opening:
                 if self._replies is None:
                     await self._listen(deadline)

@@ -55,7 +55,7 @@ class _AtOnce(SchemaAdmin):
         return ask_now(self._connection, method, request, POLL_SECONDS)
 
 
-def _result(work: Coroutine[Any, Any, T]) -> T:
+def _run_without_loop(work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that never suspends, and return its result."""
     try:
         work.send(None)
@@ -113,7 +113,7 @@ class _WithSchema(Generic[T]):
 
     def _written_with(self, ctx: SerdeContext) -> SchemaVersion:
         subject = self._subject_of(ctx)
-        return self._versions.get(subject) or _result(self._learn(subject, self._at_once))
+        return self._versions.get(subject) or _run_without_loop(self._learn(subject, self._at_once))
 
     async def _version(self, subject: str, admin: SchemaAdmin) -> SchemaVersion:
         if self._own is None:
@@ -217,9 +217,9 @@ class Avro(_WithSchema[Any]):
         """Return the value of the bytes."""
         schema_id, start = _head(data)
         if schema_id not in self._parsed:
-            self._parsed[schema_id] = _result(self._read(schema_id))
+            self._parsed[schema_id] = _run_without_loop(self._read(schema_id))
         if self._own is not None and self._reader is None:
-            self._reader = _result(self._parse(self._own, self._at_once))
+            self._reader = _run_without_loop(self._parse(self._own, self._at_once))
         schema = self._parsed[schema_id]
         return self._library.schemaless_reader(io.BytesIO(data[start:]), schema, self._reader)
 

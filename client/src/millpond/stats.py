@@ -61,10 +61,10 @@ class ClientStats:
             yield f"# TYPE millpond_client_{name} {kind}"
 
         def sample(name: str, value: float, **labels: str) -> str:
-            pairs = ",".join(f'{key}="{_escaped(text)}"' for key, text in labels.items())
+            pairs = ",".join(f'{key}="{_escape_label(text)}"' for key, text in labels.items())
             return f'millpond_client_{name}{{client_id="{own}"{"," if pairs else ""}{pairs}}} {value}'
 
-        own = _escaped(self.client_id)
+        own = _escape_label(self.client_id)
         yield from family("records_sent_total", "counter", "Records that were acknowledged")
         yield sample("records_sent_total", self.records_sent)
         yield from family("records_received_total", "counter", "Records that consumers were handed")
@@ -80,7 +80,7 @@ class ClientStats:
         yield sample("send_seconds_count", self.records_sent)
 
 
-def _escaped(text: str) -> str:
+def _escape_label(text: str) -> str:
     return text.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")
 
 

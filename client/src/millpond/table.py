@@ -195,7 +195,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         self._connection.release(self)
         if self._error is None:
             self._error = ClientClosed(what="table")
-        self._advanced()
+        self._wake_read_waiters()
         await self._tasks.stop()
         try:
             await self._producer.close(timeout)
@@ -346,7 +346,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
 
     def _new_consumer(self) -> _Follower[K, V]:
         consumer = _Follower[K, V](self._connection, self.topic, stop="end", **self._deserializers)
-        consumer.on_idle = self._advanced
+        consumer.on_idle = self._wake_read_waiters
         return consumer
 
     async def _read_all(self) -> tuple[_Follower[K, V], TableValues]:
@@ -375,7 +375,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
                     values.apply(batch)
                     if on_change is not None:
                         await self._tell(zip(batch.keys, batch.values, strict=True), on_change)
-                    self._advanced()
+                    self._wake_read_waiters()
             except DeserializationError as error:
                 _log.error("table %s lacks a key: %s", self.topic, error)
                 record: Any = error.record
@@ -385,7 +385,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
                     values.put(key, None, record.partition, record.offset)
                     if on_change is not None:
                         await self._tell([(key, None)], on_change)
-                self._advanced()
+                self._wake_read_waiters()
             else:
                 return
 
@@ -410,7 +410,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
                 if self._error is None:
                     _log.error("table %s is no longer updated: %r", self.topic, error)
                     self._error = error
-                    self._advanced()
+                    self._wake_read_waiters()
 
     async def _begin_anew(self) -> None:
         """Read the topic again, because records that the table applied are no longer in it."""
@@ -427,7 +427,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         self._values.version += old.version + 1
         own, self._own_meanwhile = self._own_meanwhile, None
         self._take_own(own)
-        self._advanced()
+        self._wake_read_waiters()
         await before.close()
         if self._on_change is not None:
             new = self._values.latest
@@ -451,6 +451,6 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
             finally:
                 self._call = None
 
-    def _advanced(self) -> None:
+    def _wake_read_waiters(self) -> None:
         self._has_read.set()
         self._has_read = asyncio.Event()

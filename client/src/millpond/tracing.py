@@ -138,12 +138,12 @@ def continuing(traceparent: str | bytes | None, tracestate: str | bytes | None =
 
     None or an invalid `traceparent` has no effect.
     """
-    context = None if traceparent is None else parse(_encoded(traceparent), _encoded(tracestate))
+    context = None if traceparent is None else parse(_header_bytes(traceparent), _header_bytes(tracestate))
     with nullcontext() if context is None else within(context):
         yield
 
 
-def _encoded(header: str | bytes | None) -> bytes | None:
+def _header_bytes(header: str | bytes | None) -> bytes | None:
     return header.encode(errors="replace") if isinstance(header, str) else header
 
 
@@ -210,9 +210,9 @@ class Exporter:
             if self._otlp is not None:
                 self._otlp.add(spans)
             if self._file is not None:
-                self._tell("file", await _failure(asyncio.to_thread(self._file.write, spans)))
+                self._tell("file", await _error_of_work(asyncio.to_thread(self._file.write, spans)))
             if self._tracing.stored:
-                self._tell("topic", await _failure(self._store(spans)))
+                self._tell("topic", await _error_of_work(self._store(spans)))
 
     async def _of_brokers(self, spans: Sequence[Span]) -> list[Span]:
         """Return the brokers' spans for the records of these spans. Leaders keep the times for a while."""
@@ -294,7 +294,7 @@ class Exporter:
                 await asyncio.to_thread(self._otlp.close, max(0.0, end - now()))
 
 
-async def _failure(work: Any) -> Exception | None:
+async def _error_of_work(work: Any) -> Exception | None:
     """Await the work, and return its error or None. Tracing must not harm the program."""
     try:
         await work

@@ -74,7 +74,7 @@ class Transaction(Changes):
             await self.commit()
             return
         await self.abort()
-        writes = self._begun()
+        writes = self._require_writes()
         if isinstance(error, ProducerFenced) and isinstance(writes.error, ProducerFenced):
             deadline = self._transactional.deadline(self._timeout)  # a partition does not know the reason
             raise self._transactional.why_aborted(writes, error, deadline) from error
@@ -117,7 +117,7 @@ class Transaction(Changes):
         await self._stage(consumer._binding, self._transactional.deadline(self._timeout))  # noqa: SLF001 - its other half
 
     async def _stage(self, binding: Binding, deadline: Deadline) -> None:
-        writes = self._begun()
+        writes = self._require_writes()
         try:
             await binding.stage(self._transactional, writes, deadline)
         except BaseException as error:  # also on cancellation: records must not be committed without offsets
@@ -160,7 +160,7 @@ class Transaction(Changes):
             await self._transactional.commit(writes, deadline)
         except BaseException as error:  # also if this call is cancelled
             if writes.is_in_doubt:
-                self._doubt(writes, error)
+                self._mark_outcome_unknown(writes, error)
             await self._abort()
             raise
         self._close()
@@ -187,7 +187,7 @@ class Transaction(Changes):
         except MillpondError as error:
             writes.failed(error)
 
-    def _doubt(self, writes: TransactionWrites, error: BaseException) -> None:
+    def _mark_outcome_unknown(self, writes: TransactionWrites, error: BaseException) -> None:
         if isinstance(error, MillpondError):
             error.outcome = Outcome.UNKNOWN
         for binding in self._bindings():
@@ -197,7 +197,7 @@ class Transaction(Changes):
 
     async def abort(self) -> None:
         """Abort now, discarding everything in the transaction. Does nothing if the transaction has ended."""
-        writes = self._begun()
+        writes = self._require_writes()
         if not self._is_decided or (self._transactional.has_open(writes) and not writes.is_in_doubt):
             await self._abort()
 
@@ -234,13 +234,13 @@ class Transaction(Changes):
         found: dict[int, Any] = {id(each): each for each in (*following, *used)}
         return [*found.values()]
 
-    def _begun(self) -> TransactionWrites:
+    def _require_writes(self) -> TransactionWrites:
         if self._writes is None:
             raise InvalidRequest(reason="enter the transaction with `async with` first")
         return self._writes
 
     def _check_open(self) -> TransactionWrites:
-        writes = self._begun()
+        writes = self._require_writes()
         if self._is_decided:
             raise InvalidRequest(reason=f"this transaction of {self._transactional.id!r} has ended")
         return writes

@@ -35,7 +35,7 @@ def milliseconds(time: int | datetime, what: str = "timestamp") -> int:
 
 
 def check_number(value: object, what: str) -> None:
-    """Raise TypeError for what is not a number, such as a text from an environment variable."""
+    """Raise TypeError for a value that is not a number, such as a string from an environment variable."""
     if not isinstance(value, int | float):
         raise TypeError(f"{what} must be a number, not {type(value).__name__}")
 

@@ -89,7 +89,7 @@ class Authority:
         """Make the authority. Its certificate is written last, so that it never exists without its key."""
         path = self._directory / f"{CA}.key"
         key = _key(path) if path.exists() else _new_key(path)
-        name = _named("millpond private authority")
+        name = _x509_name("millpond private authority")
         builder = (
             _builder(name, name, key, dt.timedelta(days=CA_DAYS))
             .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
@@ -113,7 +113,7 @@ class Authority:
         key = _key(key_path) if key_path.exists() else _new_key(key_path)
         left = self._own.not_valid_after_utc - dt.datetime.now(dt.UTC)
         builder = (
-            _builder(_named(names[0]), self._own.subject, key, min(dt.timedelta(days=days), left))
+            _builder(_x509_name(names[0]), self._own.subject, key, min(dt.timedelta(days=days), left))
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(_usage(signs=False), critical=True)
             .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
@@ -158,7 +158,7 @@ def _usage(*, signs: bool) -> x509.KeyUsage:
     )
 
 
-def _named(name: str) -> x509.Name:
+def _x509_name(name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name[:COMMON_NAME_CHARACTERS_MAX])])
 
 

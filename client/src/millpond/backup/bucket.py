@@ -117,13 +117,13 @@ class ObjectStore:
             pages = self._api.list(self._store, prefix=folder)
             return {meta["path"]: meta["size"] async for page in pages for meta in page}
 
-        return await self._retried(ask)
+        return await self._with_retries(ask)
 
     async def read(self, name: str, at: int = 0, size: int | None = None) -> bytes:
         if size is None:
             return (await self.read_version(name))[0][at:]
         get = self._api.get_range_async
-        return bytes(await self._retried(lambda: get(self._store, name, start=at, length=size)))
+        return bytes(await self._with_retries(lambda: get(self._store, name, start=at, length=size)))
 
     async def read_version(self, name: str) -> tuple[bytes, Any]:
         async def ask() -> tuple[bytes, Any]:
@@ -131,14 +131,14 @@ class ObjectStore:
             version = _version(found.meta)
             return bytes(await found.bytes_async()), version
 
-        return await self._retried(ask)
+        return await self._with_retries(ask)
 
     async def write(self, name: str, data: bytes) -> None:
         async def put() -> None:
             await self._lock.check()
             await self._api.put_async(self._store, name, data, max_concurrency=PARTS_AT_ONCE)
 
-        await self._retried(put)
+        await self._with_retries(put)
         await self._lock.check()  # a backup that took over meanwhile may have removed needed files
 
     async def write_if(self, name: str, data: bytes, version: Any) -> Any:
@@ -156,7 +156,7 @@ class ObjectStore:
                     raise NotImplementedError from None
                 raise
 
-        return await self._retried(put)
+        return await self._with_retries(put)
 
     async def remove(self, name: str) -> None:
         async def delete() -> None:
@@ -164,9 +164,9 @@ class ObjectStore:
             await self._api.delete_async(self._store, name)
 
         with suppress(FileNotFoundError):
-            await self._retried(delete)
+            await self._with_retries(delete)
 
-    async def _retried(self, ask: Callable[[], Awaitable[T]]) -> T:
+    async def _with_retries(self, ask: Callable[[], Awaitable[T]]) -> T:
         """Retry a request while the store is unavailable. Errors are raised with a one-line reason."""
         loop, failures, until = asyncio.get_running_loop(), 0, 0.0
         while True:

@@ -105,7 +105,7 @@ async def restore(
         only = ", ".join(chosen.choice)
         notes.append(f"the last snapshot was made only of {only}; the last of the whole cluster is {whole}")
     if as_name is not None:
-        names = {old: as_name + old.removeprefix(topics[0]) for old in _chosen(chosen, topics)}
+        names = {old: as_name + old.removeprefix(topics[0]) for old in _select_topics(chosen, topics)}
         for name in names.values():
             check_topic_name(name)
         chosen, topics = renamed(chosen, names), [as_name]
@@ -153,14 +153,18 @@ async def _repeat(client: Client, requests: Mapping[str, Any], kinds: Sequence[s
 
 
 def _of_moved(names: Sequence[str]) -> list[str]:
-    return [f"no access is restored for those who are in another tenant now: {_some(names)}"] if names else []
+    return (
+        [f"no access is restored for those who are in another tenant now: {_name_list(names)}"]
+        if names
+        else []
+    )
 
 
 def _now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def _some(names: Sequence[str]) -> str:
+def _name_list(names: Sequence[str]) -> str:
     return ", ".join(names[:NAMED_MAX]) + (" and others" if len(names) > NAMED_MAX else "")
 
 
@@ -187,7 +191,7 @@ async def _last_of_all(store: Store, ids: Sequence[str]) -> str | None:
     return None
 
 
-def _chosen(snapshot: Snapshot, names: Sequence[str]) -> dict[str, TopicCopy]:
+def _select_topics(snapshot: Snapshot, names: Sequence[str]) -> dict[str, TopicCopy]:
     """The named topics with their companions, or all topics. Each comes after its owner."""
     found = snapshot.topics
     if missing := [name for name in names if name not in found]:
@@ -240,7 +244,7 @@ class _Restore:
 
     async def run(self, topics: Sequence[str], *, is_dry: bool) -> Restored:
         snapshot = self._snapshot
-        self._topics = _chosen(snapshot, topics)
+        self._topics = _select_topics(snapshot, topics)
         self._missing = [gap.text for gap in snapshot.missing if gap.topic in ("", *self._topics)]
         positions = {
             group: found
@@ -333,7 +337,7 @@ class _Restore:
                 else "delete them, or choose the topics to restore"
             )
             raise InvalidRequest(
-                reason=f"{len(there)} of these topics exist already: {_some(there)}; {advice}"
+                reason=f"{len(there)} of these topics exist already: {_name_list(there)}; {advice}"
             )
         for listing in await list_groups(self._connection, self._connection.deadline(None)):
             if listing.group in positions and listing.members:
@@ -472,7 +476,7 @@ class _Restore:
         kept = {kind: [*rights.get(kind, ()), *present.requests.get(kind, ())] for kind in RIGHTS}
         if left := absent(snapshot.requests, kept, _now_ms()):
             self._notes.append(
-                f"not restored, because they may have been withdrawn since the snapshot: {_some(left)};"
+                f"not restored, because they may have been withdrawn since the snapshot: {_name_list(left)};"
                 " `millpond restore --rights` brings them back"
             )
         rights, moved = without_moved(rights, present.requests)

@@ -39,7 +39,7 @@ async def read_schemas(client: Client) -> dict[str, Any]:
 async def stranger(admin: Admin, stored: Mapping[str, Any], topics: Collection[str]) -> str | None:
     """Describe a schema id that means another schema in this cluster: restored messages would be misread."""
     there = {each.id for each in await admin.list_schemas(deleted=True)}
-    for each in _chosen(stored, topics):
+    for each in _select_schemas(stored, topics):
         if each["id"] in there:
             found, _ = await admin.get_schema_by_id(each["id"])
             if (found.kind, found.text) != (each["kind"], each["schema"]):
@@ -51,7 +51,7 @@ async def restore_schemas(admin: Admin, stored: Mapping[str, Any], topics: Colle
     """Register schemas with the ids that they had, and restore settings: all, or those of some topics. Return
     why some schemas were refused. Subjects that were there keep their settings, as does the cluster.
     """
-    schemas, settings = _chosen(stored, topics), stored.get("schema_settings", {})
+    schemas, settings = _select_schemas(stored, topics), stored.get("schema_settings", {})
     if not settings:
         return []
     there = {each.subject for each in await admin.list_schemas(deleted=True)}
@@ -94,7 +94,7 @@ async def restore_schemas(admin: Admin, stored: Mapping[str, Any], topics: Colle
     return refusals
 
 
-def _chosen(stored: Mapping[str, Any], topics: Collection[str]) -> Sequence[Stored]:
+def _select_schemas(stored: Mapping[str, Any], topics: Collection[str]) -> Sequence[Stored]:
     schemas: Sequence[Stored] = stored.get("schemas", ())
     return _schemas_of(topics, schemas) if topics else schemas
 

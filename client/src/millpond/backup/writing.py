@@ -272,7 +272,7 @@ class _Run:
         await self._read_earlier()
         connection = self._connection
         stored = await calls.read_metadata(connection, connection.deadline(None))
-        self._topics = self._chosen(stored.topics, topics)
+        self._topics = self._select_topics(stored.topics, topics)
         new_records, rounds, has_begun = 0, 0, False
         while True:
             rounds += 1
@@ -386,7 +386,7 @@ class _Run:
             self._notes.append(f"earlier snapshots have lost data ({which}); this one does not rely on them")
         self._before, self._files = copies, sizes.keys() - lost
 
-    def _chosen(
+    def _select_topics(
         self, found: Mapping[str, calls.StoredTopic], names: Sequence[str]
     ) -> Mapping[str, calls.StoredTopic]:
         """The topics of these names and their companions, or all. Those that are being restored are left
@@ -411,7 +411,7 @@ class _Run:
         now = await calls.read_metadata(self._connection, self._connection.deadline(None))
         self._leave_out_deleted()
         names = [name for name in self._choice if name in self._topics and name in now.topics]
-        chosen = self._chosen(now.topics, names) if names or not self._choice else {}
+        chosen = self._select_topics(now.topics, names) if names or not self._choice else {}
         if not (new := {name: topic for name, topic in chosen.items() if name not in self._topics}):
             return None
         self._copies = {key: copy for key, copy in self._copies.items() if key.topic not in new}
@@ -648,12 +648,12 @@ class _Run:
             parts.append(taken.data)
             size += len(taken.data)
             if size >= PIECE_BYTES:
-                await self._keep(key, parts, start, reader)
+                await self._store_piece(key, parts, start, reader)
                 parts, size = [], 0
         if parts:
-            await self._keep(key, parts, start, reader)
+            await self._store_piece(key, parts, start, reader)
 
-    async def _keep(
+    async def _store_piece(
         self, key: TopicPartition, parts: Sequence[bytes], start: int, reader: RecordReader
     ) -> None:
         end, epoch = reader.offset, -1 if reader.last_epoch is None else reader.last_epoch

@@ -222,7 +222,7 @@ def _of_those_who_left(status: ClusterStatus) -> Iterable[Problem]:
             count=len(left),
             says=f"{counted(len(left), 'broker')} down, without a vote or a replica",
             do="no action needed if it was removed on purpose; otherwise start it",
-            first=tuple(_named(each, None) for each in left[:NAMED_MAX]),
+            first=tuple(_describe_broker(each, None) for each in left[:NAMED_MAX]),
             harmful=False,
         )
 
@@ -323,7 +323,7 @@ def _of_brokers(status: ClusterStatus) -> Iterable[Problem]:
     def problem(name: str, found: list[BrokerDescription], says: str, do: str) -> Iterable[Problem]:
         if found:
             why = {**silent, **not_ready}
-            first = tuple(_named(each, why.get(each.id)) for each in found[:NAMED_MAX])
+            first = tuple(_describe_broker(each, why.get(each.id)) for each in found[:NAMED_MAX])
             says = f"{counted(len(found), 'broker')} {says}"
             yield Problem(name=name, count=len(found), says=says, do=do, first=first)
 
@@ -406,7 +406,7 @@ def _told_by_brokers(status: ClusterStatus) -> Iterable[Problem]:
         yield Problem(name=kind, count=len(told), says=says, do=do, first=named, harmful=harmful)
 
 
-def _named(broker: BrokerDescription, why: str | None) -> str:
+def _describe_broker(broker: BrokerDescription, why: str | None) -> str:
     reason = "" if why is None else f": {why}"
     return f"broker {broker.id} ({broker.state}, {broker.address}{reason})"
 

@@ -52,7 +52,7 @@ def _as_given(name: str, value: str | bool) -> str:
     return f" --{name.replace('_', '-')} {shlex.quote(value)}"
 
 
-def _given() -> HintContext:
+def _current_hint_context() -> HintContext:
     context = click.get_current_context(silent=True)
     found: HintContext | None = None if context is None else context.meta.get(_KEY)
     return found or HintContext()
@@ -60,12 +60,12 @@ def _given() -> HintContext:
 
 def is_default_cluster() -> bool:
     """Whether neither the command line nor the environment names a cluster."""
-    return _given().is_default
+    return _current_hint_context().is_default
 
 
 def here(text: str) -> str:
     """Return the text with commands that reach the same cluster as this one."""
-    return text.replace("{b}", _reach(_given()))
+    return text.replace("{b}", _reach(_current_hint_context()))
 
 
 def _reach(given: HintContext) -> str:
@@ -103,7 +103,7 @@ def described(error: errors.MillpondError, command: str | None = None) -> str:
         tried = ", ".join(f"{', '.join(addresses)} ({reason})" for reason, addresses in alike.items())
         if error.leader_of:
             return here(f"{error}; check the cluster with: millpond cluster status{{b}}")
-        return f"{_unreached(error.tried)}: {tried}; {_to_reach_one(error.tried)}"
+        return f"{_unreachable_text(error.tried)}: {tried}; {_to_reach_one(error.tried)}"
     if isinstance(error, errors.DeliveryFailed | errors.PartialDelivery):
         first = error.first if isinstance(error, errors.DeliveryFailed) else next(iter(error.failed.values()))
         return described(first) if isinstance(first, errors.MillpondError) else str(first)
@@ -112,7 +112,7 @@ def described(error: errors.MillpondError, command: str | None = None) -> str:
         return str(error)
     if isinstance(error, errors.OffsetOutOfRange) and (time := as_time(error.offset)):
         hint = f"if you mean a time, write {time}"
-    given = _given()
+    given = _current_hint_context()
     return f"{error}; {hint.format_map({'topic': given.topic, **error.facts(), 'b': _reach(given)})}"
 
 
@@ -123,7 +123,7 @@ def _is_there(tried: Mapping[str, str]) -> bool:
     return any(isinstance(reason, NotReady) for reason in tried.values())
 
 
-def _unreached(tried: Mapping[str, str]) -> str:
+def _unreachable_text(tried: Mapping[str, str]) -> str:
     return "no broker is ready" if _is_there(tried) else "no broker could be reached"
 
 
@@ -144,7 +144,7 @@ def _to_reach_one(tried: Mapping[str, str]) -> str:
             host, _, port = address.rpartition(":")
             likely = f"{host}:{int(port) - behind}"
             return f"the port for clients is usually the first of a broker's three: try -b {likely}"
-    if _given().is_default:
+    if _current_hint_context().is_default:
         return "start a cluster on this machine with: millpond up; or name another one with -b HOST:PORT"
     return (
         "start one with: millpond broker --config FILE (or several on this machine: millpond up), or name"

@@ -49,7 +49,7 @@ def read_text(file: BinaryIO) -> str:
     """Return a whole file of text in any Unicode encoding, with each line end as a line feed."""
     data = file.read()
     mark = next((mark for mark in _MARKS if data.startswith(mark)), b"")
-    encoding = _MARKS[mark] if mark else _sniffed(data)
+    encoding = _MARKS[mark] if mark else _guess_encoding(data)
     try:
         text = data[len(mark) :].decode(encoding)
     except UnicodeDecodeError as error:
@@ -135,7 +135,7 @@ class Input:
         if mark:
             encoding = _MARKS[mark]
         else:
-            encoding = json.detect_encoding(start[:4]) if self._form == "json" else _sniffed(start)
+            encoding = json.detect_encoding(start[:4]) if self._form == "json" else _guess_encoding(start)
         if not mark and encoding != "utf-8" and self._form == "lines":
             self.wrong = (
                 f"seems to be {encoding.upper()} without a byte order mark; --input text reads it as that,"
@@ -206,7 +206,7 @@ def _is_of_values(text: str) -> bool:
     return False
 
 
-def _sniffed(start: bytes) -> str:
+def _guess_encoding(start: bytes) -> str:
     """Return the encoding of text without a byte order mark. In most UTF-16 text, every second byte is 0."""
     start = start[:_SNIFFED_BYTES]
     start = start[: len(start) // 2 * 2]

@@ -27,11 +27,11 @@ def readable(line: bytes) -> tuple[str, str]:
         at = datetime.fromisoformat(logged["ts"]).astimezone().isoformat(timespec="milliseconds")
         level, name = str(logged["level"]), str(logged["event"])
     except (ValueError, TypeError, KeyError, OverflowError, RecursionError):
-        return "", _tame(line.decode("utf-8", "replace"))
+        return "", _printable_line(line.decode("utf-8", "replace"))
     facts = [f"{key}={_value(value)}" for key, value in logged.items() if key not in _HEAD]
     if isinstance(trace := logged.get("trace"), str) and trace.strip():
         facts.append(f"trace={_value(trace.strip().splitlines()[-1])}")  # the last line has the error
-    return level, _tame(" ".join((at[11:23], f"{level:<7}", name, *facts)))
+    return level, _printable_line(" ".join((at[11:23], f"{level:<7}", name, *facts)))
 
 
 def _value(value: Any) -> str:
@@ -40,7 +40,7 @@ def _value(value: Any) -> str:
     return json.dumps(value, ensure_ascii=False, separators=(",", ":"))
 
 
-def _tame(text: str) -> str:
+def _printable_line(text: str) -> str:
     shown = text if len(text) <= LINE_CHARACTERS_MAX else f"{text[: LINE_CHARACTERS_MAX - 1]}…"
     return "".join(
         character if character.isprintable() else "\N{REPLACEMENT CHARACTER}" for character in shown

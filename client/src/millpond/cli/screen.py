@@ -66,20 +66,20 @@ class Screen:
         while not self._closing:
             self._something.wait(POLL_SECONDS)
             self._something.clear()
-            self._look()
-        while self._look():
+            self._write_new_lines()
+        while self._write_new_lines():
             pass
         for tail in self._tails.values():
             tail.close()
 
-    def _look(self) -> bool:
+    def _write_new_lines(self) -> bool:
         """Write new lines, and return whether there were any in the logs."""
         said = [self._said.popleft() for _ in range(len(self._said))]
         tails = self._tails  # `follow` may replace them meanwhile
         width = max(map(len, tails), default=0)
         shown = []
         for (name, tail), colour in zip(tails.items(), itertools.cycle(PREFIX_COLOURS), strict=False):
-            shown += self._new_of(tail, self._styled(f"{name:<{width}} |", colour))
+            shown += self._new_of(tail, self._colourize(f"{name:<{width}} |", colour))
         if shown:
             self._write(STDERR, "\n".join([*shown, ""]))
         for descriptor, line in said:
@@ -91,10 +91,10 @@ class Screen:
         shown = [f"{prefix} … {left_out:,} bytes left out here: {tail.path}"] if left_out else []
         for line in lines:
             level, text = readable(line)
-            shown.append(f"{prefix} {self._styled(text, colour_of(level))}")
+            shown.append(f"{prefix} {self._colourize(text, colour_of(level))}")
         return shown
 
-    def _styled(self, text: str, colour: str | None) -> str:
+    def _colourize(self, text: str, colour: str | None) -> str:
         return click.style(text, fg=colour) if self._colours and colour else text
 
     def _write(self, descriptor: int, text: str) -> None:

@@ -146,7 +146,7 @@ class Sender:
         except RecordTooLarge as error:
             self._fail(await self._send_before(columns, error))
         except PartialDelivery as error:
-            self._fail(self._refused(columns, error) or self._undelivered(columns, error))
+            self._fail(self._invalid_records_error(columns, error) or self._undelivered_error(columns, error))
         except MillpondError as error:
             self._fail(error)
         finally:
@@ -184,7 +184,7 @@ class Sender:
                 return other
         return BadInput(f"{self._place(columns.numbers[index])} is too large: {described(error)}")
 
-    def _refused(self, columns: Columns, error: PartialDelivery) -> BadInput | None:
+    def _invalid_records_error(self, columns: Columns, error: PartialDelivery) -> BadInput | None:
         """Return the error to report if only invalid records were refused, or None for other failures."""
         count, indexes = len(columns.values), sorted(error.failed)
         are_refused = all(isinstance(each, InvalidRecord) for each in error.failed.values())
@@ -199,7 +199,7 @@ class Sender:
         )
         return BadInput(f"{first}{others} was refused: {error.failed[indexes[0]]}{rest}")
 
-    def _undelivered(self, columns: Columns, error: PartialDelivery) -> MillpondError | BadInput:
+    def _undelivered_error(self, columns: Columns, error: PartialDelivery) -> MillpondError | BadInput:
         """Return the error to report for other failures, with the place to resume, because no later columns
         were sent.
         """

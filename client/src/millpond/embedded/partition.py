@@ -103,13 +103,13 @@ class Partition:
                 stored = self.log.read(position, bytes_max, self.readable_end)
             if not stored:
                 break
-            records = self._decoded(stored)
+            records = self._decode_records(stored)
             position = stored[-1].batch.header.next_offset
             if records and records[0].offset < offset:
                 records = [record for record in records if record.offset >= offset]
         return records
 
-    def _decoded(self, stored: Sequence[StoredBatch]) -> list[RawRecord]:
+    def _decode_records(self, stored: Sequence[StoredBatch]) -> list[RawRecord]:
         topic, number = self.log.partition
         records: list[RawRecord] = []
         for item in stored:

@@ -217,7 +217,7 @@ class Queue:
             number = keyless if key is None else partition_for(key, len(self._data))
             batch = encode_batch([value], _now_ms(), keys=None if key is None else [key])
             ticket = self._data[number].append([batch])
-            for error in self._confirmed([ticket]).values():
+            for error in self._confirm_writes([ticket]).values():
                 raise error
             return number, ticket.base_offset
 
@@ -275,13 +275,13 @@ class Queue:
                     tickets[number] = self._lanes.at(number).append(column.batches(now_ms))
                 except (StorageFull, StorageFailed, CorruptBatch) as error:
                     failed[number] = error
-            unconfirmed = self._confirmed(list(tickets.values()))
+            unconfirmed = self._confirm_writes(list(tickets.values()))
             for number, ticket in tickets.items():
                 if ticket in unconfirmed:
                     failed[number] = unconfirmed[ticket]
             return results_of(columns, tickets, failed)
 
-    def _confirmed(self, tickets: list[PendingAppend]) -> Mapping[PendingAppend, MillpondError]:
+    def _confirm_writes(self, tickets: list[PendingAppend]) -> Mapping[PendingAppend, MillpondError]:
         """Wait for the disk if `flush` requires it, and wake consumers. Returns the failed tickets."""
         failed = self._commits.wait(tickets) if self._config.flush == "commit" else {}
         self._arrivals.notify()
@@ -431,9 +431,9 @@ class Queue:
         """
         if self._config.cleanup_policy == "delete":
             raise InvalidConfig(key="cleanup_policy", reason="must be 'compact' or 'both' for a table")
-        return Table(self._data, self._arrivals, self._look, self.produce, on_change)
+        return Table(self._data, self._arrivals, self._take_in_spooled, self.produce, on_change)
 
-    def _look(self) -> bool:
+    def _take_in_spooled(self) -> bool:
         """Take in records of other processes, and return whether there were any. Raises ClientClosed."""
         with self._call():
             return self._intake.look()

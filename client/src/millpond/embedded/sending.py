@@ -33,7 +33,7 @@ def at_once(priority: str | None, ttl: Duration | None) -> SendOptions:
     """The options for records that are delivered at once. Raises TypeError and ValueError."""
     if priority is None and ttl is None:
         return PLAIN
-    priority = _checked(priority)
+    priority = _check_priority(priority)
     return SendOptions(
         place_of(priority), None if ttl is None else Headers([_expiry(_now_ms(), ttl)]), priority
     )
@@ -52,7 +52,7 @@ def later(
         raise TypeError("schedule() takes exactly one of delay= and at=")
     if due_ms > now_ms + AHEAD_MS_MAX:
         raise ValueError(f"{at if delay is None else delay} is more than ten years ahead")
-    priority = _checked(priority)
+    priority = _check_priority(priority)
     due = DUE, f"{due_ms} {priority}".encode()
     return SendOptions(SCHEDULED, Headers([due] if ttl is None else [due, _expiry(due_ms, ttl)]), priority)
 
@@ -63,7 +63,7 @@ def has_expired(headers: Headers) -> bool:
     return text is not None and int(text) <= _now_ms()
 
 
-def _checked(priority: str | None) -> str:
+def _check_priority(priority: str | None) -> str:
     if priority is None:
         return "normal"
     companion("", priority)  # raises ValueError

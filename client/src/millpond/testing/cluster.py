@@ -151,14 +151,16 @@ class LocalCluster:
         """Return `millpond.connect(cluster.bootstrap, **options)`; await it or enter it with `async with`.
         Where the cluster requires security, the client is an administrator unless the options say otherwise.
         """
-        made: Client = import_module("millpond.client").connect(self.bootstrap, **self._known(options))
+        made: Client = import_module("millpond.client").connect(
+            self.bootstrap, **self._with_credentials(options)
+        )
         return made
 
     def sync_client(self, **options: Any) -> Any:
         """Return `millpond.sync.connect(cluster.bootstrap, **options)`, for tests without an event loop."""
-        return import_module("millpond.sync").connect(self.bootstrap, **self._known(options))
+        return import_module("millpond.sync").connect(self.bootstrap, **self._with_credentials(options))
 
-    def _known(self, options: dict[str, Any]) -> dict[str, Any]:
+    def _with_credentials(self, options: dict[str, Any]) -> dict[str, Any]:
         if self._is_encrypted:
             options = {"ca": self.ca, **options}
         return options if {"token", "user"} & options.keys() else {"token": self.admin_token, **options}

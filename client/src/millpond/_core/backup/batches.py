@@ -63,11 +63,11 @@ def parts_of(data: bytes, offset: int, left_out: Container[tuple[int, int]] = ()
         start = start if found else header.base_offset
         is_left_out = (header.producer_id, header.producer_epoch) in left_out
         if is_left_out and header.attributes & Attributes.TRANSACTIONAL:
-            found.append(_aborted(header))
+            found.append(_aborted_placeholder(header))
         elif header.producer_id == NO_PRODUCER_ID or _has_key(header):
             found.append(whole)
         else:
-            found.append(_anonymous(header, whole))
+            found.append(_strip_producer(header, whole))
         size, end = size + len(whole), header.next_offset
     if found:
         yield Part(b"".join(found), start, end)
@@ -77,7 +77,7 @@ def _has_key(header: BatchHeader) -> bool:
     return header.producer_id >= KEYED_ID_MIN and not header.attributes & Attributes.TRANSACTIONAL
 
 
-def _anonymous(header: BatchHeader, whole: memoryview) -> bytes | memoryview:
+def _strip_producer(header: BatchHeader, whole: memoryview) -> bytes | memoryview:
     """Strip a batch of its producer and transaction: its records are committed. Markers become empty."""
     if header.attributes & Attributes.CONTROL:
         return b"".join(part.data for part in nothing_in(header.base_offset, header.next_offset))
@@ -91,7 +91,7 @@ def _anonymous(header: BatchHeader, whole: memoryview) -> bytes | memoryview:
     return seal(header, whole[HEADER_BYTES:]).data
 
 
-def _aborted(header: BatchHeader) -> bytes | memoryview:
+def _aborted_placeholder(header: BatchHeader) -> bytes | memoryview:
     """A control batch without records or a producer, as brokers send in place of an aborted one."""
     producer_id, epoch, sequence = ANONYMOUS
     header = header._replace(producer_id=producer_id, producer_epoch=epoch, base_sequence=sequence)

@@ -11,8 +11,8 @@ RIGHTS: Final = ("members", "rules", "quotas", "users", "tokens")
 
 def absent(stored: Mapping[str, Any], present: Mapping[str, Any], now_ms: int) -> list[str]:
     """List the grants in `stored` that `present` lacks. Expired tokens are ignored."""
-    there = {*_named(present, now_ms)}
-    return [name for name in _named(stored, now_ms) if name not in there]
+    there = {*_describe_grants(present, now_ms)}
+    return [name for name in _describe_grants(stored, now_ms) if name not in there]
 
 
 def without_moved(stored: Mapping[str, Any], present: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
@@ -42,7 +42,7 @@ def _tenants(requests: Mapping[str, Any]) -> dict[str, str]:
     return {name: party["party"] for party in parties for name in party.get("added", ())}
 
 
-def _named(requests: Mapping[str, Any], now_ms: int) -> Iterator[str]:
+def _describe_grants(requests: Mapping[str, Any], now_ms: int) -> Iterator[str]:
     for token in requests.get("tokens", ()):
         if "expires_ms" not in token or int(token["expires_ms"]) > now_ms:
             yield f"token {token['request']['id']} of {token['request']['name']}"

@@ -175,7 +175,7 @@ class Fetcher:
             if leader is None:
                 # There is no new leader yet, so keep the stream to the former one.
                 if cursor.session is None and now >= cursor.retry_at:
-                    self._trouble(
+                    self._record_failure(
                         cursor, NotLeader(topic=cursor.key.topic, partition=cursor.key.partition), now
                     )
                 continue
@@ -271,14 +271,14 @@ class Fetcher:
         session.starts = unsent
         cursor.session = None
 
-    def _trouble(self, cursor: Cursor, error: MillpondError, now: float) -> None:
+    def _record_failure(self, cursor: Cursor, error: MillpondError, now: float) -> None:
         if cursor.trouble is None:
             cursor.troubled_at = now
         cursor.trouble = error
         cursor.failures += 1
         cursor.retry_at = now + RETRY.delay_s(cursor.failures, self._jitter())
 
-    def _sound(self, cursor: Cursor) -> None:
+    def _clear_failures(self, cursor: Cursor) -> None:
         cursor.failures = 0
         cursor.trouble = None
 
@@ -333,19 +333,19 @@ class Fetcher:
             if cursor is None:
                 continue  # the subscription was ended meanwhile
             if part.diverged_at is not None:
-                self._diverged(session, cursor, part.diverged_at)
+                self._on_divergence(session, cursor, part.diverged_at)
                 continue
             if part.error is None:
-                self._told(cursor, part)
+                self._update_log_bounds(cursor, part)
             if part.batches:
                 self._take_batches(session, cursor, part, now)
             if part.error is not None and cursor.session == session.id and cursor.handle == part.handle:
-                self._ended(session, cursor, part.error, part.hidden_offsets, now)
+                self._on_subscription_ended(session, cursor, part.error, part.hidden_offsets, now)
         for cursor in session.cursors.values():
             if now - cursor.attached_at >= SETTLED_SECONDS:
-                self._sound(cursor)
+                self._clear_failures(cursor)
 
-    def _told(self, cursor: Cursor, part: FetchedPart) -> None:
+    def _update_log_bounds(self, cursor: Cursor, part: FetchedPart) -> None:
         """Note where the log begins and ends. A follower may know less than another one did."""
         cursor.compacted_to = max(cursor.compacted_to, part.compacted_to)
         if cursor.stop_at is not None and part.compacted_to > cursor.stop_at:
@@ -382,7 +382,7 @@ class Fetcher:
             if isinstance(error, Unauthenticated):
                 self._halt(cursor, error)
             else:
-                self._trouble(cursor, told, now)
+                self._record_failure(cursor, told, now)
         session.cursors.clear()
 
     def _take_batches(self, session: Session, cursor: Cursor, part: FetchedPart, now: float) -> None:
@@ -393,13 +393,13 @@ class Fetcher:
                 batch, unreadable = _batch_at(data, at)
                 _check_place(cursor, batch.header, part)
             except CorruptBatch as error:
-                self._corrupted(cursor, error, now)
+                self._on_corrupt_batch(cursor, error, now)
                 return
             at += len(batch.data)
             header = batch.header
             if header.next_offset <= cursor.fetch_offset:
                 continue
-            if not self._bridge(cursor, header, part.log_start):
+            if not self._check_for_gap(cursor, header, part.log_start):
                 return
             fetched = FetchedBatch(
                 cursor,
@@ -416,12 +416,12 @@ class Fetcher:
             cursor.fetched_epoch = fetched.leader_epoch
             cursor.floating = False
             cursor.corrupt = 0
-            self._sound(cursor)
+            self._clear_failures(cursor)
             if cursor.fetched_all:
                 self._detach(cursor)
                 return
 
-    def _bridge(self, cursor: Cursor, header: BatchHeader, log_start: int) -> bool:
+    def _check_for_gap(self, cursor: Cursor, header: BatchHeader, log_start: int) -> bool:
         """Check for a gap before a batch. Returns False if the gap is an error, and the batch must not be
         used.
 
@@ -447,7 +447,7 @@ class Fetcher:
         cursor.fetch_offset = resumed_at
         return True
 
-    def _diverged(self, session: Session, cursor: Cursor, resumed_at: int) -> None:
+    def _on_divergence(self, session: Session, cursor: Cursor, resumed_at: int) -> None:
         """Continue at `resumed_at`: an unclean election or a truncation removed records already read."""
         del session.cursors[cursor.handle]
         cursor.session = None
@@ -456,17 +456,19 @@ class Fetcher:
         self.buffer.push(FetchedDivergence(cursor, cursor.generation, cursor.fetch_offset, resumed_at))
         cursor.fetch_offset = resumed_at
 
-    def _corrupted(self, cursor: Cursor, error: CorruptBatch, now: float) -> None:
+    def _on_corrupt_batch(self, cursor: Cursor, error: CorruptBatch, now: float) -> None:
         self._detach(cursor)
         self.replan = True  # the leader does not know of the error, so it will not end the subscription
         cursor.corrupt += 1
         if cursor.corrupt < CORRUPT_ATTEMPTS:
-            self._trouble(cursor, error, now)
+            self._record_failure(cursor, error, now)
             return
         cursor.corrupt = 0
         self._halt(cursor, CorruptBatch(reason=error.reason, offset=cursor.fetch_offset))
 
-    def _ended(self, session: Session, cursor: Cursor, error: MillpondError, hidden: int, now: float) -> None:
+    def _on_subscription_ended(
+        self, session: Session, cursor: Cursor, error: MillpondError, hidden: int, now: float
+    ) -> None:
         """Handle a subscription that the leader ended."""
         del session.cursors[cursor.handle]
         cursor.session = None
@@ -480,7 +482,7 @@ class Fetcher:
         elif cursor.follows:
             self._to_leader(cursor, now)
         elif error.retriable or error.refresh_metadata:
-            self._trouble(cursor, error, now)
+            self._record_failure(cursor, error, now)
         else:
             self._halt(cursor, error)
 

@@ -301,7 +301,7 @@ class Member:
             yield self._send(FetchOffsets(partitions), now, answer_to=told)
         if self._committing is None and self._pending:
             yield self._take_commit(now)
-        released = self._unasked(_State.RELEASED)
+        released = self._holdings_without_request(_State.RELEASED)
         if released and not any(map(self._is_uncommitted, released)):
             for holding in released.values():
                 holding.is_asked = True
@@ -370,7 +370,7 @@ class Member:
     def _is_sent(self, kind: type[Request]) -> bool:
         return any(isinstance(sent.request, kind) for sent in self._sent.values())
 
-    def _unasked(self, state: _State) -> dict[Partition, _Holding]:
+    def _holdings_without_request(self, state: _State) -> dict[Partition, _Holding]:
         return {key: held for key, held in self._held.items() if held.state is state and not held.is_asked}
 
     def _is_uncommitted(self, partition: Partition) -> bool:
@@ -389,10 +389,10 @@ class Member:
         elif isinstance(answer, UnknownMember):
             self._start_over()
         elif isinstance(answer, MillpondError):
-            self._refused(sent, answer, now)
+            self._on_request_refused(sent, answer, now)
         else:
             self._failures = 0
-            self._done(sent, answer, now)
+            self._on_request_succeeded(sent, answer, now)
 
     def changed(self, change: Change) -> None:
         """Handle a change of the assignment."""
@@ -402,15 +402,15 @@ class Member:
             self._held[partition] = _Holding()  # even if the member held the partition before
         self._revoke(change.revoked)
 
-    def _done(self, sent: _Sent, answer: Answer, now: float) -> None:
+    def _on_request_succeeded(self, sent: _Sent, answer: Answer, now: float) -> None:
         match sent.request, answer:
             case Join() as join, Assignment() as assignment:
                 self._joined(join, assignment, sent.at, now)
             case Heartbeat(), _:
-                self._renewed(sent.at)
+                self._extend_session(sent.at)
             case Commit(), Fenced(fenced, is_renewed):
                 if is_renewed:
-                    self._renewed(sent.at)
+                    self._extend_session(sent.at)
                 commits, self._committing = self._committing, None
                 assert commits is not None, "it was on its way"
                 for partition in commits.offsets.keys() & self._held.keys() - set(fenced):
@@ -430,7 +430,7 @@ class Member:
             case _:
                 pass  # an answer of another kind: asked again once it is overdue
 
-    def _renewed(self, sent_at: float) -> None:
+    def _extend_session(self, sent_at: float) -> None:
         self.alive_until = max(self.alive_until, sent_at + self._session_s)
         # A little later than due: the next commit, which makes a heartbeat unnecessary, may be late.
         self._heartbeat_at = max(self._heartbeat_at, sent_at + 1.2 * self._heartbeat_s)
@@ -483,7 +483,7 @@ class Member:
         if begun:
             self.events.append(Revoke(begun))
 
-    def _refused(self, sent: _Sent, error: MillpondError, now: float) -> None:
+    def _on_request_refused(self, sent: _Sent, error: MillpondError, now: float) -> None:
         for holding in sent.concerns:
             holding.is_asked = False
         if isinstance(sent.request, Heartbeat):

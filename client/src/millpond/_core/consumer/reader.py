@@ -160,7 +160,7 @@ class RecordReader(Generic[K, V]):
         item.cursor.read_epoch = item.leader_epoch
         self._parts.extend(open_batch(item, self._reading))
         if item.cursor.times is not None:
-            item.cursor.times = _widened(item.cursor.times, self._parts)
+            item.cursor.times = _widen_time_range(item.cursor.times, self._parts)
         if self.on_batch is not None:
             for part in self._parts:
                 if isinstance(part, RecordBatch):
@@ -170,7 +170,7 @@ class RecordReader(Generic[K, V]):
         return True
 
 
-def _widened(times: range, parts: Iterable[RecordBatch[Any, Any] | Refused]) -> range:
+def _widen_time_range(times: range, parts: Iterable[RecordBatch[Any, Any] | Refused]) -> range:
     """The smallest range that covers `times` and the timestamps of the parts."""
     found = [times[0], times[-1]] if times else []
     for part in parts:

@@ -148,10 +148,10 @@ def open_batch(item: FetchedBatch, reading: Reading) -> list[RecordBatch[Any, An
         decoded = decode_batch(item.batch)
     except (CorruptBatch, UnsupportedFormat) as error:
         return [_whole_batch_refused(item, error, reading)]
-    batch = _trimmed(item, decoded)
+    batch = _trim_to_read_range(item, decoded)
     if not len(batch):
         return []
-    return _deserialized(batch, reading)
+    return _deserialize_batch(batch, reading)
 
 
 def own_batch(key: TopicPartition, batch: Batch, base_offset: int, reading: Reading) -> RecordBatch[Any, Any]:
@@ -167,7 +167,7 @@ def own_batch(key: TopicPartition, batch: Batch, base_offset: int, reading: Read
         headers=decoded.headers,
         next_offset=offsets.stop,
     )
-    (made,) = _deserialized(raw, reading._replace(deliver_bad=True))
+    (made,) = _deserialize_batch(raw, reading._replace(deliver_bad=True))
     assert isinstance(made, RecordBatch), "nothing is refused"
     return made
 
@@ -189,7 +189,7 @@ def _whole_batch_refused(
     return Refused(refusal, item.next_offset)
 
 
-def _trimmed(item: FetchedBatch, decoded: DecodedBatch) -> RecordBatch[Any, Any]:
+def _trim_to_read_range(item: FetchedBatch, decoded: DecodedBatch) -> RecordBatch[Any, Any]:
     """Remove the records before the position and after the end of reading."""
     whole: RecordBatch[Any, Any] = RecordBatch(
         item.cursor.key,
@@ -205,7 +205,9 @@ def _trimmed(item: FetchedBatch, decoded: DecodedBatch) -> RecordBatch[Any, Any]
     return whole if (start, stop) == (0, len(whole)) else whole.slice(start, stop)
 
 
-def _deserialized(batch: RecordBatch[Any, Any], reading: Reading) -> list[RecordBatch[Any, Any] | Refused]:
+def _deserialize_batch(
+    batch: RecordBatch[Any, Any], reading: Reading
+) -> list[RecordBatch[Any, Any] | Refused]:
     failed: dict[int, tuple[str, Exception]] = {}
     keys, values, headers = batch._keys, batch.values, batch._headers  # noqa: SLF001 - None where there are none
     if reading.decode_value is not None:
@@ -227,7 +229,7 @@ def _deserialized(batch: RecordBatch[Any, Any], reading: Reading) -> list[Record
         return [made]
     raw = batch.records()
     refusals = {index: _refusal(raw[index], *failed[index]) for index in sorted(failed)}
-    return _delivered(made, raw, refusals) if reading.deliver_bad else _cut(made, refusals)
+    return _delivered(made, raw, refusals) if reading.deliver_bad else _split_at_refusals(made, refusals)
 
 
 def _refusal(raw: Record[Any, Any], field: str, error: Exception) -> DeserializationError:
@@ -258,7 +260,7 @@ def _delivered(
     return [delivered]
 
 
-def _cut(
+def _split_at_refusals(
     made: RecordBatch[Any, Any], refusals: Mapping[int, DeserializationError]
 ) -> list[RecordBatch[Any, Any] | Refused]:
     pieces: list[RecordBatch[Any, Any] | Refused] = []

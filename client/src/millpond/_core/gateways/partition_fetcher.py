@@ -90,9 +90,9 @@ class PartitionFetcher(Fetcher):
 
     def _drop(self, cursor: Cursor) -> None:
         while self.buffer.of(cursor):
-            self._taken(cursor)
+            self._take_from_buffer(cursor)
 
-    def _taken(self, cursor: Cursor) -> Fetched:
+    def _take_from_buffer(self, cursor: Cursor) -> Fetched:
         item = self.buffer.take(cursor)
         if isinstance(item, FetchedBatch):
             session = self.sessions.get(item.session)
@@ -135,7 +135,7 @@ class PartitionFetcher(Fetcher):
             if item.unreadable is not None or (batches and size > bytes_max):
                 break
             bytes_max -= size
-            self._taken(cursor)
+            self._take_from_buffer(cursor)
             batches.append(item.batch)
             cursor.next_offset = item.next_offset
         return batches

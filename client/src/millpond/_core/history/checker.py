@@ -77,9 +77,9 @@ def check(history: Sequence[Operation]) -> list[Anomaly]:
             case Settings(is_kept=is_kept):
                 partition.is_kept = is_kept
             case Send():
-                found += _sent(partition, operation)
+                found += _check_send(partition, operation)
             case Poll():
-                found += _polled(partition, operation)
+                found += _check_poll(partition, operation)
             case Assign():
                 partition.polls.append(operation)
             case Gap():
@@ -92,15 +92,15 @@ def check(history: Sequence[Operation]) -> list[Anomaly]:
             case Refused(offset=offset, error=error):
                 found.append(Anomaly("out-of-range", name, f"{offset}: {error}"))
     for partition in partitions.values():
-        found += _lost(partition)
-        found += _aborted(partition)
+        found += _find_lost_records(partition)
+        found += _find_aborted_reads(partition)
         found += _unordered_sends(partition)
         for process in dict.fromkeys(operation.process for operation in partition.polls):
             polls = [operation for operation in partition.polls if operation.process == process]
             found += _poll_order(partition, polls)
         found += _high_watermarks(partition)
         found += _gaps(partition)
-    found += _torn(transactions, partitions)
+    found += _find_torn_transactions(transactions, partitions)
     found += (Anomaly(*each) for each in transactions.reads())
     return found
 
@@ -108,7 +108,7 @@ def check(history: Sequence[Operation]) -> list[Anomaly]:
 # --- what each value and each offset is ------------------------------------------------------------------
 
 
-def _sent(partition: _Partition, send: Send) -> Iterator[Anomaly]:
+def _check_send(partition: _Partition, send: Send) -> Iterator[Anomaly]:
     if send.kind == INVOKE:
         for value in send.values:
             partition.invoked.setdefault(value, len(partition.invoked))
@@ -116,21 +116,21 @@ def _sent(partition: _Partition, send: Send) -> Iterator[Anomaly]:
     partition.sends.append(send)
     if send.kind == OK and send.acks == "all" and partition.is_kept and send.offset is not None:
         for offset, value in enumerate(send.values, start=send.offset):
-            yield from _placed(partition, offset, value, "acknowledged")
+            yield from _check_placement(partition, offset, value, "acknowledged")
 
 
-def _polled(partition: _Partition, poll: Poll) -> Iterator[Anomaly]:
+def _check_poll(partition: _Partition, poll: Poll) -> Iterator[Anomaly]:
     partition.polls.append(poll)
     for offset, value in poll.records:
         if poll.isolation == "committed":
             partition.read[value] = max(offset, partition.read.get(value, -1))
-        yield from _placed(partition, offset, value, f"read by {poll.process}")
+        yield from _check_placement(partition, offset, value, f"read by {poll.process}")
         if 0 <= poll.high_watermark <= offset:
             told = f"{poll.process} read {offset}, with the high watermark at {poll.high_watermark}"
             yield Anomaly("nonmonotonic-hw", partition.name, told)
 
 
-def _placed(partition: _Partition, offset: int, value: str, how: str) -> Iterator[Anomaly]:
+def _check_placement(partition: _Partition, offset: int, value: str, how: str) -> Iterator[Anomaly]:
     known = partition.at.setdefault(offset, value)
     if known != value:
         told = f"{offset} is {known}, and {value} as {how}"
@@ -144,7 +144,7 @@ def _placed(partition: _Partition, offset: int, value: str, how: str) -> Iterato
 # --- what was acknowledged, and what failed --------------------------------------------------------------
 
 
-def _lost(partition: _Partition) -> Iterator[Anomaly]:
+def _find_lost_records(partition: _Partition) -> Iterator[Anomaly]:
     if not partition.is_kept or partition.is_deleted:
         return
     for send in partition.sends:
@@ -157,7 +157,7 @@ def _lost(partition: _Partition) -> Iterator[Anomaly]:
                 yield Anomaly(name, partition.name, f"{value}, acknowledged at {offset} to {send.process}")
 
 
-def _aborted(partition: _Partition) -> Iterator[Anomaly]:
+def _find_aborted_reads(partition: _Partition) -> Iterator[Anomaly]:
     for send in partition.sends:
         if send.kind == FAIL:
             for value in send.values:
@@ -165,7 +165,9 @@ def _aborted(partition: _Partition) -> Iterator[Anomaly]:
                     yield Anomaly("G1a", partition.name, f"{value} was not written: {send.error}")
 
 
-def _torn(transactions: Transactions, partitions: Mapping[str, _Partition]) -> Iterator[Anomaly]:
+def _find_torn_transactions(
+    transactions: Transactions, partitions: Mapping[str, _Partition]
+) -> Iterator[Anomaly]:
     """Find transactions of which some records were read, while no client read the rest."""
     for name, sends in transactions.acknowledged.items():
         missing, seen = [], []

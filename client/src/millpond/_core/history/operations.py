@@ -181,7 +181,7 @@ def from_lines(lines: Iterable[str]) -> list[Operation]:
     for number, line in enumerate(lines, 1):
         try:
             if line.strip():
-                found.append(_from(json.loads(line)))
+                found.append(_parse_operation(json.loads(line)))
         except json.JSONDecodeError as error:
             raise InvalidRequest(reason=f"line {number} is not JSON: {error.msg}") from error
         except (ValueError, RecursionError) as error:
@@ -189,7 +189,7 @@ def from_lines(lines: Iterable[str]) -> list[Operation]:
     return found
 
 
-def _from(facts: object) -> Operation:
+def _parse_operation(facts: object) -> Operation:
     if not isinstance(facts, dict):
         raise ValueError("an operation is a JSON object")  # noqa: TRY004 - the text is wrong, not the caller
     kind = _KINDS.get(str(facts.get("f")))

@@ -194,7 +194,7 @@ class Sender:
             old.queues.pop(queue, None)
             for batch in queue.moved():
                 self._forget_attempt(old.session, batch)
-                self._unanswered(queue, batch)
+                self._on_attempt_unanswered(queue, batch)
             if self._retire_if_idle(queue):
                 return
         queue.broker, queue.not_before, queue.failures = broker, 0.0, 0
@@ -212,10 +212,12 @@ class Sender:
                 topic=queue.topic, partition=queue.partition, partitions=partitions, outcome=outcome
             )
 
-        self._end(queue, error_of)
+        self._fail_queued_batches(queue, error_of)
         self.accumulator.forget(queue)
 
-    def _end(self, queue: PartitionQueue, error_of: Callable[[PendingBatch], MillpondError]) -> None:
+    def _fail_queued_batches(
+        self, queue: PartitionQueue, error_of: Callable[[PendingBatch], MillpondError]
+    ) -> None:
         peer = None if queue.broker is None else self.peers[queue.broker]
         if peer is not None:
             for batch in queue.moved():
@@ -232,13 +234,13 @@ class Sender:
                 continue
             if not peer.queues and peer.broker not in view.brokers:
                 del self.peers[peer.broker]
-            elif now >= peer.not_before and self._wanted(peer):
+            elif now >= peer.not_before and self._has_active_queues(peer):
                 self._sessions += 1
                 peer.session = Session(peer.broker, self._sessions)
                 sessions.append(peer.session)
         return sessions
 
-    def _wanted(self, peer: Peer) -> bool:
+    def _has_active_queues(self, peer: Peer) -> bool:
         return not self.accumulator.active.keys().isdisjoint(peer.queues)
 
     def lost(self, session: Session, error: MillpondError | None, now: float) -> None:
@@ -255,7 +257,7 @@ class Sender:
         refused = isinstance(error, ClusterUnavailable) and Unreached.REFUSED in error.tried.values()
         for batch in outstanding.values():
             batch.last_error = _named(error, batch.queue) or batch.last_error
-            self._unanswered(batch.queue, batch, arrived=not refused)
+            self._on_attempt_unanswered(batch.queue, batch, arrived=not refused)
             self._retire_if_idle(batch.queue)  # if the batch was given up, it needs no new stream
         for queue in peer.queues:
             queue.confirmed = False
@@ -275,7 +277,9 @@ class Sender:
                 return _named(peer.trouble, queue)
         return None
 
-    def _unanswered(self, queue: PartitionQueue, batch: PendingBatch, *, arrived: bool = True) -> None:
+    def _on_attempt_unanswered(
+        self, queue: PartitionQueue, batch: PendingBatch, *, arrived: bool = True
+    ) -> None:
         if self.options.answered:
             queue.unanswered(batch, arrived=arrived)
             return
@@ -341,12 +345,12 @@ class Sender:
             return None
         if (batch := queue.next_retry()) is not None:
             return batch
-        if not queue.has_ready and not self._closes(queue, session, now):
+        if not queue.has_ready and not self._should_close_batch(queue, session, now):
             return None
         if not queue.in_flight:
             if self._is_void(queue):
                 return None
-            self._begin(queue)
+            self._assign_identity(queue)
         if not queue.takes_new(self.options.max_in_flight):
             return None
         if not queue.has_ready:
@@ -357,7 +361,7 @@ class Sender:
         queue.sequence(batch)
         return batch
 
-    def _closes(self, queue: PartitionQueue, session: Session, now: float) -> bool:
+    def _should_close_batch(self, queue: PartitionQueue, session: Session, now: float) -> bool:
         """Whether the open batch of a queue is to be sent without waiting for more records."""
         batch = queue.open
         if batch is None or not batch:
@@ -384,10 +388,10 @@ class Sender:
         if self.transaction is not None and has_name:
             return False
         reason = "another record of its transaction was not written"
-        self._end(queue, lambda _: InvalidRequest(reason=reason))
+        self._fail_queued_batches(queue, lambda _: InvalidRequest(reason=reason))
         return True
 
-    def _begin(self, queue: PartitionQueue) -> None:
+    def _assign_identity(self, queue: PartitionQueue) -> None:
         """Give the current identity to a queue that has nothing in flight."""
         if not self.options.answered:
             return
@@ -437,10 +441,12 @@ class Sender:
                     peer.trouble = None
                 queue.acked(batch, base_offset)
             else:
-                self._refused(queue, batch, error, now)
+                self._on_attempt_refused(queue, batch, error, now)
             self._retire_if_idle(queue)
 
-    def _refused(self, queue: PartitionQueue, batch: PendingBatch, error: MillpondError, now: float) -> None:
+    def _on_attempt_refused(
+        self, queue: PartitionQueue, batch: PendingBatch, error: MillpondError, now: float
+    ) -> None:
         old, new = queue.identity, self.identity
         fenced = queue.refused(batch, self._named(queue, batch, error))
         if fenced and old is not None and new is not None and old.producer_id == new.producer_id:
@@ -513,7 +519,7 @@ class Sender:
                 if batch.state is BatchState.SENT and (
                     session is None or session.outstanding.get(batch.attempt) is not batch
                 ):
-                    self._unanswered(queue, batch)
+                    self._on_attempt_unanswered(queue, batch)
 
     def _expire(self, expired: PendingBatch) -> None:
         queue = expired.queue
@@ -540,7 +546,7 @@ class Sender:
         wake_at = math.inf if not unsettled else next(iter(unsettled.values())).deadline
         for peer in self.peers.values():
             if peer.session is None:
-                if self._wanted(peer):
+                if self._has_active_queues(peer):
                     wake_at = min(wake_at, peer.not_before)
             elif peer.session.outstanding and peer.session.failed is None:
                 wake_at = min(wake_at, peer.session.heard_at + self.options.stall_s)
@@ -577,7 +583,7 @@ class Sender:
         """Fail all unsettled batches. Later ones are sent."""
         self.accumulator.cool()
         for queue in list(self.accumulator.queues.values()):
-            self._end(queue, error_of)
+            self._fail_queued_batches(queue, error_of)
 
     def refused(self, error: Unauthenticated) -> None:
         """Fail all unsettled batches, because authentication failed. Later ones are sent."""

@@ -385,7 +385,7 @@ class Lane:
             partition.order_name, partition.earlier = order, list(partition.leases.values())
             self.is_ordered = any(each.order is not None for each in self.partitions.values())
         if leased.batches:
-            partition.batches = self._opened(partition, leased.batches, order)
+            partition.batches = self._decode_batches(partition, leased.batches, order)
         start, end = leased.start, leased.end
         lease = Lease(partition, self._inbox, leased.ticket, (start, end), leased.failures)
         lease.is_suspect, lease.is_last = leased.deaths >= SUSPECT_DEATHS, leased.is_last
@@ -419,7 +419,7 @@ class Lane:
                     partition.outcomes.append(Outcome(lease, offset, offset + 1, Verdict.ACK))
         if partition.order is not None:
             self.begin(partition, now.s)
-        self._arrived(now.s)
+        self._record_arrival_time(now.s)
 
     def begin(self, partition: Partition, now: float) -> None:
         """In an ordered partition, move the messages that may start to `ready` or `suspects`."""
@@ -430,7 +430,7 @@ class Lane:
         for message in partition.order.begin(now):
             (self.suspects if lease_of(message).is_suspect else self.ready).append(message)
 
-    def _arrived(self, now: float) -> None:
+    def _record_arrival_time(self, now: float) -> None:
         """Record the arrival time of the messages that have just become ready."""
         came = self._came
         self._came = self.taken + len(self.ready)
@@ -443,7 +443,7 @@ class Lane:
             self._arrivals.popleft()
         return self._arrivals[0][0] if self._arrivals and self.ready else now
 
-    def _opened(self, partition: Partition, data: bytes, order: str) -> list[RecordBatch[Any, Any]]:
+    def _decode_batches(self, partition: Partition, data: bytes, order: str) -> list[RecordBatch[Any, Any]]:
         reading = self._reading
         partition.keys.clear()
         batches, view, at = [], memoryview(data), 0
@@ -476,7 +476,7 @@ class Lane:
             for offset in range(outcome.start, outcome.end):
                 partition.order.failed(offset)
             self.begin(partition, now)
-            self._arrived(now)
+            self._record_arrival_time(now)
 
     @property
     def is_settled(self) -> bool:

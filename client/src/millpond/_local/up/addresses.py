@@ -37,7 +37,7 @@ def choose(port: int, record: Record) -> list[Addresses]:
     """
     twice: str | None = None
     for _ in range(TRIES_MAX):
-        chosen = _from(port, record.brokers) if port else free(record.brokers)
+        chosen = _consecutive_addresses(port, record.brokers) if port else free(record.brokers)
         if record.peers:
             pairs = zip(chosen, record.peers, strict=True)
             chosen = [own._replace(peer=peer) for own, peer in pairs]
@@ -72,7 +72,7 @@ def check_free(addresses: Sequence[Addresses], record: Record) -> None:
         raise InvalidConfig(key=address, reason=f"{why} (broker {number}, {PURPOSES[purpose]}); {what_to_do}")
 
 
-def _from(port: int, brokers: int) -> list[Addresses]:
+def _consecutive_addresses(port: int, brokers: int) -> list[Addresses]:
     firsts = (port + PORTS_EACH * broker for broker in range(brokers))
     return [Addresses(*(f"{LOOPBACK}:{first + each}" for each in range(3))) for first in firsts]
 

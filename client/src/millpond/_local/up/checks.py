@@ -89,7 +89,7 @@ def examine(directory: Path, wanted: int | None) -> Record:
     there = homes(directory)
     has_metadata = any((home / "data" / "metadata").exists() for home in there.values())
     if record is None:
-        record = _derived(directory, there, wanted, has_metadata=has_metadata)
+        record = _derive_record(directory, there, wanted, has_metadata=has_metadata)
     if not record.is_founded and not has_metadata:
         begun = Record(wanted or record.brokers, (), is_founded=False, is_secure=record.is_secure)
         _check_begun_by_no_more(directory, there, begun.brokers)
@@ -165,7 +165,7 @@ def _check_configs(there: Mapping[int, Path], record: Record) -> None:
     """Raise InvalidConfig for a changed configuration file. A missing one is written again later."""
     voters = tuple(f"{number}@{peer}" for number, peer in enumerate(record.peers, 1))
     for number, home in there.items():
-        told = _told(home / CONFIG)
+        told = _read_settings(home / CONFIG)
         if told is None:
             continue
         expected = _ConfiguredCluster(number, record.peers[number - 1] if record.peers else told.peer, voters)
@@ -196,7 +196,7 @@ def _text(value: object) -> str:
     return f"[{', '.join(map(str, value))}]" if isinstance(value, tuple) else str(value)
 
 
-def _told(path: Path) -> _ConfiguredCluster | None:
+def _read_settings(path: Path) -> _ConfiguredCluster | None:
     """Read the settings of a configuration file. None if it is missing; raises InvalidConfig if it is
     damaged.
     """
@@ -215,11 +215,15 @@ def _told(path: Path) -> _ConfiguredCluster | None:
 # --- directories without a record ------------------------------------------------------------------------
 
 
-def _derived(directory: Path, there: Mapping[int, Path], wanted: int | None, *, has_metadata: bool) -> Record:
+def _derive_record(
+    directory: Path, there: Mapping[int, Path], wanted: int | None, *, has_metadata: bool
+) -> Record:
     """The record of a new directory, or of one without cluster.json, from its configuration files."""
     if not has_metadata:
         return Record(wanted or _voters_once_meant(there) or BROKERS, (), is_founded=False)
-    told = {number: said for number, home in there.items() if (said := _told(home / CONFIG)) is not None}
+    told = {
+        number: said for number, home in there.items() if (said := _read_settings(home / CONFIG)) is not None
+    }
     if not told:
         raise NotADataDirectory(
             path=str(directory),
@@ -244,7 +248,7 @@ def _voters_once_meant(there: Mapping[int, Path]) -> int | None:
     """The number of brokers that an earlier start was asked for, which ended before any broker had data."""
     for home in there.values():
         try:
-            told = _told(home / CONFIG)
+            told = _read_settings(home / CONFIG)
         except InvalidConfig:  # the start was interrupted while it wrote this file
             continue
         if told is not None:

@@ -113,7 +113,7 @@ class Supervisor:
                 self._tell("ready", {"bootstrap": self.bootstrap, "brokers": members, **access})
                 async with asyncio.TaskGroup() as tasks:
                     for broker in self._brokers:
-                        tasks.create_task(self._keep(broker), name=str(broker))
+                        tasks.create_task(self._keep_running(broker), name=str(broker))
             else:
                 await self._end_what_began()
         finally:
@@ -143,7 +143,7 @@ class Supervisor:
         await self._wait_for_former()
         if self._stopping.is_set():
             return False
-        self._remember(self._choose())  # raises any error before anything is written
+        self._save_addresses(self._choose())  # raises any error before anything is written
         for path in self.logs.values():
             path.parent.mkdir(exist_ok=True)
         sync_directory(self._directory)
@@ -184,7 +184,7 @@ class Supervisor:
 
     def _configure(self) -> None:
         addresses = self._choose()
-        self._remember(addresses)
+        self._save_addresses(addresses)
         config: dict[str, Any] = {"limits.stop_timeout_ms": STOP_TIMEOUT_MS}
         if self._is_secure:
             config |= {**encrypt(self._directory), "security.required": True}
@@ -197,7 +197,7 @@ class Supervisor:
             pass
         return {"ca": str(authority_of(self._directory)), "token_file": str(token)}
 
-    def _remember(self, addresses: Sequence[Addresses]) -> None:
+    def _save_addresses(self, addresses: Sequence[Addresses]) -> None:
         """Write the number of brokers and their addresses before any broker can have data."""
         peers = tuple(own.peer for own in addresses) if len(addresses) > 1 else ()
         self._record = self._record._replace(peers=peers, is_secure=self._is_secure)
@@ -210,11 +210,11 @@ class Supervisor:
         for broker in self._brokers:
             status = await run_async(broker.ends())
             # A broker that does not handle signals yet has not opened any files, so this is a clean exit.
-            self._stopped(broker, None if status == -signal.SIGTERM else status)
+            self._on_broker_stopped(broker, None if status == -signal.SIGTERM else status)
 
     # --- restarting -----------------------------------------------------------------------------------
 
-    async def _keep(self, broker: BrokerProcess) -> None:
+    async def _keep_running(self, broker: BrokerProcess) -> None:
         """Restart a ready broker whenever it exits, until it is stopped or given up, or has lost its data."""
         restarts = Restarts(self._options.restart)
         is_ready = True
@@ -222,7 +222,7 @@ class Supervisor:
             since = time.monotonic()
             status = await run_async(broker.ends()) if is_ready else None
             if self._stopping.is_set():
-                self._stopped(broker, status)
+                self._on_broker_stopped(broker, status)
                 return
             lost = lost_part(self._directory, broker.number, self._record)
             wait = None if lost else restarts.after(time.monotonic() - since if is_ready else 0.0)
@@ -255,7 +255,7 @@ class Supervisor:
         # Check the event itself, since `stop` may have been called just as the time was up.
         return self._stopping.is_set()
 
-    def _stopped(self, broker: BrokerProcess, status: int | None) -> None:
+    def _on_broker_stopped(self, broker: BrokerProcess, status: int | None) -> None:
         if status:
             self._unclean.append(broker)
             self._tell("broker_failed_to_stop", {"broker": broker.number, "status": status})

@@ -20,7 +20,7 @@ async def identify(connection: Connection, deadline: Deadline) -> pb.IdentifyRes
 
 
 async def _read(connection: Connection, method: str, request: Any, deadline: Deadline) -> Any:
-    """The answer, which is not older than the client's view."""
+    """Return an answer that is at least as recent as the client's view."""
 
     def is_current(answer: Any) -> bool:
         return bool(answer.version >= connection.view.version)

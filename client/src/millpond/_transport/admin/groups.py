@@ -110,7 +110,7 @@ def partitions_of(topics: Any) -> list[Partition]:
 
 
 def reset_request(group: str, offsets: Mapping[Partition, int]) -> groups_pb2.ResetOffsetsRequest:
-    """A request to let the group go on at these offsets."""
+    """Build a request that resets the group to these offsets."""
     return groups_pb2.ResetOffsetsRequest(
         group=group,
         offsets=[

@@ -76,7 +76,7 @@ class OffsetAnswer(NamedTuple):
 
     @property
     def stable_end(self) -> int:
-        """Where the records end that a reader of committed ones gets now."""
+        """The end offset for a reader that sees only committed records."""
         return self.high_watermark if self.last_stable is None else self.last_stable
 
     @property
@@ -185,7 +185,7 @@ async def _ask(
 async def past_the_end(
     connection: Connection, offsets: Mapping[TopicPartition, int], deadline: Deadline
 ) -> list[OffsetOutOfRange]:
-    """The errors of those offsets that their logs have not reached. Raises as `list_offsets`."""
+    """Return an error for each offset past the end of its log. Raises as `list_offsets`."""
     questions = [
         OffsetQuestion(await connection.topic(key.topic, deadline), key.partition, uncommitted=True)
         for key in offsets

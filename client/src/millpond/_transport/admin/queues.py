@@ -13,7 +13,7 @@ from millpond.wire.errors import UnknownGroup
 
 
 class QueueTexts(NamedTuple):
-    """A queue with those of its settings that are not as by default, as texts."""
+    """A queue and its non-default settings, as strings."""
 
     topic: str
     group: str

@@ -79,10 +79,10 @@ async def _change(
         if not unanswered or not request.removed or request.added:
             raise
         return  # an earlier attempt removed it, and its answer was lost
-    await _everywhere(connection, response.version, deadline)
+    await _wait_for_all_brokers(connection, response.version, deadline)
 
 
-async def _everywhere(connection: Connection, version: int, deadline: Deadline) -> None:
+async def _wait_for_all_brokers(connection: Connection, version: int, deadline: Deadline) -> None:
     """Wait until every running broker has this version, so that a newly granted right can be used. A broker
     that does not confirm it in time is skipped.
     """
@@ -90,10 +90,12 @@ async def _everywhere(connection: Connection, version: int, deadline: Deadline) 
     addresses = [broker.address for broker in connection.view.brokers.values() if broker.state == "running"]
     with suppress(TimeoutError):
         async with asyncio.timeout(min(EVERYWHERE_SECONDS, max(0.0, connection.left_s(deadline)))):
-            await asyncio.gather(*(_reached(connection, address, version) for address in addresses))
+            await asyncio.gather(
+                *(_wait_for_broker_version(connection, address, version) for address in addresses)
+            )
 
 
-async def _reached(connection: Connection, address: str, version: int) -> None:
+async def _wait_for_broker_version(connection: Connection, address: str, version: int) -> None:
     with suppress(MillpondError):
         link = connection.link(address)
         while True:
@@ -114,11 +116,11 @@ async def change_quota(
     """Change limits, all or none."""
     request = pb.ChangeQuotaRequest(subject=subject, set=limits, unset=unset)
     response = await connection.call_any(RIGHTS, "ChangeQuota", request, deadline)
-    await _everywhere(connection, response.version, deadline)
+    await _wait_for_all_brokers(connection, response.version, deadline)
 
 
 async def describe_quotas(connection: Connection, deadline: Deadline) -> list[pb.DescribeQuotasResponse]:
-    """What each running broker says. One that does not answer in time is left out, unless none does."""
+    """Ask each running broker. One that does not answer in time is left out, unless none does."""
     addresses = [broker.address for broker in connection.view.brokers.values() if broker.state == "running"]
     seconds = min(BROKER_SECONDS, connection.left_s(deadline))
     answers = await asyncio.gather(

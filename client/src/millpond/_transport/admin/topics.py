@@ -62,7 +62,7 @@ async def create_topic(
         if len(topic.partitions) != partitions:
             raise
         return topic
-    return await _settled(connection, response, deadline)
+    return await _topic_once_in_view(connection, response, deadline)
 
 
 async def create_companion(
@@ -108,10 +108,10 @@ async def alter_topic(
         replicas=replicas,
     )
     response = await connection.call_any(ADMIN, "AlterTopic", request, deadline)
-    return await _settled(connection, response, deadline)
+    return await _topic_once_in_view(connection, response, deadline)
 
 
-async def _settled(
+async def _topic_once_in_view(
     connection: Connection, response: admin_pb2.TopicResponse, deadline: Deadline
 ) -> TopicView:
     await connection.newer_than(response.version - 1, deadline)
@@ -159,7 +159,7 @@ async def reassign(
         ],
     )
     response = await connection.call_any(ADMIN, "ReassignPartitions", request, deadline)
-    return await _settled(connection, response, deadline)
+    return await _topic_once_in_view(connection, response, deadline)
 
 
 async def moved(
@@ -190,7 +190,7 @@ async def elect_leaders(
     request = admin_pb2.ElectLeadersRequest(name=name, partitions=partitions, unclean=unclean)
     response = await connection.call_any(ADMIN, "ElectLeaders", request, deadline)
     await connection.newer_than(response.version - 1, deadline)
-    return _led(response.elected)
+    return _leaders_by_partition(response.elected)
 
 
 async def drain(
@@ -200,7 +200,7 @@ async def drain(
     request = admin_pb2.DrainBrokerRequest(broker_id=broker)
     response = await connection.call_any(ADMIN, "DrainBroker", request, deadline)
     await connection.newer_than(response.version - 1, deadline)
-    return _led(response.moved), _led(response.remaining)
+    return _leaders_by_partition(response.moved), _leaders_by_partition(response.remaining)
 
 
 async def change_voters(
@@ -233,7 +233,7 @@ async def forget_broker(
     await connection.newer_than(response.version - 1, deadline)
 
 
-def _led(partitions: Iterable[admin_pb2.LedPartition]) -> dict[TopicPartition, int]:
+def _leaders_by_partition(partitions: Iterable[admin_pb2.LedPartition]) -> dict[TopicPartition, int]:
     return {TopicPartition(led.topic, led.partition): led.leader for led in partitions}
 
 

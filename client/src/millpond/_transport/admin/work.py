@@ -104,7 +104,7 @@ async def change(
 async def begin(
     connection: Connection, group: str, offsets: Mapping[TopicPartition, int], deadline: Deadline
 ) -> None:
-    """Store where a group begins, in those of these partitions that it has never been in."""
+    """Store a group's start offsets in the partitions that it has never read."""
     requests = {
         key: pb.SettleRequest(**_queue(connection, group, key), begin=offset)
         for key, offset in offsets.items()

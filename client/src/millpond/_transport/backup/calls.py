@@ -97,7 +97,7 @@ async def read_metadata(connection: Connection, deadline: Deadline) -> Stored:
 
 
 async def read_grown(connection: Connection, topics: Mapping[str, StoredTopic]) -> dict[str, StoredTopic]:
-    """Return those of the topics that have more partitions by now, as they are now."""
+    """Return the current state of the topics that have gained partitions."""
     now = (await read_metadata(connection, connection.deadline(None))).topics
     return {
         name: now[name]

@@ -57,7 +57,7 @@ class Cut:
             self.check(key, reader)
 
     def check(self, key: TopicPartition, reader: RecordReader) -> None:
-        """Note whether compaction has removed what was to be read, for records that the snapshot lacks."""
+        """Note whether compaction replaced records to be copied with newer ones that the snapshot lacks."""
         self.is_spoilt |= reader.compacted_to > self._before[key].stable_end
 
 

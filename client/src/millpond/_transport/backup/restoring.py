@@ -66,7 +66,7 @@ async def _restore(connection: Connection, key: TopicPartition, **fields: Any) -
 
 
 async def set_positions(connection: Connection, group: str, positions: Iterable[GroupPosition]) -> None:
-    """Make a consumer group, and let it go on at these offsets. Raises GroupNotEmpty."""
+    """Create a consumer group with these committed offsets. Raises GroupNotEmpty."""
     known = connection.view.topics
     request = groups_pb2.ResetOffsetsRequest(
         group=group,
@@ -85,7 +85,7 @@ async def set_positions(connection: Connection, group: str, positions: Iterable[
 
 
 async def set_progress(connection: Connection, stored: QueueProgress) -> None:
-    """Let a group of workers go on where it was in one partition."""
+    """Restore a queue group's progress in one partition."""
     request = pb.RestoreProgressRequest(
         group=stored.group,
         topic_id=connection.view.topics[stored.topic].topic_id,

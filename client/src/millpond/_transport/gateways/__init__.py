@@ -1,1 +1,1 @@
-"""What gateways need of the transport: batches that their clients have encoded, in and out."""
+"""Transport for gateways, which write and read batches that their clients have already encoded."""

@@ -93,7 +93,7 @@ class GroupDelegate(Openable):
         kind = partial(KnownMember, member_id=member_id, is_returning=is_returning) if member_id else Member
         self._member: Final = kind(
             group,
-            _subscribed(topics),
+            _subscription_to(topics),
             session_s=session_timeout,
             draw_id=lambda: uuid.uuid4().hex,
             jitter=random.random,
@@ -128,7 +128,7 @@ class GroupDelegate(Openable):
 
     @property
     def member_id(self) -> str:
-        """What the group calls it now. It may have drawn another id if it was cut off while it joined."""
+        """The delegate's current member id, which can change if it was disconnected while joining."""
         return self._member.id
 
     @property
@@ -175,7 +175,7 @@ class GroupDelegate(Openable):
 
     def subscribe(self, topics: Iterable[str]) -> None:
         """Ask for the partitions of these topics, instead of those before."""
-        self._member.subscribe(_subscribed(topics))
+        self._member.subscribe(_subscription_to(topics))
         self._membership.wake()
 
     def release(self, partitions: Iterable[TopicPartition]) -> None:
@@ -216,7 +216,7 @@ class GroupDelegate(Openable):
         deadline = self._connection.deadline(timeout)
         ids = {
             key: each
-            for key, each in (await self._meant(offsets, deadline)).items()
+            for key, each in (await self._resolve_partitions(offsets, deadline)).items()
             if self._member.holds(each)
         }
         refused = frozenset(offsets.keys() - ids.keys())
@@ -231,7 +231,7 @@ class GroupDelegate(Openable):
     async def committed(
         self, partitions: Iterable[TopicPartition], *, timeout: float | None = None
     ) -> dict[TopicPartition, GroupOffset]:
-        """Where the group goes on in these, without those in which nothing was committed.
+        """Return the group's committed offsets, for those partitions that have one.
 
         Raises OperationTimeout if a transaction that commits some of them does not end in time.
         """
@@ -266,7 +266,7 @@ class GroupDelegate(Openable):
         Returns whether they are. If not, the delegate does not hold all of these partitions.
         """
         deadline = self._connection.deadline(timeout)
-        ids = await self._meant(offsets, deadline)
+        ids = await self._resolve_partitions(offsets, deadline)
         if ids.keys() != offsets.keys():
             return False
         positions = {each: Position(*offsets[key]) for key, each in ids.items()}
@@ -285,11 +285,13 @@ class GroupDelegate(Openable):
             return False
         return not answer.fenced
 
-    async def _meant(
+    async def _resolve_partitions(
         self, offsets: Mapping[TopicPartition, GroupOffset], deadline: Deadline
     ) -> dict[TopicPartition, Partition]:
-        """The partitions of these offsets. Clients name topics without their ids, so that only the end of
-        its log shows that an offset is not of a topic which was made anew. Waits for nothing otherwise.
+        """Map the topic names of these offsets to topic ids, leaving out offsets of a deleted topic.
+
+        Clients send no topic ids. So if a topic was recreated, an offset past the end of the new log is
+        taken to belong to the old topic. Only that check waits for the cluster.
         """
         ids = {key: each for each, key in self._ids(offsets).items()}
         anew = {
@@ -314,7 +316,7 @@ class GroupDelegate(Openable):
         return _ids(self._connection, partitions)
 
 
-def _subscribed(topics: Iterable[str]) -> Subscribed:
+def _subscription_to(topics: Iterable[str]) -> Subscribed:
     names = tuple(sorted(set(topics)))
     return Subscribed(names) if names else Subscribed((), NO_TOPIC)
 
@@ -322,7 +324,7 @@ def _subscribed(topics: Iterable[str]) -> Subscribed:
 async def committed_offsets(
     connection: Connection, group: str, *, timeout: float | None = None
 ) -> dict[TopicPartition, GroupOffset] | None:
-    """Where a group goes on, in all partitions in which it has committed something. None if there is no such
+    """Return all committed offsets of a group. None if there is no such
     group.
     """
     check_group_name(group)
@@ -348,7 +350,7 @@ async def set_offsets(
     *,
     timeout: float | None = None,
 ) -> None:
-    """Set offsets of a group that nobody is a member of. The group is made if there is none.
+    """Set the offsets of a group without members, and create the group if necessary.
 
     Raises GroupNotEmpty, UnknownTopic and UnknownPartition. It takes the right to administer the group.
     """

@@ -137,5 +137,5 @@ class TransactionDelegate:
 
 
 def _instance_of(first: TransactionName) -> str:
-    """What a producer calls itself to brokers, from the first name that it was given."""
+    """Derive the instance id that a producer sends to brokers from its first name."""
     return f"{first.producer_id}.{first.epoch}"

@@ -23,7 +23,7 @@ BOUNDS_SECONDS: Final = 1.0
 
 
 class Read(NamedTuple):
-    """What there was of a partition. -1 for the ends of its log: they are not known yet."""
+    """The result of reading one partition. The bounds of its log are -1 while they are unknown."""
 
     batches: list[Batch]
     log_start: int

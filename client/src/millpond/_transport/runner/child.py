@@ -106,7 +106,7 @@ class _Child:
         self._asked = 0
 
     async def run(self, handler: Any, arounds: tuple[Any, ...], on_start: Any) -> None:
-        """Until the worker closes the connection."""
+        """Run jobs until the worker closes the connection."""
         loop, setup = asyncio.get_running_loop(), self._setup
         self._waiters, self._ended = Waiters(loop), asyncio.Event()
         work = Work(
@@ -214,7 +214,7 @@ def _memory_bytes() -> int:
         return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
 
 
-def _stay(_number: int, _frame: object) -> None:
+def _ignore_stop_signal(_number: int, _frame: object) -> None:
     """A supervisor may signal all processes of a service. The worker ends this one, after its jobs."""
 
 
@@ -222,8 +222,8 @@ def main(descriptor: int, lifeline: int) -> None:
     """Serve the worker at the other end of the first socket. While this process has the second one, the
     worker's death kills it, with what its jobs have started.
     """
-    signal.signal(signal.SIGTERM, _stay)
-    signal.signal(signal.SIGINT, _stay)
+    signal.signal(signal.SIGTERM, _ignore_stop_signal)
+    signal.signal(signal.SIGINT, _ignore_stop_signal)
     os.set_inheritable(lifeline, False)
     with (
         socket.socket(fileno=descriptor) as connection,

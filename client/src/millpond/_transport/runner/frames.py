@@ -1,4 +1,4 @@
-"""What a worker and a process of its pool say to each other: pickled tuples, each after its length.
+"""The messages between a worker and a process of its pool: pickled tuples with a length prefix.
 
 To the process: its setup, ("job", number, pickled message), ("answer", number, error or None), and ("ping",).
 From it: ("ready",), ("unable", traceback), ("pong",), and about the job with a number: "settle", "failed",
@@ -36,7 +36,7 @@ def frame(*items: object) -> bytes:
 
 
 class Frames:
-    """Cuts what was read into messages."""
+    """Splits received bytes into messages."""
 
     def __init__(self) -> None:
         self._data = bytearray()

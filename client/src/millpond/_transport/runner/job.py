@@ -52,7 +52,7 @@ def is_unfinished(result: object) -> bool:
 
 
 async def finished(result: Any) -> Any:
-    """What a handler comes to that has returned this."""
+    """The outcome of a handler that returned this value."""
     while is_unfinished(result):
         result = await result
     return None if isinstance(result, Settlement) else result

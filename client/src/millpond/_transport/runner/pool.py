@@ -105,9 +105,9 @@ class ProcessHandlers(Handlers):
     def _start_child(self) -> None:
         if not (self._is_finishing or self.failure):
             child = _Child()
-            self._children[child] = self._tasks.start(self._live(child), "process")
+            self._children[child] = self._tasks.start(self._run_child(child), "process")
 
-    async def _live(self, child: _Child) -> None:
+    async def _run_child(self, child: _Child) -> None:
         how = ""
         try:
             await asyncio.sleep(RESTART_SECONDS[min(self._failed_starts, len(RESTART_SECONDS) - 1)])
@@ -116,7 +116,7 @@ class ProcessHandlers(Handlers):
                     START_SECONDS, lambda: None if child.is_ready else self._kill(child)
                 )
                 try:
-                    how = await child.process.listen(lambda items: self._hear(child, *items))
+                    how = await child.process.listen(lambda items: self._on_child_message(child, *items))
                 finally:
                     patience.cancel()
         except OSError as error:
@@ -205,7 +205,7 @@ class ProcessHandlers(Handlers):
         if self._pool.jobs_max is not None and child.begun >= self._pool.jobs_max:
             self._retire(child)
 
-    def _hear(self, child: _Child, what: str, *items: Any) -> None:
+    def _on_child_message(self, child: _Child, what: str, *items: Any) -> None:
         match what, items:
             case "settle", (number, verdict, delay, reason):
                 if (job := child.jobs.get(number)) is not None and job.message is not None:

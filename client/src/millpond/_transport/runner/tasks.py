@@ -75,27 +75,29 @@ class TaskHandlers(Handlers):
                     continue
                 slot.began, slot.message = now, message
                 if message.bad is not None:
-                    await self._ended(slot, message, None, message.bad)
+                    await self._on_handler_ended(slot, message, None, message.bad)
                     continue
                 try:
                     if (result := await handler(message)) is not None:
                         result = await finished(result)
-                except BaseException as failed:  # `_ended` raises it again unless the message has failed
-                    await self._ended(slot, message, None, failed)
+                except (
+                    BaseException
+                ) as failed:  # `_on_handler_ended` raises it again unless the message has failed
+                    await self._on_handler_ended(slot, message, None, failed)
                 else:
                     if message[6] is not NO_HEADERS or process.forks != forks:
-                        await self._ended(slot, message, result, None)
+                        await self._on_handler_ended(slot, message, result, None)
                     elif message.outcome is None:
                         message.ack()
                 slot.message = None
-                if is_cancelled() or slot.overdue is not None or _differs(fresh):
+                if is_cancelled() or slot.overdue is not None or _context_differs(fresh):
                     return
         except (asyncio.CancelledError, GeneratorExit):
             raise
         except BaseException as failure:  # of the source, or a signal: `Worker.run` raises it
             self._has_left(failure)
 
-    async def _ended(
+    async def _on_handler_ended(
         self, slot: Slot, message: Message[Any, Any], result: object, error: BaseException | None
     ) -> None:
         """Process the end of a handler, which has returned or raised."""
@@ -146,7 +148,7 @@ class TaskHandlers(Handlers):
             await self._tasks.stop()
 
 
-def _differs(fresh: Context) -> bool:
+def _context_differs(fresh: Context) -> bool:
     """Whether the caller's context differs from this one. The check is cheap if no variable was set."""
     try:
         return copy_context() != fresh

@@ -74,9 +74,9 @@ class ThreadHandlers(Handlers):
         while len(self.slots) < min(concurrency, self._given - done) and self._start_thread():
             pass
         if self._given - done > len(self.slots) and self._looking is None:
-            self._looking = self._loop.call_later(GIVE_BACK_SECONDS, self._look, done)
+            self._looking = self._loop.call_later(GIVE_BACK_SECONDS, self._release_inbox_if_slow, done)
 
-    def _look(self, done_before: int) -> None:
+    def _release_inbox_if_slow(self, done_before: int) -> None:
         """Release the messages in the inbox if the threads have become too slow to start them soon."""
         self._looking = None
         done = self._count_done()
@@ -190,7 +190,9 @@ class ThreadHandlers(Handlers):
 
     def _await(self, work: Coroutine[Any, Any, Any]) -> Any:
         thread = threading.get_ident()
-        self._awaited[thread] = awaited = asyncio.run_coroutine_threadsafe(_caught(work), self._loop)
+        self._awaited[thread] = awaited = asyncio.run_coroutine_threadsafe(
+            _result_or_exception(work), self._loop
+        )
         try:
             result, error = awaited.result()
         finally:
@@ -200,7 +202,7 @@ class ThreadHandlers(Handlers):
         return result
 
 
-async def _caught(work: Coroutine[Any, Any, Any]) -> tuple[Any, BaseException | None]:
+async def _result_or_exception(work: Coroutine[Any, Any, Any]) -> tuple[Any, BaseException | None]:
     """Return what a coroutine returns or raises. An uncaught SystemExit would end the event loop."""
     try:
         return await work, None

@@ -14,7 +14,7 @@ class Waiters:
         self._futures: deque[asyncio.Future[None]] = deque()
 
     async def wait(self) -> None:
-        """Until `wake` has reached this task."""
+        """Wait until `wake` wakes this task."""
         future = self._loop.create_future()
         self._futures.append(future)
         try:

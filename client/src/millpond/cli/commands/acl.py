@@ -65,7 +65,7 @@ def add(common: CommonOptions, subject: str, operation: Granted, resource: str) 
         await client.admin.add_rule(subject, operation, resource)
 
     with_client(common, work)
-    _told(common, subject, operation, resource, "added")
+    _print_change(common, subject, operation, resource, "added")
 
 
 @command.command("remove")
@@ -82,10 +82,10 @@ def remove(common: CommonOptions, subject: str, operation: Granted, resource: st
         await client.admin.remove_rule(subject, operation, resource)
 
     with_client(common, work)
-    _told(common, subject, operation, resource, "removed")
+    _print_change(common, subject, operation, resource, "removed")
 
 
-def _told(common: CommonOptions, subject: str, operation: str, resource: str, done: str) -> None:
+def _print_change(common: CommonOptions, subject: str, operation: str, resource: str, done: str) -> None:
     if common.as_objects:
         common.print_object({"subject": subject, "operation": operation, "resource": resource, done: True})
     else:

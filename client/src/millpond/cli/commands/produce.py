@@ -161,7 +161,7 @@ def _produce(
     if times is not None:
         tally = ScheduleCounts(options["acks"])
         make = partial(ScheduledSender, times=times, tell=partial(_tell, common))
-    with _opened(file) as fd:
+    with _open_input(file) as fd:
 
         async def work(client: Client) -> None:
             await _check_topic(client, topic, where["partition"])
@@ -229,7 +229,7 @@ def _run(
 
 
 @contextmanager
-def _opened(file: str) -> Iterator[int]:
+def _open_input(file: str) -> Iterator[int]:
     # Opened here, where Ctrl-C works, because opening a named pipe waits for its writer.
     if file == "-":
         if sys.stdin is None:

@@ -307,7 +307,10 @@ def peek(common: CommonOptions, topic: str, *, group: str | None, **only: Any) -
         for each in messages:
             common.print_object(_message_object(each))
         return
-    rows = [(each.id, each.state, each.attempts, _shown(each.record.value), each.reason) for each in messages]
+    rows = [
+        (each.id, each.state, each.attempts, _value_preview(each.record.value), each.reason)
+        for each in messages
+    ]
     print_table(("ID", "STATE", "FAILURES", "VALUE", "REASON"), rows)
 
 
@@ -493,7 +496,7 @@ def _print_done(common: CommonOptions, topic: str, group: str, what: str) -> Non
         print(f"{what} queue {group} of {topic}")
 
 
-def _shown(value: bytes | None) -> str | None:
+def _value_preview(value: bytes | None) -> str | None:
     if value is None:
         return None
     text = " ".join(value.decode(errors="replace").split())

@@ -83,7 +83,7 @@ def create(
     if common.as_objects:
         common.print_object({**_as_json(topic), "replicas": topic.replicas, "min_insync": topic.min_insync})
         return
-    print(f"created topic {_resolved(topic)}")
+    print(f"created topic {_topic_summary(topic)}")
     for key in settings:
         print(f"  {key} = {topic.config.get(key)}")
 
@@ -94,7 +94,7 @@ def _as_json(topic: TopicDescription) -> dict[str, Any]:
     return {**described, "config": dict(sorted(described["config"].items()))}
 
 
-def _resolved(topic: TopicDescription) -> str:
+def _topic_summary(topic: TopicDescription) -> str:
     return (
         f"{topic.name}: {counted(len(topic.partitions), 'partition')}, {counted(topic.replicas, 'replica')},"
         f" min-insync {topic.min_insync}"
@@ -148,7 +148,7 @@ def _print_topic(common: CommonOptions, topic: TopicDescription) -> None:
     if common.as_objects:
         common.print_object(_as_json(topic))
         return
-    print(_resolved(topic))
+    print(_topic_summary(topic))
     print(f"id: {topic.id}")
     print("config: " + " ".join(f"{key}={value}" for key, value in sorted(topic.config.items())))
     columns = "PARTITION LEADER EPOCH REPLICAS ISR ELR LOG-START HIGH-WATERMARK LOG-END".split()
@@ -222,7 +222,7 @@ def alter(
     if common.as_objects:
         common.print_object(_as_json(topic))
         return
-    print(f"altered topic {_resolved(topic)}")
+    print(f"altered topic {_topic_summary(topic)}")
     for key in (*settings, *unset):
         print(f"  {key} = {topic.config.get(key)}")
 

@@ -151,7 +151,7 @@ class _UpCommand:
         self._gateway: asyncio.Task[None] | None = None
         self._output = output
         self._port = options.port
-        self._supervisor = Supervisor(options, self._told)
+        self._supervisor = Supervisor(options, self._print_event)
         self._screen = Screen(colours=shows_colours(STDERR))
         self._task: asyncio.Task[int] | None = None
         self._signals = 0
@@ -162,18 +162,18 @@ class _UpCommand:
         killed.
         """
         self._task = asyncio.current_task()
-        self._interrupts.tell(self._signalled)
+        self._interrupts.tell(self._on_signal)
         try:
             clean = await self._run()
             if not clean and not self._signals:
                 raise click.ClickException("all brokers have ended; the log above says why")
-            self._told("stopped", {"clean": clean})
+            self._print_event("stopped", {"clean": clean})
         except (InternalError, OperationTimeout) as error:
             raise click.ClickException(without_log(error)) from None
         except asyncio.CancelledError:
             if not self._signals:
                 raise
-            self._told("killed", {"late": self._is_late})
+            self._print_event("killed", {"late": self._is_late})
             return FAILED if self._is_late else INTERRUPTED
         finally:
             self._screen.close()
@@ -204,17 +204,17 @@ class _UpCommand:
             encryption = {"MILLPOND_TLS": "0"} if ca is None else {"MILLPOND_CA": ca}
             environment = {**encryption, "MILLPOND_TOKEN": "", "MILLPOND_TOKEN_FILE": ""}
             keeping = keep_gateway(
-                (f"--http={address}", *self._others()),
+                (f"--http={address}", *self._other_protocol_options()),
                 bootstrap,
-                self._told,
+                self._print_event,
                 restart=self._is_restarting,
                 environment=environment,
             )
             self._gateway = self._tasks.create_task(keeping, name="gateway")
             return
-        self._told("gateway_not_started", {"reason": reason})
+        self._print_event("gateway_not_started", {"reason": reason})
 
-    def _others(self) -> list[str]:
+    def _other_protocol_options(self) -> list[str]:
         """The options with which the gateway serves other protocols, too, if it can."""
         options = []
         for protocol, offset in OFFSETS.items():
@@ -222,7 +222,7 @@ class _UpCommand:
             if is_missing(protocol):
                 continue
             if self._port and is_taken(address):
-                self._told("protocol_not_served", {"protocol": protocol, "taken": address})
+                self._print_event("protocol_not_served", {"protocol": protocol, "taken": address})
                 continue
             options += [f"--{protocol}={address}", f"--{protocol}-on-demand"]
         return options
@@ -231,13 +231,13 @@ class _UpCommand:
         if self._gateway is not None and not self._gateway.cancelling():
             self._gateway.cancel()
 
-    def _signalled(self) -> None:
+    def _on_signal(self) -> None:
         self._signals += 1
         assert self._task is not None, "it handles signals"
         if self._signals > 1:
             self._task.cancel()
             return
-        self._told("stopping", {})
+        self._print_event("stopping", {})
         self._stop_gateway()
         self._supervisor.stop()
         asyncio.get_running_loop().call_later(STOP_SECONDS_MAX, self._too_late)
@@ -249,7 +249,7 @@ class _UpCommand:
 
     # --- messages ------------------------------------------------------------------------------------
 
-    def _told(self, event: str, facts: Mapping[str, Any]) -> None:
+    def _print_event(self, event: str, facts: Mapping[str, Any]) -> None:
         if event == "starting":
             self._screen.follow(self._supervisor.logs)
         if self._output != "table":

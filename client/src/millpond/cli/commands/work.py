@@ -170,7 +170,7 @@ def command(
       millpond work images thumbnails:make --group thumbnails --retries 10,60 --processes 4
       millpond work orders billing:add --group billing --json --order key
     """
-    named = [None if each is None else _imported(each) for each in (function, on_start, around)]
+    named = [None if each is None else _import_function(each) for each in (function, on_start, around)]
     log_beside_program(log_level, logs_jobs=log_jobs)
     _check(named[0])
     running: dict[str, Any] = {"on_start": named[1], "around": named[2], "log_jobs": log_jobs}
@@ -220,10 +220,10 @@ class _Named:
         self.text = text
 
     def __call__(self, *given: Any) -> Any:
-        return _imported(self.text)(*given)
+        return _import_function(self.text)(*given)
 
     def __reduce__(self) -> tuple[Callable[[str], Any], tuple[str]]:
-        return _imported, (self.text,)
+        return _import_function, (self.text,)
 
 
 @dataclass(frozen=True)
@@ -235,12 +235,12 @@ class _Start:
     logs_jobs: bool
 
     def __call__(self) -> Any:
-        hook = None if self.on_start is None else _imported(self.on_start)
+        hook = None if self.on_start is None else _import_function(self.on_start)
         log_beside_program(self.log_level, logs_jobs=self.logs_jobs)
         return None if hook is None else hook()
 
 
-def _imported(function: str) -> Callable[..., Any]:
+def _import_function(function: str) -> Callable[..., Any]:
     module, _, name = function.partition(":")
     if not (module and name):
         raise click.UsageError(f"{function!r} is not of the form MODULE:FUNCTION")
