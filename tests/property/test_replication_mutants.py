@@ -37,7 +37,7 @@ _want = InSync.want
 _answered = InSync.answered
 _stated = Followers.stated
 _begin = Follower.begin
-_review = Leader._review
+_review = Leader._review_isr_candidate
 
 
 def leader_counts_its_log_end(self: Leader[Any], log_end: int, durable_end: int) -> int:
@@ -176,7 +176,7 @@ MUTANTS = [
     Mutant(InSync, "has_enough", property(high_watermark_moves_below_min_insync), Plan()),  # type: ignore[arg-type]  # replaces one
     Mutant(Followers, "stated", one_that_diverges_is_counted, Plan()),
     Mutant(Followers, "stated", divergence_is_not_looked_for, Plan()),
-    Mutant(Leader, "_review", whoever_has_a_session_may_join, Plan()),
+    Mutant(Leader, "_review_isr_candidate", whoever_has_a_session_may_join, Plan()),
     Mutant(
         InSync,
         "answered",

@@ -25,7 +25,7 @@ SET_ATTRIBUTES: Final = {"x86_64": 314, "aarch64": 274}
 """The number of the system call sched_setattr, by machine. The standard library does not have it."""
 
 
-def _step_back() -> None:
+def _lower_priority() -> None:
     """Switch to the lowest priority and to short time slices. SCHED_IDLE would disturb others even less, but
     on a busy machine the process would make almost no progress.
     """
@@ -46,7 +46,7 @@ def _end_with_broker() -> None:
 
 def main() -> None:
     """Do one job."""
-    _step_back()
+    _lower_priority()
     # Importing takes a tenth of a second of CPU time, so it too runs at the low priority.
     from millpond_broker.storage.gentle_cleaning import clean_gently  # noqa: PLC0415 - see above
 

@@ -70,7 +70,7 @@ class ServedCopy:
 
 
 @contextmanager
-def _quiet() -> Iterator[None]:
+def _silence_log() -> Iterator[None]:
     """Silence the broker's log meanwhile: its events are about the copy, and would mislead."""
     logger = logging.getLogger(__package__)
     level = logger.level
@@ -98,7 +98,7 @@ async def served_copy(
     if _holds_temporary_files(path):
         raise InvalidRequest(reason="TMPDIR cannot be inside the data directory")
     with (
-        _quiet(),
+        _silence_log(),
         tempfile.TemporaryDirectory(prefix="millpond-backup-") as home,
         closing(DiskThread("copy")) as disk,
     ):

@@ -144,7 +144,7 @@ def _joins_whatever_it_has(self: Any, follower: Any, now_ms: int) -> None:
     follower.is_joining = follower.has_session and not in_isr and is_eligible
 
 
-_review: Final[Callable[..., None]] = leader.Leader._review
+_review: Final[Callable[..., None]] = leader.Leader._review_isr_candidate
 
 
 def _eligible_for_ever(old: Any, isr: Any, _min_insync: int, unseated: Any = ()) -> Any:
@@ -287,7 +287,7 @@ MUTANTS: Final = (
     Mutant(
         "who has not caught up joins the ISR (rule 10)",
         leader.Leader,
-        "_review",
+        "_review_isr_candidate",
         _joins_whatever_it_has,
         ("isr-reaches-hw", "leader-completeness"),
         found_by=6,

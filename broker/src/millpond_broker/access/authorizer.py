@@ -184,14 +184,14 @@ class Caller:
         known, view = self._view
         if known is not image:
             if known.topics is not image.topics:
-                topics = {key: topic for key, topic in image.topics.items() if self._sees(image, topic)}
+                topics = {key: topic for key, topic in image.topics.items() if self._may_see(image, topic)}
                 by_name = {topic.name: key for key, topic in topics.items()}
                 view = replace(view, topics=frozen(topics), topic_ids=frozen(by_name))
             view = replace(image, topics=view.topics, topic_ids=view.topic_ids)
             self._view = image, view
         return view
 
-    def _sees(self, image: MetadataImage, topic: TopicImage) -> bool:
+    def _may_see(self, image: MetadataImage, topic: TopicImage) -> bool:
         """Whether the principal may see a topic. The result is cached: a topic's name and owner never
         change.
         """

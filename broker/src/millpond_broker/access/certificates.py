@@ -128,7 +128,9 @@ class CertificateFiles:
         except Exception as error:  # whatever the files contain, the broker keeps its certificate
             return f"{self._files.certificate} or {self._files.key}: {type(error).__name__}: {error}"
         try:
-            if (flaw := self._flaw(new, now)) is not None and self._flaw(self.current, now) is None:
+            if (flaw := self._why_not_accepted(new, now)) is not None and self._why_not_accepted(
+                self.current, now
+            ) is None:
                 return flaw
         except TimeoutError:
             return f"the trial handshake with {self._files.certificate} took too long"
@@ -138,7 +140,7 @@ class CertificateFiles:
             event(_log, logging.INFO, "certificate_replaced", certificate=path, expires=expires)
         return None
 
-    def _flaw(self, certificate: Certificate, now: float) -> str | None:
+    def _why_not_accepted(self, certificate: Certificate, now: float) -> str | None:
         """Return why a certificate would not be accepted, or None. Raises TimeoutError."""
         for what, valid_from, expires_at in certificate.path:
             if now >= expires_at:
@@ -155,7 +157,7 @@ class CertificateFiles:
         if self._is_failure_reported:
             return f"a new one cannot be used: {self._failure}"
         with suppress(TimeoutError):  # a busy machine; the next call tries again
-            if (flaw := self._flaw(self.current, now)) is not None:
+            if (flaw := self._why_not_accepted(self.current, now)) is not None:
                 return f"{flaw}; replace it"
         # An expired client authority beside a valid one is a leftover of a rotation, and is ignored.
         of_callers = [each for each in self.current.of_callers if now < each.expires_at]

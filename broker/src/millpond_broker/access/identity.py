@@ -55,9 +55,11 @@ WAITING_MAX: Final = 64
 CHECKS_OF_USER_MAX: Final = 8
 """How many calls of one user from one address (see `place_of`) may wait for their password to be checked."""
 CHECKS_OF_PLACE_MAX: Final = 64
-"""The same limit for all users at one address. A caller that guesses locks out no other address."""
+"""The maximum number of waiting password checks from one address, so that a caller who guesses passwords
+locks out no other address.
+"""
 CHECKS_MAX: Final = 1000
-"""The same limit for all addresses together."""
+"""The maximum number of waiting password checks from all addresses together."""
 WRONG_SECONDS: Final = 0.5
 """The pause after a wrong password. With it, guessing from one address takes less than a tenth of a
 processor."""
@@ -159,11 +161,11 @@ class Identity:
         scheme, _, rest = shown.authorization.partition(" ")
         found: Caller | None = None
         if scheme.lower() == "bearer" and rest.strip().startswith(TOKEN_PREFIX):
-            found = await self._of_token(rest.strip(), shown.address)
+            found = await self._caller_of_token(rest.strip(), shown.address)
         elif scheme.lower() == "basic":
-            found = await self._of_password(rest.strip(), shown)
+            found = await self._caller_of_password(rest.strip(), shown)
         elif scheme.lower() == "scram":
-            found = self._of_key(rest.strip(), shown.address)
+            found = self._caller_of_key(rest.strip(), shown.address)
         if found is not None:
             return found
         if shown.common_name:
@@ -198,7 +200,7 @@ class Identity:
 
     # --- tokens ---------------------------------------------------------------------------------------
 
-    async def _of_token(self, text: str, address: str) -> Caller:
+    async def _caller_of_token(self, text: str, address: str) -> Caller:
         token_id = token_id_of(text)
         if token_id is None:
             self._refuse("the token is incomplete or malformed", address)
@@ -209,7 +211,7 @@ class Identity:
         token = tokens.get(token_id)
         if token is None or not hmac.compare_digest(token.token_hash, hash_of(text)):
             self._refuse("the token is unknown or was revoked", address)
-        if self._is_over(token):
+        if self._has_expired(token):
             self._refuse("the token has expired", address, token_id)
         return Caller(Principal(token.name, "token"), Credential(token_id, token))
 
@@ -227,12 +229,12 @@ class Identity:
             self._unknown -= 1
         return self._broker.metadata().access.tokens
 
-    def _is_over(self, token: Token) -> bool:
+    def _has_expired(self, token: Token) -> bool:
         return token.expires_ms is not None and token.expires_ms <= self._clock.now_ms()
 
     # --- passwords ------------------------------------------------------------------------------------
 
-    async def _of_password(self, text: str, shown: Shown) -> Caller | None:
+    async def _caller_of_password(self, text: str, shown: Shown) -> Caller | None:
         """Return the user with this name and password; None if they are meant for another service."""
         try:
             name, _, password = base64.b64decode(text, validate=True).decode().partition(":")
@@ -242,14 +244,17 @@ class Identity:
         if user is None and (shown.common_name or not (name and self._is_required)):
             return None
         proof = hashlib.blake2b(text.encode(), key=self._key, digest_size=32).digest()
-        if not await self._is_right(user or _NOBODY, (name, password), proof, shown.address) or user is None:
+        if (
+            not await self._verify_password(user or _NOBODY, (name, password), proof, shown.address)
+            or user is None
+        ):
             self._refuse("the name or the password is wrong", shown.address)
         self._verified_passwords.move_to_end(proof)
         if len(self._verified_passwords) > PASSWORDS_MAX:
             self._verified_passwords.popitem(last=False)
         return Caller(Principal(name, "password"), Credential(name, user))
 
-    def _of_key(self, text: str, address: str) -> Caller:
+    def _caller_of_key(self, text: str, address: str) -> Caller:
         """Return the user whose password this key was derived from."""
         try:
             name, _, key = base64.b64decode(text, validate=True).decode().rpartition(":")
@@ -285,7 +290,9 @@ class Identity:
             self._refuse(error.reason, address)
         await answer(proven.message, proven.client_key)
 
-    async def _is_right(self, user: User, credentials: tuple[str, str], proof: bytes, address: str) -> bool:
+    async def _verify_password(
+        self, user: User, credentials: tuple[str, str], proof: bytes, address: str
+    ) -> bool:
         """Whether a password is right. Checks run one at a time. Raises BrokerNotReady if too many are
         waiting.
         """
@@ -344,7 +351,7 @@ class Identity:
         for stay in list(self._open_calls):
             key, value = stay.credential
             if isinstance(value, Token):
-                is_welcome = access.tokens.get(key) == value and not self._is_over(value)
+                is_welcome = access.tokens.get(key) == value and not self._has_expired(value)
             else:
                 is_welcome = access.users.get(key) == value
             if is_welcome:

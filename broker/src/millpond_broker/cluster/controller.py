@@ -112,7 +112,7 @@ class Controller:
         )
 
     def connection_closed(self, broker_id: int) -> None:
-        """A stream on which the broker sent heartbeats was closed."""
+        """Note that a stream on which the broker sent heartbeats was closed."""
         if self._term is not None and self._term.is_claimed:
             self._term.connection_closed(broker_id)
 
@@ -164,7 +164,7 @@ class _ControllerTerm:
 
     async def _claim(self) -> None:
         command = ClaimController(broker_id=self._host.broker_id, term=self._epoch)
-        while not await self._try(command) and not self._is_in_force():  # noqa: ASYNC110 - no event tells
+        while not await self._try_to_propose(command) and not self._is_in_force():  # noqa: ASYNC110 - no event tells
             await asyncio.sleep(RETRY_SECONDS)
 
     def _is_in_force(self) -> bool:
@@ -258,7 +258,7 @@ class _ControllerTerm:
             commands = commands or [*grown_topics(self._followed)]
             took = self._host.clock.monotonic() - started
             try:
-                results = [await self._try(command) for command in commands]
+                results = [await self._try_to_propose(command) for command in commands]
             except Deposed:
                 return  # `Controller.run` ends the other tasks
             await asyncio.sleep(took * (PLAN_SHARE - 1) if all(results) else RETRY_SECONDS)
@@ -266,7 +266,7 @@ class _ControllerTerm:
                 async with asyncio.timeout(POLL_SECONDS):
                     await self._wake.wait()
 
-    async def _try(self, command: Command) -> bool:
+    async def _try_to_propose(self, command: Command) -> bool:
         """Propose a command. If it fails, the planner starts again from the latest image. Raises Deposed."""
         try:
             refused = await self._metadata.propose_as_controller(command, self._epoch, PROPOSE_SECONDS_MAX)

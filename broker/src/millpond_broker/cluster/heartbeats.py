@@ -64,7 +64,7 @@ class MetadataLag:
         self._awaited: tuple[int, float] | None = None  # a version that is missing here, and since when
 
     def heard(self, version: int, own: int, now: float) -> None:
-        """The controller has reported its version."""
+        """Note the metadata version that the controller has reported."""
         self._clear_if_reached(own)
         if self._awaited is None and version > own:
             self._awaited = version, now
@@ -260,7 +260,7 @@ class Heartbeats:
             self._under_way -= 1
         if answer is not None and answer.heard is not None:
             by_itself |= bool(self._metadata.log.term)
-            self._take(answer, image)
+            self._apply_answer(answer, image)
             if self._clock.boottime() - sent_at < SESSION_SECONDS:  # else this process was paused
                 self._clock.told(answer.time)
             in_session = answer.heard is HeartbeatResult.EXTENDED
@@ -293,7 +293,7 @@ class Heartbeats:
         self._lease.end()
         return False
 
-    def _take(self, answer: HeartbeatReply, image: MetadataImage) -> None:
+    def _apply_answer(self, answer: HeartbeatReply, image: MetadataImage) -> None:
         """Apply the answer of the controller."""
         self._answered_at = self._clock.monotonic()
         self._behind.heard(answer.version, self._metadata.image.version, self._answered_at)

@@ -24,7 +24,7 @@ _log: Final = logging.getLogger(__name__)
 JOIN_ALONE_SECONDS_MAX: Final = 60.0
 """How long joining may take after the logs were recovered, if there are no other brokers."""
 JOIN_SECONDS_MAX: Final = 600.0
-"""The same in a cluster of several brokers, whose machines may start minutes apart."""
+"""How long a broker may take to join a cluster of several brokers, whose machines may start minutes apart."""
 LED_SECONDS_MAX: Final = 10.0
 """How long to wait until all partitions that only this broker can lead have a leader. Those that fail must
 not delay the others."""
@@ -37,7 +37,7 @@ CATCH_UP_SECONDS_MAX: Final = 10.0
 """How long to wait for other replicas to get in sync before this broker stops, if it is needed for the
 minimum ISR. In a rolling restart, the last broker may be running again but not in sync yet."""
 CATCH_UP_SHARE: Final = 3
-"""Catching up may take at most this fraction of the time for stopping: a third."""
+"""Catching up may take at most the time allowed for stopping, divided by this number."""
 LEFT_SECONDS_MAX: Final = 0.5
 """How long another broker may take to answer that it is running, while this one waits for others to take
 over."""
@@ -163,7 +163,7 @@ class Membership:
             return True
         # This function owns the two tasks: both have ended when it returns.
         leaving = asyncio.Task(self._leave(broker, seconds), name="leaving")
-        last = asyncio.Task(self._is_last(), name="last to leave")
+        last = asyncio.Task(self._wait_until_last_broker(), name="last to leave")
         try:
             await asyncio.wait((leaving, last), return_when=asyncio.FIRST_COMPLETED)
             is_last = last.done() and not leaving.done()
@@ -212,7 +212,7 @@ class Membership:
             for partition in topic.partitions
         )
 
-    async def _is_last(self) -> None:
+    async def _wait_until_last_broker(self) -> None:
         """Return once no other broker could take over: because none is running, according to the metadata or
         to their answers, or because too few voters are running to change the metadata.
         """
@@ -230,12 +230,12 @@ class Membership:
         image = self.metadata.image
         voters = image.voters.keys()
         asked = sorted((self._others_running(image) | voters) - {self.broker_id})
-        answers = await asyncio.gather(*(self._answers(self.streams, other) for other in asked))
+        answers = await asyncio.gather(*(self._answers_ping(self.streams, other) for other in asked))
         there = {other for other, is_there in zip(asked, answers, strict=True) if is_there}
         can_decide = 2 * len(voters & (there | {self.broker_id})) > len(voters)
         return can_decide and not there.isdisjoint(self._others_running(self.metadata.image))
 
-    async def _answers(self, streams: PeerStreams, broker_id: int) -> bool:
+    async def _answers_ping(self, streams: PeerStreams, broker_id: int) -> bool:
         address = self.metadata.address_of(broker_id)
         if address is None:
             return False

@@ -264,7 +264,7 @@ class MachineHost:
     async def _apply(self, stored: StoredState) -> bool:
         if stored.lacks_beginning:
             if not self._is_loss_accepted:
-                raise CorruptBatch(reason=self._how_to_go_on())
+                raise CorruptBatch(reason=self._recovery_advice())
             self._begins_anew = True
             return self.is_leading
         turn, codec = TimeSlice(self._clock), self.machine.codec
@@ -273,7 +273,7 @@ class MachineHost:
             await turn.over()
         return self.is_leading
 
-    def _how_to_go_on(self) -> str:
+    def _recovery_advice(self) -> str:
         topic, number = self.partition.name
         start = self.partition.bounds().log_start
         return (

@@ -44,7 +44,7 @@ POSITIONS_MAX: Final = 10_000
 come first, then small ones.
 """
 QUERY_POSITIONS_MAX: Final = 1000
-"""The most positions in one request."""
+"""The maximum number of positions in one request."""
 ASK_SECONDS_MAX: Final = 3.0
 SILENCE_SECONDS: Final = 30.0
 """How long a broker that did not respond is not asked again."""

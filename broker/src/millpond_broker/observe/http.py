@@ -98,7 +98,7 @@ def _encode(
     return _Answer(data, keep_alive=talk.our_state is h11.DONE)
 
 
-def _plain(talk: h11.Connection, status: HTTPStatus) -> _Answer:
+def _status_only_answer(talk: h11.Connection, status: HTTPStatus) -> _Answer:
     """Return an answer that has only a status and ends the connection."""
     return _encode(talk, status, _PLAIN, f"{status.phrase}\n".encode())
 
@@ -153,7 +153,7 @@ class HttpServer:
         # With this limit, `drain` waits for the last byte, so that each answer has its own time-out.
         writer.transport.set_write_buffer_limits(0)
         try:
-            await self._talk(task, reader, writer)
+            await self._serve_requests(task, reader, writer)
         except (OSError, TimeoutError):
             pass  # the client has disconnected or is too slow, and cannot be answered
         except Exception as error:  # the top level of a task: it must not affect the broker
@@ -163,13 +163,15 @@ class HttpServer:
             with contextlib.suppress(OSError):
                 await writer.wait_closed()
 
-    async def _talk(
+    async def _serve_requests(
         self, task: asyncio.Task[None], reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         if self._stopping:
             return
         if len(self._connections) > self._limits.connections_max and not self._end_an_idle_one():
-            await self._send(writer, _plain(h11.Connection(h11.SERVER), HTTPStatus.SERVICE_UNAVAILABLE))
+            await self._send(
+                writer, _status_only_answer(h11.Connection(h11.SERVER), HTTPStatus.SERVICE_UNAVAILABLE)
+            )
             return  # no lingering, since there are too many connections
         for left in reversed(range(self._limits.requests_max)):
             answer = await self._next_answer(task, reader, is_last=not left)
@@ -207,9 +209,9 @@ class HttpServer:
         except asyncio.IncompleteReadError:
             return None
         except TimeoutError:
-            return _plain(talk, HTTPStatus.REQUEST_TIMEOUT)
+            return _status_only_answer(talk, HTTPStatus.REQUEST_TIMEOUT)
         except asyncio.LimitOverrunError:
-            return _plain(talk, HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE)
+            return _status_only_answer(talk, HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE)
         return self._answer(talk, head, is_last=is_last)
 
     def _answer(self, talk: h11.Connection, head: bytes, *, is_last: bool) -> _Answer:
@@ -217,16 +219,16 @@ class HttpServer:
         try:
             request, end = talk.next_event(), talk.next_event()
         except h11.RemoteProtocolError:
-            return _plain(talk, HTTPStatus.BAD_REQUEST)
+            return _status_only_answer(talk, HTTPStatus.BAD_REQUEST)
         assert isinstance(request, h11.Request), "the head is complete"
         if len(request.headers) > self._limits.headers_max:
-            return _plain(talk, HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE)
+            return _status_only_answer(talk, HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE)
         if request.method not in (b"GET", b"HEAD"):
-            return _plain(talk, HTTPStatus.METHOD_NOT_ALLOWED)
+            return _status_only_answer(talk, HTTPStatus.METHOD_NOT_ALLOWED)
         # A body in a GET request is only used for request smuggling.
         has_body = not isinstance(end, h11.EndOfMessage)
         if has_body or not request.target.startswith(b"/") or request.http_version not in (b"1.0", b"1.1"):
-            return _plain(talk, HTTPStatus.BAD_REQUEST)
+            return _status_only_answer(talk, HTTPStatus.BAD_REQUEST)
         status, kind, body = self._call_route(request.target.decode("ascii"))
         with_body = request.method == b"GET"
         return _encode(talk, status, kind, body, keep_alive=not is_last, with_body=with_body)

@@ -59,13 +59,13 @@ class JsonLines(logging.Formatter):
             "ts": at.replace("+00:00", "Z"),
             "level": record.levelname.lower(),
             "logger": record.name,
-            "event": _short(record.getMessage()),
+            "event": _shorten(record.getMessage()),
         }
         fields: dict[str, Any] = {}
         for name, value in getattr(record, _FIELDS, {}).items():
             fields[f"{name}_" if name in _RESERVED - {"trace"} else name] = _plain(value)
         if record.exc_info and record.exc_info[1] is not None:
-            fields["trace"] = _trace(record.exc_info[1])
+            fields["trace"] = _traceback_text(record.exc_info[1])
         return _line(head, fields)
 
 
@@ -81,21 +81,21 @@ def _line(head: dict[str, str], fields: dict[str, Any]) -> str:
 
 def _plain(value: object) -> object:
     if isinstance(value, BaseException):
-        return _trace(value)
-    return _short(value) if isinstance(value, str) else value
+        return _traceback_text(value)
+    return _shorten(value) if isinstance(value, str) else value
 
 
 def _text(value: object) -> str:
     try:
-        return _short(str(value))
+        return _shorten(str(value))
     except Exception as error:  # of any kind: logging must not fail
         return f"{type(value).__name__} that cannot be shown: {type(error).__name__}"
 
 
-def _short(text: str) -> str:
+def _shorten(text: str) -> str:
     return text if len(text) <= VALUE_CHARACTERS_MAX else f"{text[:VALUE_CHARACTERS_MAX]}…"
 
 
-def _trace(error: BaseException) -> str:
+def _traceback_text(error: BaseException) -> str:
     text = "".join(traceback.format_exception(error)).rstrip()
     return text if len(text) <= VALUE_CHARACTERS_MAX else f"…{text[-VALUE_CHARACTERS_MAX:]}"

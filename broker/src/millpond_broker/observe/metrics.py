@@ -70,7 +70,7 @@ class Histogram:
 TOPICS_MAX: Final = 1000
 """How many topics have metrics of their own. Further topics are counted together."""
 OTHER_TOPICS: Final = "(others)"
-"""No topic can have this name."""
+"""The label for topics that are not counted separately. No topic can have this name."""
 
 
 class Traffic:

@@ -175,13 +175,13 @@ class ControlClient:
         give_up_at = loop.time() + seconds
         try:
             async with asyncio.timeout_at(give_up_at):
-                conversation = await self._reach()
+                conversation = await self._open_channel()
         except TimeoutError:
             raise Unanswered(f"no stream within {seconds:.3g} s", was_asked=False) from None
         return await conversation.ask(question, max(0.0, give_up_at - loop.time()))
 
     def follow(self) -> None:
-        """The target may have changed: if so, stop waiting for replies of the previous one."""
+        """Stop waiting for replies of the previous target, if the target has changed."""
         if self._open is not None and self._open[0] != self._target():
             self.hang_up()
 
@@ -198,7 +198,7 @@ class ControlClient:
         if self._running:
             await asyncio.wait(self._running)
 
-    async def _reach(self) -> ControlChannel:
+    async def _open_channel(self) -> ControlChannel:
         async with self._opening:
             target = self._target()
             if self._is_closed or target is None:

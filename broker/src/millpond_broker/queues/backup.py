@@ -21,7 +21,7 @@ from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.storage.replica import parse_restored
 
 BATCHES_MAX: Final = 1000
-"""In one request: some milliseconds' work."""
+"""The maximum number of batches in one request, which take a few milliseconds to append."""
 
 
 class Restoring:

@@ -16,7 +16,7 @@ from millpond_broker.core.queues.leases import Lease
 from millpond_broker.replication.partition import Partition
 
 DUE_MAX: Final = 1000
-"""The most messages that are redelivered at once."""
+"""The maximum number of messages that are redelivered at once."""
 DUE_BYTES: Final = 1 << 20
 """The size limit for the batches of those messages, each of which may need its own batch. The last batch may
 exceed it.

@@ -35,7 +35,7 @@ RETENTION_MS: Final = 30 * 24 * 3600 * 1000
 TOGETHER_MAX: Final = 500
 """The most dead letters in one batch."""
 TOGETHER_BYTES: Final = 256 << 10
-"""The most bytes in one batch, unless it has only one dead letter."""
+"""The maximum number of bytes in one batch, unless it has only one dead letter."""
 READ_BYTES: Final = 1 << 20
 """How much of the source log is read and decoded for one batch: a few milliseconds' work."""
 RETRY_SECONDS: Final = 0.1

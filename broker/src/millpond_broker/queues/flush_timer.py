@@ -13,16 +13,18 @@ from typing import Final
 from millpond_broker.system import Clock
 
 UNHURRIED_MS: Final = 120
-"""The interval if nothing depends on the step."""
+"""How long changes wait to be stored if nothing depends on them."""
 BUSY_MS: Final = 50
-"""The interval after a step of BUSY_MESSAGES, since the messages in work per partition are limited."""
+"""How long changes wait after BUSY_MESSAGES were stored at once. It is shorter, since a partition can have
+only so many messages in work.
+"""
 BUSY_MESSAGES: Final = 1000
 NEEDED_MS: Final = 40
 """The interval if other messages or dead letters may be blocked, or if a worker's version is too old to
 report whether it waits.
 """
 AWAITED_MS: Final = 10
-"""The interval if a client is waiting for an outcome, or messages are to be redelivered."""
+"""How long changes wait if a client is waiting for an outcome, or messages are to be redelivered."""
 
 
 class FlushTimer:

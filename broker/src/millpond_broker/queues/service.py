@@ -52,7 +52,7 @@ from millpond_broker.system import Clock, chore
 from millpond_broker.transactions.markers import Marker
 
 RANGES_MAX: Final = 10_000
-"""The most ranges in one change, which is one record of the coordinator's log."""
+"""The maximum number of ranges in one change, which is one record of the coordinator's log."""
 
 
 class Queue(NamedTuple):

@@ -27,7 +27,7 @@ _log: Final = logging.getLogger(__name__)
 GATHER_SECONDS: Final = 0.2
 """Messages that fail within this time are reported together."""
 LISTED_MAX: Final = 100
-"""The most messages that one request lists. Further ones are only counted."""
+"""The maximum number of messages that one request lists. Further ones are only counted."""
 REQUEST_SECONDS: Final = 10.0
 """The timeout of one attempt, from the name lookup to the status of the response."""
 RETRIES_SECONDS: Final = (1.0, 5.0, 30.0, 120.0, 600.0, 1800.0)
@@ -124,10 +124,10 @@ class Webhooks:
                 event(_log, logging.WARNING, "webhook_given_up", **facts, messages=notice.count)
                 return
             event(_log, logging.INFO, "webhook_failed", **facts, retry_s=retry_s)
-            if await self._has_changed(place, settings, retry_s):
+            if await self._wait_for_change(place, settings, retry_s):
                 retries = iter(RETRIES_SECONDS)
 
-    async def _has_changed(self, place: Place, settings: QueueSettings, seconds: float) -> bool:
+    async def _wait_for_change(self, place: Place, settings: QueueSettings, seconds: float) -> bool:
         """Wait for `seconds`, or until the address or secret changes. Return whether it has changed."""
         ends_at = self._clock.monotonic() + seconds
         while (left := ends_at - self._clock.monotonic()) > 0:

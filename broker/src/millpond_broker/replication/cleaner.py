@@ -210,7 +210,7 @@ class Cleaner:
         finally:
             self._report_log_failure(partition, log)
             if not job.is_dry:
-                await self._tidy(log)
+                await self._remove_leftovers(log)
 
     def _put_in_place(
         self, partition: Partition, log: Log, job: CleaningJob, cleaned: CleanedSegment
@@ -242,7 +242,7 @@ class Cleaner:
         if partition.log is log and log.failure is not None:
             self._log_failed(partition)
 
-    async def _tidy(self, log: Log) -> None:
+    async def _remove_leftovers(self, log: Log) -> None:
         try:
             await self._disk.run(lambda: remove_outputs(self._files, log.directory))
         except OSError as error:  # the next start of this broker removes the files

@@ -48,7 +48,7 @@ class FollowerHost(Protocol):
         """Empty the log in another thread so that it starts at the offset, then call `log_ready`."""
 
     def cannot_write(self, partition: Partition) -> None:
-        """An operation was refused for lack of space or descriptors."""
+        """Report that an operation was refused for lack of disk space or file descriptors."""
 
     def give_up(self, partition: Partition, *, leaves: bool) -> None:
         """Ask the controller to remove this replica from the ISR and the ELR."""
@@ -113,7 +113,7 @@ class Following:
 
     def end(self) -> None:
         """Stop following. Nothing happens afterwards."""
-        self._cancel_again()
+        self._cancel_retry()
         self._send = None
         self._on_end()
 
@@ -199,7 +199,7 @@ class Following:
 
     def log_failed(self) -> None:
         """Pause because the log has failed. Nothing is appended until it is reopened."""
-        self._cancel_again()
+        self._cancel_retry()
         self._apply_effects(self._machine.interrupted())
 
     def log_corrupt(self) -> None:
@@ -210,7 +210,7 @@ class Following:
     def withdraw(self) -> None:
         """The disk hangs: leave the ISR, and stay out of it (rule 40)."""
         self._is_withdrawn = True
-        self._cancel_again()
+        self._cancel_retry()
         self._apply_effects(self._machine.withdraw())
 
     def resume(self) -> None:
@@ -229,7 +229,7 @@ class Following:
     # --- effects --------------------------------------------------------------------------------------
 
     def _begin(self) -> None:
-        self._cancel_again()
+        self._cancel_retry()
         log = self._partition.log
         if self._send is not None and log is not None and log.failure is None:
             self._apply_effects(self._machine.begin())
@@ -241,7 +241,7 @@ class Following:
             self._again = asyncio.get_running_loop().call_later(self._again_seconds, self._begin)
             self._again_seconds = min(2 * self._again_seconds, AGAIN_SECONDS_MAX)
 
-    def _cancel_again(self) -> None:
+    def _cancel_retry(self) -> None:
         if self._again is not None:
             self._again.cancel()
             self._again = None
@@ -276,7 +276,7 @@ class Following:
         if turn.begin_later:
             self._begin_later()
         if turn.trouble is not None:
-            self._trouble(turn.trouble)
+            self._handle_fault(turn.trouble)
 
     def _send_to_leader(self, turn: FollowerEffects) -> None:
         send, (topic_id, number) = self._send, self._partition.key
@@ -287,7 +287,7 @@ class Following:
         if turn.acknowledge is not None:
             send(Acknowledged(topic_id, number, turn.acknowledge))
 
-    def _trouble(self, trouble: FollowerFault) -> None:
+    def _handle_fault(self, trouble: FollowerFault) -> None:
         self._log_trouble("follower_stopped", trouble.value)
         if trouble in (FollowerFault.BAD_BYTES, FollowerFault.BEGINS_ANEW):
             self._host.give_up(self._partition, leaves=True)

@@ -154,18 +154,18 @@ class StreamToLeader:
         self._taken[key] = self._taken.get(key, 0) + size_bytes
         self._taken_bytes += size_bytes
         if self._taken_bytes >= TAKEN_BYTES_MAX:
-            self._return()
+            self._return_credit()
         elif self._returning is None:
-            self._returning = asyncio.get_running_loop().call_later(TAKEN_SECONDS_MAX, self._return)
+            self._returning = asyncio.get_running_loop().call_later(TAKEN_SECONDS_MAX, self._return_credit)
 
     def _send(self, message: FromFollower) -> None:
         """Send a message of a partition, together with the credit that is due."""
         if self._stream is not None:
             self._stream.send(message)
             if self._taken_bytes >= TAKEN_BYTES_MIN:
-                self._return()
+                self._return_credit()
 
-    def _return(self) -> None:
+    def _return_credit(self) -> None:
         taken = self._reset_credit()
         if self._stream is not None:
             for key, size_bytes in taken.items():

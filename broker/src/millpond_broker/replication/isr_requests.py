@@ -134,9 +134,9 @@ class Requests:
             # First, because it may make requested ISR changes obsolete.
             await self._give_up(me)
             await self._alter(me)
-            await self._return(me)
+            await self._request_leadership_back(me)
 
-    async def _return(self, me: Member) -> None:
+    async def _request_leadership_back(self, me: Member) -> None:
         for partition, seen in list(self._returning.items()):
             state, log = _state_of(self._metadata.image, partition), partition.log
             if state is None or state.partition_epoch != seen or log is None or log.corruption is not None:

@@ -15,13 +15,15 @@ from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 
 BATCHES_MAX: Final = 2
-"""The most batches decoded for one position. Compaction may have removed the rest of the first batch."""
+"""The maximum number of batches decoded for one position. Compaction may have removed the rest of the first
+batch.
+"""
 PASSED_MAX: Final = 50
 """The most batches skipped for one position because they have no records for readers, such as transaction
 markers.
 """
 KNOWN_MAX: Final = 10_000
-"""The most partitions for which a `LagReader` caches a timestamp."""
+"""The maximum number of partitions for which a `LagReader` caches a timestamp."""
 
 
 def hidden_in(partition: Partition) -> Callable[[int, int], int]:

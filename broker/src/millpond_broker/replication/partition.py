@@ -72,7 +72,7 @@ class AckReceiver(Protocol):
     """Receives the acknowledgement of a batch."""
 
     def settle(self, error: MillpondError | None) -> None:
-        """The batch has reached the state that its acks ask for, or this will never be known. Called once."""
+        """Receive the outcome, once: the batch is stored as its acks require, or that will never be known."""
 
 
 class WaitingCaller:
@@ -152,7 +152,9 @@ class PartitionHost(Protocol):
         """Handle a damaged log. Return whether this replica resigns because other replicas exist."""
 
     def cannot_write(self, partition: Partition) -> None:
-        """An append was refused for lack of space or descriptors. Other replicas may have both."""
+        """Report that an append was refused for lack of disk space or file descriptors. Other replicas may
+        have both.
+        """
 
     def push(self, partition: Partition, followers: list[int]) -> None:
         """The partition has something to send to these followers."""

@@ -245,7 +245,7 @@ class ReplicaManager:
             if (found := partition_of(name)) is None:
                 continue
             (topic, number), topic_id = found
-            self._new((bytes.fromhex(topic_id), number), topic, TopicConfig())
+            self._new_partition((bytes.fromhex(topic_id), number), topic, TopicConfig())
         await self._work.open_all(list(self._held.values()), log_options_of(TopicConfig()))
         return Recovered.of(self._held.values())
 
@@ -255,7 +255,11 @@ class ReplicaManager:
         """If the inventory was not complete, find missing logs by the metadata, before registering."""
         is_known = self._work.inventory.was_complete or self._directory.is_new
         seats = () if is_known else seats_of(await latest(), self._options.broker_id)
-        missing = [self._new(key, topic.name, topic.config) for key, topic in seats if key not in self._held]
+        missing = [
+            self._new_partition(key, topic.name, topic.config)
+            for key, topic in seats
+            if key not in self._held
+        ]
         await self._work.open_missing(missing, log_options_of(TopicConfig()))
         return Recovered.of(missing).cuts
 
@@ -270,11 +274,11 @@ class ReplicaManager:
             tasks.create_task(self._mender.run(), name="mender")
             first = int.from_bytes(self._options.incarnation)
             tasks.create_task(self.scrubber.run(self._held.values, first), name="scrubber")
-            tasks.create_task(self._ends_when_broken(), name="metadata followed")
+            tasks.create_task(self._wait_until_broken(), name="metadata followed")
             for link in self._leaders.values():
                 tasks.create_task(link.run(), name=f"stream to {link.leader}")
 
-    async def _ends_when_broken(self) -> None:
+    async def _wait_until_broken(self) -> None:
         await asyncio.shield(self._broken)
 
     async def _tick(self) -> None:
@@ -305,7 +309,7 @@ class ReplicaManager:
         while self._image.version < version or not self._work.is_idle:
             await self._progress.wait()
 
-    def _has_progressed(self) -> None:
+    def _signal_progress(self) -> None:
         self._progress.set()
         self._progress = asyncio.Event()
 
@@ -330,7 +334,7 @@ class ReplicaManager:
         self._image = image
         if self._me() is not None:
             if not was_registered:
-                self._losses_are_told()
+                self._note_losses_reported()
             has_new_level = image.feature_level != before.feature_level
             is_new = not was_registered or has_new_level or image.brokers is not before.brokers
             known = {} if is_new else before.topics
@@ -342,15 +346,15 @@ class ReplicaManager:
             if is_new or any(_may_lose_replicas(known.get(key), image.topics.get(key)) for key in changed):
                 for key in [key for key in self._held if not self._is_ours(key)]:
                     self._drop(self._held[key])
-        self._has_progressed()
+        self._signal_progress()
 
-    def _losses_are_told(self) -> None:
-        """The registration has reported the records that recovery removed."""
+    def _note_losses_reported(self) -> None:
+        """Note that the registration has reported the records that recovery removed."""
         for partition in self._held.values():
             if partition.log is not None and partition.log.recovery.may_have_lost:
-                self._loss_is_told(partition, partition.log)
+                self._note_loss_reported(partition, partition.log)
 
-    def _loss_is_told(self, partition: Partition, log: Log, *, is_copied: bool = False) -> None:
+    def _note_loss_reported(self, partition: Partition, log: Log, *, is_copied: bool = False) -> None:
         try:
             log.loss_is_told(is_copied=is_copied)
         except MillpondError as error:  # reported again at the next start, which does no harm
@@ -390,7 +394,7 @@ class ReplicaManager:
         if me not in state.replicas:
             return
         if partition is None:
-            partition = self._new(key, shown_name(topic), topic.config)
+            partition = self._new_partition(key, shown_name(topic), topic.config)
         partition.configure(shown_name(topic), self._options_for(topic.config), log_options_of(topic.config))
         partition.floor = max(partition.floor, dict(state.floors).get(me, 0))
         if self._work.is_due(partition):
@@ -480,7 +484,7 @@ class ReplicaManager:
         self._stand_by(partition, state)
         if partition.missing is not None:  # the loss was reported, and the leader has the records
             partition.missing = None
-            self._loss_is_told(partition, log, is_copied=True)
+            self._note_loss_reported(partition, log, is_copied=True)
         if log.failure is not None:
             self._repair_log(partition)
             return
@@ -495,7 +499,7 @@ class ReplicaManager:
             may_cut_committed=state.recovering_epoch is not None and known_in < state.recovering_epoch,
             last_session=self._sessions,
         )
-        link = self._link(state.leader)
+        link = self._stream_to_leader(state.leader)
         following = Following(
             partition, machine, self, known_in=known_in, on_end=lambda: self._unfollow(link, partition)
         )
@@ -510,7 +514,7 @@ class ReplicaManager:
         if following is not None:
             self._sessions = max(self._sessions, following.session)
 
-    def _link(self, leader: int) -> StreamToLeader:
+    def _stream_to_leader(self, leader: int) -> StreamToLeader:
         link = self._leaders.get(leader)
         if link is None:
             assert self._streams is not None, "a broker that runs alone follows no other"
@@ -533,7 +537,7 @@ class ReplicaManager:
         self._stream_number += 1
         return self._stream_number
 
-    def _new(self, key: Key, topic: str, config: TopicConfig) -> Partition:
+    def _new_partition(self, key: Key, topic: str, config: TopicConfig) -> Partition:
         topic_id, number = key
         self._held[key] = partition = Partition(
             topic_id,
@@ -656,7 +660,7 @@ class ReplicaManager:
         elif log is None and found is not None:
             self._repair.gives_up(partition, found[1])  # the log could not be opened
         self._spare_descriptors()
-        self._has_progressed()
+        self._signal_progress()
 
     def _place_again(self, key: Key) -> None:
         if self._me() is not None and (state := self._state_of(key)) is not None:

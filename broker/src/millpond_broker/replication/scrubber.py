@@ -109,7 +109,11 @@ class Scrubber:
             generation = log.generation
             step = await self._scrub_segment(log.directory, info)
             offset = info.next_offset
-            if step.damage is None or partition.log is not log or not _is_as_before(log, generation, info):
+            if (
+                step.damage is None
+                or partition.log is not log
+                or not _is_only_appended_to(log, generation, info)
+            ):
                 continue
             # A log that knows of damage accepts no more records. That must not happen to a partition with no
             # other in-sync replica, just because of records that nobody reads.
@@ -133,12 +137,12 @@ class Scrubber:
     async def _scrub_segment(self, directory: Path, info: SegmentInfo) -> _Step:
         step = _Step(0, info.base_offset)
         while step.position < info.size_bytes and step.damage is None:
-            step = await self._disk.run(partial(_read_on, self._files, directory, info, step))
+            step = await self._disk.run(partial(_read_next_part, self._files, directory, info, step))
             await asyncio.sleep(step.cost_bytes / self._options.bytes_per_second)
         return step
 
 
-def _is_as_before(log: Log, generation: int, info: SegmentInfo) -> bool:
+def _is_only_appended_to(log: Log, generation: int, info: SegmentInfo) -> bool:
     """Whether a segment was at most appended to: not truncated, compacted or deleted."""
     now = next((at for at in log.segments() if at.base_offset == info.base_offset), None)
     if now is None or log.generation != generation:
@@ -146,7 +150,7 @@ def _is_as_before(log: Log, generation: int, info: SegmentInfo) -> bool:
     return now == info or (log.options.compaction is None and now.size_bytes > info.size_bytes)
 
 
-def _read_on(files: Files, directory: Path, info: SegmentInfo, before: _Step) -> _Step:
+def _read_next_part(files: Files, directory: Path, info: SegmentInfo, before: _Step) -> _Step:
     position, next_offset, cost_bytes = before.position, before.next_offset, BATCH_COST_BYTES
     try:
         file = files.open(segment_path(directory, info.base_offset))

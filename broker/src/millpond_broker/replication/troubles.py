@@ -64,12 +64,12 @@ class Troubles:
 
     def look(self, partitions: Iterable[Partition], syncer: Syncer, files: WatchedFiles) -> None:
         """Check the disk and all partitions. There may be thousands, most of them without problems."""
-        seen = list(_of_disk(syncer, files))
+        seen = list(_disk_problems(syncer, files))
         few: dict[Key, int] = {}
         for partition in partitions:
             log, leader = partition.log, partition.leader
             if log is None or log.corruption is not None or log.failure is not None or partition.lost_records:
-                seen += _of_log(partition)
+                seen += _log_problems(partition)
             if leader is not None and not leader.in_sync.has_enough:
                 few[partition.key] = looks = self._few.get(partition.key, 0) + 1
                 if looks > FEW_LOOKS_MIN:
@@ -116,7 +116,7 @@ def _name(partition: TopicPartition | None) -> str:
     return "" if partition is None else f"{partition.topic}-{partition.partition}"
 
 
-def _of_disk(syncer: Syncer, files: WatchedFiles) -> Iterator[Problem]:
+def _disk_problems(syncer: Syncer, files: WatchedFiles) -> Iterator[Problem]:
     if (full_at := files.full_at) is not None:
         yield Problem(TroubleKind.DISK_FULL, "", f"no space left for {full_at}")
     if (not_opened := files.not_opened) is not None:
@@ -125,7 +125,7 @@ def _of_disk(syncer: Syncer, files: WatchedFiles) -> Iterator[Problem]:
         yield Problem(TroubleKind.DISK_HANGS, "", f"a sync has taken more than {FLUSH_STALL_SECONDS:g} s")
 
 
-def _of_log(partition: Partition) -> Iterator[Problem]:
+def _log_problems(partition: Partition) -> Iterator[Problem]:
     """Yield the problems of one replica's log."""
     log, name = partition.log, _name(partition.name)
     if log is not None and log.corruption is not None:

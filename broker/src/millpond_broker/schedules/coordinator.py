@@ -44,7 +44,7 @@ whole batch.
 """
 
 LIST_MAX: Final = 10_000
-"""The most messages in one listing."""
+"""The maximum number of messages in one listing."""
 
 CLOCKS_DIFFER_MS: Final = 3_600_000
 """How much clocks may differ. A clock was wrong if it chose a later run than a clock that is this far ahead

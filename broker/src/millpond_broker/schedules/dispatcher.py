@@ -78,7 +78,7 @@ class Dispatcher:
         messages, tidied_at = self._log.messages, float("-inf")
         async with asyncio.TaskGroup() as tasks:
             while True:
-                await self._ripen()
+                await self._collect_due()
                 is_idle = self._clock.monotonic() - tidied_at >= POLL_SECONDS_MAX
                 tidied_at = self._clock.monotonic() if is_idle else tidied_at
                 open_to = [messages.target_number(place) for place in messages.batches] if is_idle else ()
@@ -91,7 +91,7 @@ class Dispatcher:
                         tasks.create_task(writer.run(is_idle=is_idle), name=f"lane {target}")
                 await self._wait_for_next_check()
 
-    async def _ripen(self) -> None:
+    async def _collect_due(self) -> None:
         """Find all messages that are due. For a few messages the lock `Pace.turn` is not needed."""
         pending, total = self._log.messages.pending, 0
         while found := pending.ripen(self._clock.now_ms(), TOGETHER_MESSAGES):

@@ -41,9 +41,9 @@ from millpond_broker.system import Clock
 _log: Final = logging.getLogger(__name__)
 
 MESSAGES_MAX: Final = 1000
-"""The most messages in the batches that are chosen together: a few milliseconds' work."""
+"""The maximum number of messages in the batches that are chosen together: a few milliseconds' work."""
 BYTES_MAX: Final = 1 << 20
-"""The most bytes in those batches, unless a single message is larger."""
+"""The maximum number of bytes in those batches, unless a single message is larger."""
 TOGETHER_MESSAGES: Final = 50
 """This many messages are a millisecond's work. After more, the writer yields to other tasks."""
 AHEAD_MESSAGES: Final = 5000
@@ -110,14 +110,14 @@ class TargetWriter:
     def reason(self, entry: Entry, message: Message) -> str:
         """Return why a due message has not been posted; empty if nothing is wrong."""
         if self._log.messages.pending.is_aside(entry):
-            return self._obstacle(message)
+            return self._why_not_postable(message)
         return self._reason
 
     def has_sent(self, place: Place) -> bool:
         """Whether the open batch for this partition is known to have arrived."""
         return place in self._sent
 
-    def _obstacle(self, message: Message) -> str:
+    def _why_not_postable(self, message: Message) -> str:
         """Return why a message cannot be posted as it is; empty if it can."""
         if message.size_bytes > self._record_bytes_max:
             return f"it is larger than the {self._record_bytes_max} bytes that its topic allows"
@@ -267,7 +267,7 @@ class TargetWriter:
             ahead.pop(entry.offset, None)
             message = decode_message(data)
             is_plain = len(data) <= limit and not (message.cron or needs_keys)
-            if topic is not None and not is_plain and (why := self._obstacle(message)):
+            if topic is not None and not is_plain and (why := self._why_not_postable(message)):
                 pending.set_aside(entry)
                 aside, reason = aside + 1, why
             else:

@@ -13,7 +13,7 @@ def write_beside(files: Files, path: Path, data: bytes) -> None:
     """Write the new content of `path` to a file beside it, durably. Raises OSError, also for a short write;
     the file at `path` is not changed.
     """
-    beside = _beside(path)
+    beside = _temporary_path(path)
     if files.exists(beside):
         files.unlink(beside)
     file = files.open(beside, create=True)
@@ -33,9 +33,9 @@ def put_in_place(files: Files, path: Path) -> None:
     """Rename the file written by `write_beside` to `path`, durably. After an OSError, `path` has the old or
     the new content.
     """
-    files.rename(_beside(path), path)
+    files.rename(_temporary_path(path), path)
     files.sync_directory(path.parent)
 
 
-def _beside(path: Path) -> Path:
+def _temporary_path(path: Path) -> Path:
     return path.with_name(path.name + ".new")

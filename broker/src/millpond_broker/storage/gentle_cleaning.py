@@ -16,7 +16,8 @@ from millpond_broker.storage.scan import LogDamaged
 from millpond_broker.storage.segment import TIME_INDEX_SUFFIX, segment_path
 
 BYTES_PER_SECOND: Final = 64 << 20
-"""The most bytes read and written per second, which leaves the disk to producers and consumers."""
+"""The maximum number of bytes read and written per second, which leaves the disk to producers and consumers.
+"""
 PAUSE_SECONDS: Final = 0.0002
 """The shortest pause after each piece of work. Even at the lowest priority, a process on a busy core would
 otherwise keep others waiting until its time slice ends.

@@ -707,7 +707,7 @@ class Log:
                 self._seal()
             self._owed_to, self._swept_ms = self.log_end, now_ms
         compacted, last, sealed = self.compacted, self._segments.last, self._segments.sealed
-        end = self._old_enough(min(below, self.durable_end), now_ms - options.lag_ms_min)
+        end = self._end_of_old_segments(min(below, self.durable_end), now_ms - options.lag_ms_min)
         clean_bytes = sum(at.size_bytes for at in sealed if at.next_offset <= compacted.cleaned_to)
         # What cannot be cleaned yet does not count, or the next pass would begin where this one ends.
         dirty_bytes = sum(at.size_bytes for at in sealed if compacted.cleaned_to < at.next_offset <= end)
@@ -748,7 +748,7 @@ class Log:
             generation=self.generation,
         )
 
-    def _old_enough(self, end: int, latest_ms: int) -> int:
+    def _end_of_old_segments(self, end: int, latest_ms: int) -> int:
         """Return where the first segment begins that has newer records, or was written to later, at most
         `end`. Those that were cleaned before are not asked again.
         """

@@ -26,7 +26,7 @@ from millpond_broker.storage.scan import BadBatch, StoredBatch, behind, scan, so
 from millpond_broker.storage.segment import follows, segment_bases, segment_path
 
 LOAN_BYTES_MAX: Final = 1 << 20
-"""The most bytes that are lent at a time. A loan has at least one batch."""
+"""The maximum number of bytes that are lent at a time. A loan has at least one batch."""
 TWIN_BYTES_MAX: Final = 32 << 20
 """A hole with more damaged bytes than this is assumed not to be a single batch."""
 _ASIDE: Final = re.compile(r"(\d+)-(\d+)-(\d+)-(\d+)-\d+\.aside")

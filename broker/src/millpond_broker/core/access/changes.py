@@ -29,11 +29,11 @@ from millpond_broker.core.access.rules import (
 )
 
 RULES_MAX: Final = 10_000
-"""The most rules in a cluster. Every metadata image holds all of them."""
+"""The maximum number of rules in a cluster. Every metadata image holds all of them."""
 MEMBERS_MAX: Final = 10_000
-"""The most members of one role or tenant."""
+"""The maximum number of members of one role or tenant."""
 SETS_MAX: Final = 10_000
-"""The most roles and tenants together, and the most quotas."""
+"""The maximum number of roles and tenants together, and also of quotas."""
 SUBJECT_CHARACTERS_MAX: Final = 256
 
 PARTY_CHARACTERS_MAX: Final = 100

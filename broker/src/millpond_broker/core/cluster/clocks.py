@@ -72,7 +72,7 @@ def cluster_time(reports: Collection[ClockReport], expected: int, floor_ms: int 
     """
     clocks = [report.own_ms for report in reports]
     held_ms = max(report.held_ms for report in reports)
-    if (majority_ms := _of_majority(clocks, max(len(clocks), expected))) is not None:
+    if (majority_ms := _majority_median(clocks, max(len(clocks), expected))) is not None:
         return ClusterTime(majority_ms, is_confirmed=True, held_ms=held_ms)
     if confirmed := [report.used_ms for report in reports if report.is_confirmed]:
         return ClusterTime(min(confirmed), is_confirmed=True, held_ms=held_ms)
@@ -90,10 +90,10 @@ def agreed_time(reports: Collection[ClockReport], expected: int) -> int | None:
     clocks = [
         each.own_ms for each in reports if each.is_confirmed and not (each.correction_ms or each.held_ms)
     ]
-    return _of_majority(clocks, max(len(reports), expected)) if len(clocks) > 1 else None
+    return _majority_median(clocks, max(len(reports), expected)) if len(clocks) > 1 else None
 
 
-def _of_majority(clocks: Collection[int], brokers: int) -> int | None:
+def _majority_median(clocks: Collection[int], brokers: int) -> int | None:
     """Return the median of the clocks, if a majority of `brokers` brokers agrees with it. Else None."""
     median = median_low(clocks)
     return median if 2 * sum(agree(clock, median) for clock in clocks) > brokers else None

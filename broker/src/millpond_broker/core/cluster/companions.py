@@ -24,7 +24,7 @@ OWN_SETTINGS_OF_LETTERS: Final = (
     *("cleanup_policy", "compaction_lag_ms_min", "compaction_lag_ms_max", "record_bytes_max"),
     *("retention_bytes", "retention_ms", "schema"),
 )
-"""The same for dead-letter topics, which have their own retention and accept any record."""
+"""The settings that a dead-letter topic does not inherit: it has its own retention and accepts any record."""
 
 
 def new_companion(

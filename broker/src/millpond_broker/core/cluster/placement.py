@@ -44,7 +44,7 @@ def assign(
     return tuple(map(tuple, members))
 
 
-def _pair(one: int, other: int) -> tuple[int, int]:
+def _ordered_pair(one: int, other: int) -> tuple[int, int]:
     return (one, other) if one < other else (other, one)
 
 
@@ -83,7 +83,7 @@ class _Placement:
                 (rack for rack, brokers in free.items() if brokers),
                 key=lambda rack: (used[rack], self._rack_held[rack] / len(self._brokers[rack]), rack),
             )
-            broker = self._next(free[rack], members)
+            broker = self._next_broker(free[rack], members)
             free[rack].remove(broker)
             used[rack] += 1
             self._rack_held[rack] += 1
@@ -96,7 +96,7 @@ class _Placement:
         self._note_leader(members)
         return members
 
-    def _next(self, free: Sequence[int], members: Sequence[int]) -> int:
+    def _next_broker(self, free: Sequence[int], members: Sequence[int]) -> int:
         """Among the brokers with the fewest replicas, return the one that shares the fewest partitions with
         `members`.
         """
@@ -108,7 +108,7 @@ class _Placement:
         return min(candidates, key=lambda broker: self._cost(broker, members))
 
     def _cost(self, broker: int, members: Sequence[int]) -> tuple[int, int, int, int]:
-        together = sum(self._pairs[_pair(one, broker)] for one in members)
+        together = sum(self._pairs[_ordered_pair(one, broker)] for one in members)
         return together, self._led[broker], self._load.get(broker, 0), broker
 
     def _leader_cost(self, broker: int, members: Sequence[int]) -> tuple[int, int, int, int]:
@@ -120,7 +120,7 @@ class _Placement:
             self._led[members[0]] += 1
         if len(members) > 1:
             self._heirs[members[0], members[1]] += 1
-            self._pairs.update(_pair(*two) for two in combinations(members, 2))
+            self._pairs.update(_ordered_pair(*two) for two in combinations(members, 2))
 
     def even_out(self, partitions: Sequence[list[int]]) -> None:
         """Move leaderships between brokers that share partitions, until none leads two more than another that

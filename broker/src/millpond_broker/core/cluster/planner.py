@@ -85,8 +85,8 @@ def plan(
         alive = frozenset(member for member in live if _is_running(image, member))
         changes = list(_first_elections(image, alive))
         return [*_raise_feature_level(image, live), *map(ChangePartitions, _chunks(changes))]
-    unfences = _unfences(image, live, now_ms, options)
-    if broker_changes := [*_fences(image, live), *unfences, *_stops(image)]:
+    unfences = _plan_unfencing(image, live, now_ms, options)
+    if broker_changes := [*_plan_fencing(image, live), *unfences, *_plan_stops(image)]:
         return broker_changes
     elections, finishes = _next_steps(_PlanInput(image, live, running(image), now_ms, options))
     time_ms = time_to_store(live, image, now_ms)
@@ -120,7 +120,7 @@ def _raise_feature_level(image: MetadataImage, live: Mapping[int, Session]) -> l
     return [] if level > FEATURE_LEVEL or why_not_raise(image, command) else [command]
 
 
-def _fences(image: MetadataImage, live: Mapping[int, Session]) -> list[Command]:
+def _plan_fencing(image: MetadataImage, live: Mapping[int, Session]) -> list[Command]:
     """Fence brokers that are not alive. This includes newly registered ones, whose reports count only while
     they are alive.
     """
@@ -131,7 +131,7 @@ def _fences(image: MetadataImage, live: Mapping[int, Session]) -> list[Command]:
     ]
 
 
-def _unfences(
+def _plan_unfencing(
     image: MetadataImage, live: Mapping[int, Session], now_ms: int, options: PlanOptions
 ) -> list[Command]:
     """Unfence live brokers that have the metadata up to their fencing, and so know what they no longer
@@ -162,7 +162,7 @@ def _session(broker: BrokerImage, live: Mapping[int, Session]) -> Session | None
     return session if session is not None and session.broker_epoch == broker.epoch else None
 
 
-def _stops(image: MetadataImage) -> list[Command]:
+def _plan_stops(image: MetadataImage) -> list[Command]:
     """Repeat the stop of brokers that were a partition's last in-sync replica, once others are in sync."""
     stopping = {key for key, broker in image.brokers.items() if broker.state is BrokerState.STOPPING}
     if not stopping:
@@ -208,7 +208,7 @@ def _next_steps(inputs: _PlanInput) -> tuple[list[Election], list[PartitionSeen]
             if max(partition.leader_epoch, seen) >= EPOCH_MAX:
                 continue
             if partition.leader is None:
-                if (choice := _choice(inputs, topic, partition)) is not None:
+                if (choice := _choose_leader(inputs, topic, partition)) is not None:
                     leader, kind = choice
                     elections.append(Election(topic_id, number, leader, seen, kind))
             elif partition.leader in off and (relief := next_leader(partition, inputs.alive - off)):
@@ -216,7 +216,7 @@ def _next_steps(inputs: _PlanInput) -> tuple[list[Election], list[PartitionSeen]
             elif partition.adding or partition.removing:
                 if why_not_finished(partition, topic.min_insync_of(len(partition.target))) is None:
                     finishes.append(PartitionSeen(topic_id, number, seen))
-            elif moves_left and _is_better(partition, settled):
+            elif moves_left and _could_prefer_other_leader(partition, settled):
                 moves_left -= 1
                 preferred = partition.replicas[0]
                 elections.append(Election(topic_id, number, preferred, seen, ElectionKind.PREFERRED))
@@ -230,13 +230,13 @@ def _with_wrong_clocks(inputs: _PlanInput) -> set[int]:
     return {key for key, session in inputs.live.items() if session.clock is not None and session.clock.is_off}
 
 
-def _is_better(partition: PartitionImage, settled: Container[int]) -> bool:
+def _could_prefer_other_leader(partition: PartitionImage, settled: Container[int]) -> bool:
     """Whether the preferred leader could lead but does not."""
     preferred = partition.replicas[0]
     return partition.leader != preferred and preferred in partition.isr and preferred in settled
 
 
-def _choice(
+def _choose_leader(
     inputs: _PlanInput, topic: TopicImage, partition: PartitionImage
 ) -> tuple[int, ElectionKind] | None:
     """Return the next leader of a partition without one, and the kind of election (rules 14 and 15); None to

@@ -16,7 +16,7 @@ EPOCHS_SKIPPED: Final = 1000
 """The others may have gone on without this broker. Its epochs have to be newer than those that clients or its
 own logs have seen."""
 IDS_SKIPPED: Final = 1 << 32
-"""The same for producer ids."""
+"""How many producer ids a takeover skips, since the lost brokers may have handed them out."""
 
 
 class Gap(NamedTuple):

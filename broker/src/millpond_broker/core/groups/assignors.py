@@ -125,7 +125,7 @@ class _Balance:
             least = min(self._load.values())
             if self._load[source] - least < 2:
                 return
-            reached = self._reach(source, least)
+            reached = self._reachable_members(source, least)
             target = min(reached, key=self._load.__getitem__)
             if self._load[source] - self._load[target] < 2:
                 for member in reached:
@@ -136,7 +136,7 @@ class _Balance:
             count = max(1, min(self._load[source] - level - 1, level - self._load[target]))
             self._move(reached, target, count)
 
-    def _reach(self, source: str, least: int) -> dict[str, tuple[str, int]]:
+    def _reachable_members(self, source: str, least: int) -> dict[str, tuple[str, int]]:
         """Find the members that a partition of `source` can reach, breadth first, starting with `source`.
 
         Each member maps to its predecessor on the path, and to the pool of the partition that would move

@@ -34,17 +34,20 @@ from millpond_broker.core.groups.state import (
 )
 
 MEMBERS_MAX: Final = 1000
-"""The most members in one group. Members beyond the number of partitions have nothing to read."""
+"""The maximum number of members in one group. Members beyond the number of partitions have nothing to read.
+"""
 TOPICS_MAX: Final = 2000
-"""The most topics in a subscription. With the longest names they take 512 KiB, which one record must hold."""
+"""The maximum number of topics in a subscription. With the longest names they take 512 KiB, which one record
+must hold.
+"""
 TEXT_CHARACTERS_MAX: Final = 1024
 """The maximum length of a member id, pattern, client id or address."""
 NOTE_CHARACTERS_MAX: Final = 256
 """The maximum length of a position's note, so that `POSITIONS_PER_EVENT_MAX` notes fit in one record."""
 SESSION_MS_MIN: Final = 1000
-"""Three heartbeats must fit in a session."""
+"""The shortest session timeout. Three heartbeats must fit in a session."""
 SESSION_MS_MAX: Final = 30 * 60_000
-"""The partitions of a dead member can go unread for this long."""
+"""The longest session timeout. The partitions of a dead member can go unread for this long."""
 
 
 class GroupMachine:
@@ -89,7 +92,7 @@ class GroupMachine:
             events.append(e.Left(name, (request.previous,), now_ms))
         joined = _joined_event(request, self.state.epoch + 1)
         epoch = joined.epoch
-        if known is not None and _is_same(group, known, joined):
+        if known is not None and _is_plain_reconnect(group, known, joined):
             epoch = group.epoch
         else:
             matches = group.patterns.get(joined.pattern)
@@ -308,7 +311,7 @@ def _joined_event(request: r.Join, epoch: int) -> e.Joined:
     )
 
 
-def _is_same(group: Group, known: Member, joined: e.Joined) -> bool:
+def _is_plain_reconnect(group: Group, known: Member, joined: e.Joined) -> bool:
     """Whether a member merely reconnected with the same settings, so that nothing needs to be stored."""
     topics = group.topics_of(known)
     return topics == joined.topics and known.pattern == joined.pattern and known[3:] == joined[6:]

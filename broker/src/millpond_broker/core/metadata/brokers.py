@@ -41,9 +41,9 @@ from millpond_broker.core.metadata.results import Applied
 from millpond_broker.core.metadata.topic_changes import with_topics
 
 BROKER_ID_MAX: Final = (1 << 31) - 1
-"""Ids start at 1, because 0 means "none" in messages."""
+"""The highest broker id. Ids start at 1, because 0 means "none" in messages."""
 BROKERS_MAX: Final = 1000
-"""The most brokers ever registered, because the image keeps each of them."""
+"""The maximum number of brokers ever registered, because the image keeps each of them."""
 VOTERS_MAX: Final = 9
 TEXT_CHARACTERS_MAX: Final = 512
 """The maximum length of addresses, racks, versions and directory ids."""

@@ -34,53 +34,60 @@ REPLICATION_LEVEL: Final = 2
 """The level from which a newly registered broker is fenced, and `apply` decides on leaders, ISR and ELR
 (rules 10 to 15)."""
 REPLICAS_LEVEL: Final = 3
-"""The level from which `SetTopicConfig` may have `replicas`."""
+"""The feature level from which `SetTopicConfig` may have `replicas`."""
 QUEUES_LEVEL: Final = 3
-"""The level from which brokers understand each other's requests about work queues."""
+"""The feature level from which brokers understand each other's requests about work queues."""
 RECEIPTS_LEVEL: Final = 4
-"""The level from which the state of work queues has counts, receipts and reopened messages."""
+"""The feature level from which the state of work queues has counts, receipts and reopened messages."""
 LAG_LEVEL: Final = 3
-"""The level from which brokers report the lag of consumer groups to each other."""
+"""The feature level from which brokers report the lag of consumer groups to each other."""
 SCHEDULES_LEVEL: Final = 4
-"""The level from which messages can be scheduled: older brokers do not know the topic that holds them."""
+"""The feature level from which messages can be scheduled: older brokers do not know the topic that holds
+them.
+"""
 QUEUE_SETTINGS_LEVEL: Final = 4
-"""The level from which the metadata have the queue groups of a topic, with their settings."""
+"""The feature level from which the metadata have the queue groups of a topic, with their settings."""
 LETTERS_LEVEL: Final = 5
-"""The level from which dead letters are written in batches, and queues have webhooks."""
+"""The feature level from which dead letters are written in batches, and queues have webhooks."""
 ACCESS_LEVEL: Final = 5
-"""The level from which the metadata have users, tokens and rights."""
+"""The feature level from which the metadata have users, tokens and rights."""
 SCHEMAS_LEVEL: Final = 6
-"""The level from which there are schemas: older brokers do not know the topic that holds them."""
+"""The feature level from which there are schemas: older brokers do not know the topic that holds them."""
 TOPIC_SETTINGS_LEVEL: Final = 5
 """The level from which topics can be compacted: older brokers neither know these settings, nor what
 compaction asks of a replica (rule 43)."""
 TRANSACTIONS_LEVEL: Final = 6
-"""The level from which there are transactions: older brokers would expose aborted records."""
+"""The feature level from which there are transactions: older brokers would expose aborted records."""
 REBALANCE_LEVEL: Final = 6
-"""The level from which topics can limit the rate at which new replicas catch up."""
+"""The feature level from which topics can limit the rate at which new replicas catch up."""
 RESTORING_LEVEL: Final = 6
-"""The level from which topics can be restored: older brokers would let others write to them meanwhile."""
+"""The feature level from which topics can be restored: older brokers would let others write to them
+meanwhile.
+"""
 COMPACTION_GUARDS_LEVEL: Final = 7
 """The level from which `apply` refuses work queues and new partitions for compacted topics, topics remember
 that they have grown, and the time until a record is compacted can be bounded (rule 34).
 """
 STAGED_SCHEDULES_LEVEL: Final = 7
-"""The level from which transactions can schedule messages: older brokers would post aborted ones."""
+"""The feature level from which transactions can schedule messages: older brokers would post aborted ones."""
 INTERVALS_LEVEL: Final = 7
-"""The level from which schedules can have intervals, a time to live for each run, and dates as ids."""
+"""The feature level from which schedules can have intervals, a time to live for each run, and dates as ids.
+"""
 GROUP_BEGINNINGS_LEVEL: Final = 7
-"""The level from which groups remember how many partitions their topics have (rule G10)."""
+"""The feature level from which groups remember how many partitions their topics have (rule G10)."""
 CLOCKS_LEVEL: Final = 8
-"""The level from which brokers compare clocks, and one with a wrong clock stops leading (rule 45)."""
+"""The feature level from which brokers compare clocks, and one with a wrong clock stops leading (rule 45)."""
 LEAVING_LEVEL: Final = 8
-"""The level from which brokers can be leaving and forgotten, and can come back with an empty disk."""
+"""The feature level from which brokers can be leaving and forgotten, and can come back with an empty disk."""
 OWN_RIGHTS_LEVEL: Final = 8
 """The level from which a principal that leaves a tenant loses its rules and roles, and scheduled messages
 store who has scheduled them."""
 LENDING_LEVEL: Final = 8
 """A broker that supports this level lends batches to damaged replicas, whatever the level of its cluster."""
 WITHDRAWALS_LEVEL: Final = 8
-"""The level from which the metadata remember that access was withdrawn, which a restore must not undo."""
+"""The feature level from which the metadata remember that access was withdrawn, which a restore must not
+undo.
+"""
 
 Pairs = tuple[tuple[str, str], ...]
 """Settings as pairs of key and text, with unique keys."""

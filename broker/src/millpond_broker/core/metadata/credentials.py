@@ -28,7 +28,7 @@ from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.metadata.results import Applied
 
 TOKENS_MAX: Final = 10_000
-"""The most tokens, and the most users. Every image holds all of them."""
+"""The maximum number of tokens, and also of users. Every image holds all of them."""
 FORGOTTEN_MS: Final = 30 * 24 * 3_600_000
 """Creating a token removes the tokens that expired at least this long ago."""
 

@@ -42,9 +42,10 @@ from millpond_broker.core.metadata.topic_changes import tally, with_topics
 from millpond_broker.core.metadata.topic_config import TopicConfig
 
 PARTITIONS_MAX: Final = 10_000
-"""The most partitions of one topic. Each partition has files, and an entry in every image."""
+"""The maximum number of partitions of one topic. Each partition has files, and an entry in every image."""
 PARTITIONS_TOTAL_MAX: Final = 50_000
-"""The most partitions of all topics, so that a snapshot of the image can be sent between voters."""
+"""The maximum number of partitions of all topics, so that a snapshot of the image can be sent between voters.
+"""
 REPLICAS_MAX: Final = 1000
 EPOCH_MAX: Final = (1 << 31) - 1
 """Leader and partition epochs have 32 bits in messages and batches."""

@@ -20,7 +20,7 @@ from millpond_broker.core.queues.progress import (
 )
 
 LISTED_MAX: Final = 10_000
-"""The most records listed in one answer."""
+"""The maximum number of records listed in one answer."""
 
 
 class State(Enum):
@@ -116,7 +116,7 @@ def describe(
             ConnectedWorker(name, sum(held.left.count for held in worker.held.values()), worker.terms)
             for name, worker in table.workers.items()
         ],
-        reasons=_reasons(progress.dead, progress.again.values()),
+        reasons=_count_reasons(progress.dead, progress.again.values()),
         finished=progress.finished.count,
         is_full=table.is_full,
         has_begun=not table.is_new,
@@ -171,7 +171,7 @@ def _finish(table: LeaseTable, records: OffsetSet) -> int:
     records.discard(0, table.log_start)
     found = OffsetSet(part for each in records for part in changes.progress.finished.missing(*each))
     if found:
-        _close_up_to(table, max(part.end for part in found))
+        _settle_up_to(table, max(part.end for part in found))
         changes.pending.settled += found
         changes.pending.finished += found
         table.drop(found)
@@ -186,7 +186,7 @@ def _reopen(table: LeaseTable, records: OffsetSet) -> int:
     if not records:
         return 0
     if table.is_closed:
-        _close_up_to(table, max(part.end for part in records))
+        _settle_up_to(table, max(part.end for part in records))
     found = OffsetSet()
     for start, end in records:
         found.add(start, min(end, progress.head))
@@ -200,7 +200,7 @@ def _reopen(table: LeaseTable, records: OffsetSet) -> int:
     return found.count
 
 
-def _close_up_to(table: LeaseTable, end: int) -> None:
+def _settle_up_to(table: LeaseTable, end: int) -> None:
     """In a dead-letter topic, count the records before `end` as settled: only reopened ones are leased."""
     changes = table.changes
     if end > table.next_offset:
@@ -223,21 +223,21 @@ def _unsettled_end(table: LeaseTable, end: int | None = None) -> int:
 
 def _held_and_waiting(table: LeaseTable, now_ms: int) -> tuple[dict[int, str], list[int]]:
     """Return the held records and the waiting ones. In ordered delivery, workers hold the latter too."""
-    held, waiting = _holders_by_offset(table), _waiting(table, now_ms)
+    held, waiting = _holders_by_offset(table), _awaiting_retry(table, now_ms)
     if table.is_in_order:
         for offset in list(held):
             known = table.changes.latest(offset)
             if known is not None and known.due_ms > now_ms and not known.is_out:
                 del held[offset]
                 waiting.append(offset)
-        for offset in _held_up(table, held, waiting):
+        for offset in _blocked_by_key(table, held, waiting):
             del held[offset]
             waiting.append(offset)
         waiting.sort()
     return held, waiting
 
 
-def _held_up(table: LeaseTable, held: Mapping[int, str], waiting: Sequence[int]) -> list[int]:
+def _blocked_by_key(table: LeaseTable, held: Mapping[int, str], waiting: Sequence[int]) -> list[int]:
     """Records that their worker cannot start, because an earlier one with the same key waits (rule Q7)."""
     if not waiting or not held:
         return []
@@ -272,7 +272,7 @@ def _holders_by_offset(table: LeaseTable) -> dict[int, str]:
     return held
 
 
-def _waiting(table: LeaseTable, now_ms: int) -> list[int]:
+def _awaiting_retry(table: LeaseTable, now_ms: int) -> list[int]:
     """Records that wait for their next attempt."""
     known = {
         offset: entry
@@ -292,7 +292,7 @@ def _offsets(*parts: Iterable[int]) -> OffsetSet:
     return OffsetSet((offset, offset + 1) for part in parts for offset in sorted(part))
 
 
-def _reasons(dead: Mapping[str, int], again: Iterable[Redelivery]) -> dict[str, int]:
+def _count_reasons(dead: Mapping[str, int], again: Iterable[Redelivery]) -> dict[str, int]:
     found = Counter(dead)
     found.update(
         entry.reason[:REASON_CHARACTERS_MAX] for entry in again if entry.failures and not entry.is_out

@@ -41,7 +41,7 @@ def _held_by_receipt(table: LeaseTable, ticket: int, records: Range) -> Iterator
 
 
 def joined(table: LeaseTable) -> dict[Transaction, list[tuple[int, Range]]]:
-    """The messages of transactions, with their tickets."""
+    """Return the tickets and offset ranges of the messages that each transaction has taken over."""
     found: dict[Transaction, list[tuple[int, Range]]] = {}
     for offset in sorted(table.receipts.joined):
         known = table.changes.latest(offset)

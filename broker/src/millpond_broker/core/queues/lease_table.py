@@ -34,7 +34,9 @@ AHEAD_MIN: Final = 200
 AHEAD_SECONDS: Final = 0.2
 """`leased_to` leads by only this time at the current pace: after a fail-over, the records below it wait."""
 OPEN_MAX: Final = 10_000
-"""The most records that are leased or await redelivery. Beyond it, nothing new is leased (rule Q13)."""
+"""The maximum number of records that are leased or await redelivery. Beyond it, nothing new is leased (rule
+Q13).
+"""
 REOPENED_MAX: Final = 1_000
 """The most reopened records that get a ticket in one step."""
 

@@ -18,10 +18,10 @@ from millpond_broker.core.queues.progress import Change, Posting, Progress, Rede
 from millpond_broker.core.storage.leader_epochs import LeaderEpochs
 
 ROWS_MAX: Final = 50
-"""The most redeliveries in one event of a snapshot. Each may have a long reason."""
+"""The maximum number of redeliveries in one event of a snapshot. Each may have a long reason."""
 
 RANGES_MAX: Final = 10_000
-"""The most ranges of offsets in one event of a snapshot."""
+"""The maximum number of ranges of offsets in one event of a snapshot."""
 
 Key = tuple[str, str, int]
 """Group, topic id and partition."""

@@ -79,7 +79,7 @@ def group_of(request: Request) -> str:
 
 
 def encode_request(request: Request) -> bytes:
-    """The bytes of a request."""
+    """Encode a request to the queue coordinator."""
     if isinstance(request, DeleteProgress | ClaimName | ReleaseName):
         return _CODEC.encode(request)
     if isinstance(request, LoadProgress):
@@ -106,7 +106,7 @@ def decode_request(data: bytes) -> Request:
 
 
 def encode_reply(reply: Loaded | None) -> bytes:
-    """The bytes of a reply."""
+    """Encode a reply of the queue coordinator."""
     if reply is None:
         return _CODEC.encode(_Done())
     return _encode(_Loaded(reply.load), *changed(("", "", 0), 0, reply.progress.whole()))

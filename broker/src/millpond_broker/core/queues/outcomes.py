@@ -14,7 +14,7 @@ from millpond_broker.core.queues.settings import DEFAULTS, QueueSettings
 from millpond_broker.core.queues.waiting import Waiting
 
 REPEATED_MAX: Final = 1000
-"""The most records in a range of an outcome that are checked for being a repetition."""
+"""The maximum number of records in a range of an outcome that are checked for being a repetition."""
 WITHOUT_RIGHT_SECONDS: Final = 60.0
 """The redelivery delay of a record that would be a dead letter, if its worker has no right to make any."""
 

@@ -27,9 +27,11 @@ TICKETS_OF_LOAD: Final = 1 << 32
 REASON_CHARACTERS_MAX: Final = 1000
 """Longer reasons are shortened."""
 STEP_CHARACTERS_MAX: Final = 40_000
-"""The most characters of reasons in one step, which has to fit in one record of the coordinator's log."""
+"""The maximum number of characters of reasons in one step, which has to fit in one record of the
+coordinator's log.
+"""
 STEP_RECORDS_MAX: Final = 4_000
-"""The most redeliveries in one step."""
+"""The maximum number of redeliveries in one step."""
 
 
 class Death(NamedTuple):

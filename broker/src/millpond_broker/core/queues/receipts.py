@@ -44,7 +44,7 @@ class Receipts:
         return offset in self._out
 
     def offsets(self) -> list[int]:
-        """The offsets of all records that are out, in order."""
+        """Return the offsets of all records that are leased by receipt, in order."""
         return sorted(self._out)
 
     def add(self, records: Range, ticket: int, deadline: float) -> None:

@@ -25,9 +25,9 @@ ORDERS: Final = ("none", "key", "strict")
 MS_MAX: Final = 366 * 24 * 3_600_000
 """The limit of every duration in the settings: a year."""
 LEASE_MS_MIN: Final = 1000
-"""A worker renews its leases several times within this."""
+"""The shortest lease. A worker renews its leases several times within this time."""
 RETRIES_MAX: Final = 200
-"""The most retries of one message. Every broker holds the list, in every metadata image."""
+"""The maximum number of retries of one message. Every broker holds the list, in every metadata image."""
 DEPTH_MAX: Final = 1 << 53
 RATE_MIN: Final = 1e-6
 RATE_MAX: Final = 1e9

@@ -54,14 +54,16 @@ def body(topic: str, group: str, dead: Sequence[Dead], count: int, now_ms: int) 
 
 
 def secret_bytes(secret: str) -> bytes:
-    """The key in a secret. Raises ValueError."""
+    """Decode the signing key from a webhook secret. Raises ValueError."""
     if not secret.startswith(SECRET_PREFIX):
         raise ValueError(f"does not begin with {SECRET_PREFIX}")
     return base64.b64decode(secret.removeprefix(SECRET_PREFIX), validate=True)
 
 
 def signature(secret: str, number: str, now_ms: int, told: bytes) -> dict[str, str]:
-    """The headers that prove the sender and the time. `number`: the request's id, equal in retries."""
+    """Return the headers that prove the sender and the time. `number` is the request's id, which retries
+    keep.
+    """
     at = str(now_ms // 1000)
     signed = hmac.digest(secret_bytes(secret), f"{number}.{at}.".encode() + told, "sha256")
     return {

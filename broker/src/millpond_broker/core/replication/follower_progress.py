@@ -248,7 +248,7 @@ class Followers:
         named = [
             follower
             for follower in self._by_id.values()
-            if follower.has_session and not follower.is_due and self._lacks(follower)
+            if follower.has_session and not follower.is_due and self._is_behind(follower)
         ]
         for follower in named:
             follower.is_due = True
@@ -270,7 +270,7 @@ class Followers:
         follower = self._by_id.get(broker_id)
         if follower is None:
             return None
-        if not self._lacks(follower):
+        if not self._is_behind(follower):
             follower.is_due = False
             return None
         ends = self._ends
@@ -296,7 +296,7 @@ class Followers:
         follower.told_high_watermark, follower.told_log_start = push.high_watermark, push.log_start
         follower.is_owed = False
 
-    def _lacks(self, follower: Follower) -> bool:
+    def _is_behind(self, follower: Follower) -> bool:
         ends = self._ends
         return follower.has_session and (
             follower.next_offset < ends.log_end

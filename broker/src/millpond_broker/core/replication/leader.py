@@ -359,7 +359,7 @@ class Leader(Generic[W]):
             or follower.broker_id not in isr
         ]
         for follower in moving:
-            self._review(follower, now_ms)
+            self._review_isr_candidate(follower, now_ms)
         # A joining replica counts at once (rule 10), so the ISR is determined before the high watermark.
         # Usually no replica joins or leaves; lagging members are only checked in a tick.
         if wanted is None and (moving or is_tick):
@@ -379,7 +379,7 @@ class Leader(Generic[W]):
             self._followers.newly_due(),
         )
 
-    def _review(self, follower: Follower, now_ms: int) -> None:
+    def _review_isr_candidate(self, follower: Follower, now_ms: int) -> None:
         """Determine whether a replica may join the ISR (rule 10). Commits then wait for it, so that it does
         not fall behind while another change is in progress. It may not lag more than a member: otherwise a
         replica that was removed for lagging would return at once, and block the high watermark again.

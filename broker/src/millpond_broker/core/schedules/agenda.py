@@ -18,7 +18,8 @@ TARGET_BITS: Final = 20
 """The lowest bits of an instant hold the message's target, which thus needs no memory of its own."""
 TARGETS_MAX: Final = 1 << TARGET_BITS
 LEAF_MAX: Final = 1024
-"""The most messages in one leaf. An insertion moves half of them on average, in a microsecond."""
+"""The maximum number of messages in one leaf. An insertion moves half of them on average, in a microsecond.
+"""
 _SHIFT_MAX: Final = (1 << 32) - 1
 
 
@@ -293,7 +294,7 @@ class Pending:
                 yield agenda
         yield self.later
 
-    def _tidy(self, target: int) -> None:
+    def _drop_empty_agendas(self, target: int) -> None:
         """Drop the target's empty agendas, and its count if that is 0."""
         for agendas in (self._due, self._aside):
             if target in agendas and not agendas[target]:
@@ -333,7 +334,7 @@ class Pending:
         if found is None:
             found = [self._pop(target, when, number) for when, number in keys]
         self.counts[target] -= len(found) - found.count(None)
-        self._tidy(target)
+        self._drop_empty_agendas(target)
         return list(found)
 
     def _pop(self, target: int, when: int, number: int) -> int | None:
@@ -395,7 +396,7 @@ class Pending:
         offset = self._due[target].pop(entry.when, entry.number)
         assert offset is not None, "it is due"
         self._aside.setdefault(target, Agenda()).add(entry.when, entry.number, offset)
-        self._tidy(target)
+        self._drop_empty_agendas(target)
 
     def is_aside(self, entry: Entry) -> bool:
         """Whether a message was set aside."""

@@ -15,7 +15,7 @@ from millpond_broker.core.schedules.messages import NORMAL, RUN_TTL, Message
 from millpond_broker.core.storage.batch_changes import BatchSettings, lacks_key
 
 MILLISECONDS_FROM: Final = 10**11
-"""The spring of 1973. A smaller timestamp was probably given in seconds by mistake."""
+"""The lowest plausible time in ms, in 1973. A smaller one was probably given in seconds by mistake."""
 TTL_MS_MAX: Final = 100 * YEAR_MS
 ID_BYTES_MAX: Final = 200
 BESIDE_MESSAGE_BYTES: Final = 4096

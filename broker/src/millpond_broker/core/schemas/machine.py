@@ -26,7 +26,7 @@ EVENT_BYTES_MAX: Final = 3 << 20
 TOTAL_BYTES_MAX: Final = 256 << 20
 """The maximum size of all schemas together. Three brokers keep them in memory."""
 VERSIONS_MAX: Final = 10_000
-"""The most versions of one subject."""
+"""The maximum number of versions of one subject."""
 
 
 class Register(NamedTuple):

@@ -11,7 +11,7 @@ from millpond_broker.core.coordination import Event
 from millpond_broker.core.schemas import events as e
 
 USED_MAX: Final = 200
-"""The most schemas that one schema may reference, directly or indirectly."""
+"""The maximum number of schemas that one schema may reference, directly or indirectly."""
 
 
 class Reference(NamedTuple):

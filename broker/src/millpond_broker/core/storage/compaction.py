@@ -37,7 +37,7 @@ bytes, and as long to read as twenty records.
 SMALL_BYTES_MAX: Final = JOINED_BYTES_MAX // 4
 """Larger batches stay as they are, unless records are removed from them."""
 SPAN_MAX: Final = (1 << 31) - 1
-"""The most offsets that one batch can cover: its last offset delta has 32 bits in the header."""
+"""The maximum number of offsets that one batch can cover: its last offset delta has 32 bits in the header."""
 _OVERDUE_MS: Final = 3_600_000
 """When to retry removing expired tombstones that some replica still lacks."""
 DIRTY_BYTES_MIN: Final = 1 << 20
@@ -233,7 +233,7 @@ class Compaction:
     def _fill(self, following: BatchHeader) -> Iterator[Batch]:
         """Yield an empty batch to fill a gap before `following`, if the gap is below `settled_below`."""
         if self._end < following.base_offset <= self._rules.settled_below:
-            header = _covering(following, self._end, following.base_offset)
+            header = _header_covering(following, self._end, following.base_offset)
             yield self._note_written(_rewritten(header, _NOTHING, None))
 
     def _join(self, batch: Batch, records: DecodedBatch, delete_at: int | None) -> Iterator[Batch]:
@@ -273,7 +273,7 @@ class Compaction:
         if is_same and delete_at == delete_at_ms(header):
             yield joining[0]
             return
-        covering = _covering(header, start, joining[-1].header.next_offset)
+        covering = _header_covering(header, start, joining[-1].header.next_offset)
         yield _rewritten(covering, _join_columns(parts), delete_at)
 
 
@@ -285,20 +285,20 @@ def part_of(batch: Batch, start: int, end: int) -> Batch:
     offsets = decode_batch(batch).offsets
     records = _records(batch, [index for index, offset in enumerate(offsets) if start <= offset < end])
     delete_at = delete_at_ms(batch.header) if records.values else None
-    return _rewritten(_covering(batch.header, start, end), records, delete_at)
+    return _rewritten(_header_covering(batch.header, start, end), records, delete_at)
 
 
 def without_records(start: int, end: int, leader_epoch: int) -> Batch:
     """Return an empty batch from `start` to `end`."""
     blank = BatchHeader._make([0] * len(BatchHeader._fields))._replace(leader_epoch=leader_epoch)
-    return _rewritten(_covering(blank, start, end), _NOTHING, None)
+    return _rewritten(_header_covering(blank, start, end), _NOTHING, None)
 
 
 def _rewritten(header: BatchHeader, records: DecodedBatch, delete_at: int | None) -> Batch:
     return rewritten(header, records, header.codec, delete_at)
 
 
-def _covering(header: BatchHeader, start: int, end: int) -> BatchHeader:
+def _header_covering(header: BatchHeader, start: int, end: int) -> BatchHeader:
     """Return the header of a batch from `start` to `end` that no producer will send again."""
     producer_id, epoch, sequence = ANONYMOUS
     return header._replace(

@@ -19,7 +19,7 @@ from typing import Final
 from crc32c import crc32c
 
 SLOTS_MAX: Final = 1 << 24
-"""192 MiB. A log with more keys is cleaned in several passes."""
+"""The maximum number of slots, which take 192 MiB. A log with more keys is cleaned in several passes."""
 _LOAD_PERCENT: Final = 75
 """How full the table may be. Above that, the search for a free slot gets long."""
 _SLOTS_MIN: Final = 64

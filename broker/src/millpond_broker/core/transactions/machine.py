@@ -20,13 +20,16 @@ from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.core.transactions.state import Holder, TransactionsState
 
 EPOCH_MAX: Final = (1 << 15) - 2
-"""A batch header has 16 bits for the epoch, and the epoch after the last transaction must fit, too."""
+"""The highest producer epoch. A batch header has 16 bits for it, and the epoch after the last transaction
+must fit, too.
+"""
 NAME_CHARACTERS_MAX: Final = 249
 TIMEOUT_MS_MIN: Final = 1000
 TIMEOUT_MS_MAX: Final = 15 * 60_000
-"""A transaction may block all readers of its partitions for this long."""
+"""The longest transaction timeout. A transaction may block all readers of its partitions for this long."""
 PARTITIONS_MAX: Final = 20_000
-"""The most partitions in one transaction, which must fit in one batch of the coordinator's log."""
+"""The maximum number of partitions in one transaction, which must fit in one batch of the coordinator's log.
+"""
 GROUPS_MAX: Final = 1000
 IDS_MAX: Final = 10_000
 """The approximate limit of transactional ids on one coordinator. There are sixteen coordinators."""
@@ -181,7 +184,7 @@ class TransactionMachine:
     def _list_untold(self, _request: r.Untold, _now_ms: int) -> Decision:
         return Decision(reply=tuple(self.state.untold.values()))
 
-    def _told_all(self, request: r.Told, _now_ms: int) -> Decision:
+    def _decide_told(self, request: r.Told, _now_ms: int) -> Decision:
         return Decision(_told_events(request))
 
     # --- administrators and time ------------------------------------------------------------------------
@@ -233,7 +236,7 @@ class TransactionMachine:
         r.Take: _take,
         r.End: _end,
         r.Inquire: _inquire,
-        r.Told: _told_all,
+        r.Told: _decide_told,
         r.Untold: _list_untold,
         r.Abort: _abort,
         r.Forget: _forget,

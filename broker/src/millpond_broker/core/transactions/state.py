@@ -127,7 +127,7 @@ class TransactionsState:
             self.names.pop(self.holders.pop(name).transaction.producer_id, None)
 
     def _apply_asked_in_vain(self, event: e.AskedInVain) -> None:
-        """Nothing changes."""
+        """Leave the state as it is: this event changes nothing."""
 
     _handlers: ClassVar[Mapping[type, Callable[[TransactionsState, Any], None]]] = {
         e.Taken: _apply_taken,

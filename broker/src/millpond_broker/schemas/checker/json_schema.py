@@ -77,21 +77,21 @@ def checker(schema: ResolvedSchema) -> Checker:
 def compare(reader: ResolvedSchema, writer: ResolvedSchema) -> Sequence[str]:
     """Return which parts of the reader refuse what the writer allows."""
     new, old = json_of(reader.text), json_of(writer.text)
-    old = _spelled_out(old, new)
+    old = _with_explicit_properties(old, new)
     ours = _registry(reader)
     registries = ours, ours if reader.used == writer.used else _registry(writer)
     if _covers(new, old, registries):
         return []
     looks = [COMPARISONS_MAX]
     found = []
-    for path in _narrower(new, old, registries, "#", looks):
+    for path in _narrowed_parts(new, old, registries, "#", looks):
         found.append(f"{path} does not accept every value of the writer's schema")
         if len(found) == REASONS_MAX:
             break
     return found or ["# does not accept every value of the writer's schema"]
 
 
-def _spelled_out(old: Any, new: Any) -> Any:
+def _with_explicit_properties(old: Any, new: Any) -> Any:
     """Return a schema equivalent to `old` that explicitly lists the properties that `new` names. The library
     cannot compare the two otherwise.
     """
@@ -103,7 +103,7 @@ def _spelled_out(old: Any, new: Any) -> Any:
     patterns, others = old.get("patternProperties", {}), old.get("additionalProperties", True)
     if isinstance(others, bool):  # draft 4 allows no booleans as schemas elsewhere
         others = {} if others else {"not": {}}
-    spelled = {name: _spelled_out(part, ours.get(name)) for name, part in theirs.items()}
+    spelled = {name: _with_explicit_properties(part, ours.get(name)) for name, part in theirs.items()}
     for name in ours.keys() - theirs.keys():
         try:
             rules = [part for pattern, part in patterns.items() if re.search(pattern, name)]
@@ -158,7 +158,9 @@ def _inline_references(value: Any, registry: Any) -> Any:
     return jsonschema_rs.dereference(value, registry=registry, draft=draft, base_uri=BASE, offline=True)
 
 
-def _narrower(new: Any, old: Any, registries: tuple[Any, Any], path: str, looks: list[int]) -> Iterator[str]:
+def _narrowed_parts(
+    new: Any, old: Any, registries: tuple[Any, Any], path: str, looks: list[int]
+) -> Iterator[str]:
     """Yield the smallest parts that accept less than before."""
     if not isinstance(new, dict) or not isinstance(old, dict):
         yield path
@@ -170,7 +172,7 @@ def _narrower(new: Any, old: Any, registries: tuple[Any, Any], path: str, looks:
         looks[0] -= 1
         if not _covers(_with_definitions(part, new), _with_definitions(before, old), registries):
             is_below = True
-            yield from _narrower(
+            yield from _narrowed_parts(
                 _with_definitions(part, new),
                 _with_definitions(before, old),
                 registries,

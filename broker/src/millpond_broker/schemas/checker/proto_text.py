@@ -65,7 +65,7 @@ def _message(message: pb.DescriptorProto, *, is_proto3: bool) -> Iterator[str]:
             if field.oneof_index not in printed_oneofs:
                 printed_oneofs.add(field.oneof_index)
                 inner.append(f"oneof {message.oneof_decl[field.oneof_index].name} {{")
-                members = [each for each in message.field if _is_in(each, field.oneof_index)]
+                members = [each for each in message.field if _is_in_oneof(each, field.oneof_index)]
                 inner += [
                     f"  {_field(each, entries, is_proto3=is_proto3, is_in_oneof=True)}" for each in members
                 ]
@@ -81,7 +81,7 @@ def _message(message: pb.DescriptorProto, *, is_proto3: bool) -> Iterator[str]:
     yield "}"
 
 
-def _is_in(field: Field, oneof: int) -> bool:
+def _is_in_oneof(field: Field, oneof: int) -> bool:
     return field.HasField("oneof_index") and field.oneof_index == oneof and not field.proto3_optional
 
 

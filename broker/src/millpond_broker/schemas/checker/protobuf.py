@@ -148,16 +148,16 @@ def compiled(text: str, schema: ResolvedSchema) -> pb.FileDescriptorProto:
             f"--descriptor_set_out={place / 'made'}",
             own,
         ]
-        with _complaints(place / "complaints"):
+        with _capture_stderr(place / "complaints"):
             code = protoc.main(command)
         if code:
             told = (place / "complaints").read_text(encoding="utf-8", errors="replace")
-            raise InvalidSchema(reason=_plain(told, str(place), own))
+            raise InvalidSchema(reason=_summarize_errors(told, str(place), own))
         return pb.FileDescriptorSet.FromString((place / "made").read_bytes()).file[0]
 
 
 @contextmanager
-def _complaints(path: Path) -> Iterator[None]:
+def _capture_stderr(path: Path) -> Iterator[None]:
     """Redirect file descriptor 2 to a file, because protoc is native code and bypasses `sys.stderr`."""
     sys.stderr.flush()
     before = os.dup(2)
@@ -171,7 +171,7 @@ def _complaints(path: Path) -> Iterator[None]:
         os.close(file)
 
 
-def _plain(told: str, place: str, own: str) -> str:
+def _summarize_errors(told: str, place: str, own: str) -> str:
     lines = [line.replace(f"{place}/own/", "").removeprefix(f"{own}:") for line in told.splitlines()]
     errors = [line for line in lines if line and not _NO_ERROR.search(line)]
     return "; ".join(errors[:5]) or "protoc refuses it"

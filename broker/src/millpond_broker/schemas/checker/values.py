@@ -61,12 +61,12 @@ class Validator:
             if value is None:
                 continue  # a tombstone
             if reason := _why_not(question, value, head, known):
-                first = first or _short(reason)
+                first = first or _shorten(reason)
                 wrong.append(position)
         return Verdict((), tuple(wrong), first, len(column))
 
 
-def _short(reason: str) -> str:
+def _shorten(reason: str) -> str:
     """Shorten a reason in the middle: its start names the field, and its end says what is wrong."""
     half = REASON_CHARACTERS_MAX // 2
     return reason if len(reason) <= REASON_CHARACTERS_MAX else f"{reason[:half]} … {reason[-half:]}"
