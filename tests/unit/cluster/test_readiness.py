@@ -11,9 +11,9 @@ from millpond_broker.cluster.heartbeats import SESSION_SECONDS, UNHEARD_SECONDS_
 from millpond_broker.cluster.readiness import CURRENT_SECONDS_MAX, UNREADY_SECONDS, Readiness
 from millpond_broker.core.cluster.sessions import SessionOptions
 from millpond_broker.core.metadata.apply import BrokerState
+from tests.support.clock import FakeClock
 from tests.support.fakes.members import Cluster, play
 from tests.support.waiting import until
-from tests.unit.cluster.test_lease import Time
 
 A_BEAT = 0.75
 """Between two answers to a broker that is well: half a second, and what it takes."""
@@ -25,14 +25,14 @@ def test_the_bounds_of_readiness_are_those_of_a_session() -> None:
 
 
 def test_a_broker_alone_knows_all_that_there_is() -> None:
-    time = Time()
+    time = FakeClock(100.0)
     touch = Readiness(time, is_alone=True)
     time.now += 1000.0
     assert (touch.unheard_seconds(), touch.why_not_ready()) == (0.0, None)
 
 
 def test_a_broker_without_a_session_is_in_touch_but_not_ready() -> None:
-    time = Time()
+    time = FakeClock(100.0)
     touch = Readiness(time, is_alone=False)
     touch.heard(time.now, in_session=True)
     for _ in range(6):
@@ -47,7 +47,7 @@ def test_a_broker_without_a_session_is_in_touch_but_not_ready() -> None:
 
 def test_a_slowly_admitted_broker_is_ready_as_soon_as_it_has_a_session() -> None:
     """Its first answer in a session is under way, and whoever asks meanwhile need not be told "fenced"."""
-    time = Time()
+    time = FakeClock(100.0)
     touch = Readiness(time, is_alone=False)
     time.now += 60.0
     assert touch.why_not_ready() is not None
@@ -56,7 +56,7 @@ def test_a_slowly_admitted_broker_is_ready_as_soon_as_it_has_a_session() -> None
 
 
 def test_an_answer_that_comes_late_tells_nothing_newer() -> None:
-    time = Time()
+    time = FakeClock(100.0)
     touch = Readiness(time, is_alone=False)
     touch.heard(time.now - 0.5, in_session=True)
     touch.heard(time.now - 2.0, in_session=True)

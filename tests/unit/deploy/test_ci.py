@@ -48,6 +48,7 @@ def test_without_arguments_everything_runs(run):
     made.remove("proofs-simulated")  # they run beside the later parts
     assert [target for target in made if target != "test-python" and not target.startswith(".venv-")] == [
         "test",
+        "docs",
         "proto-check",
         "proofs-real",
         "grpc-check",
