@@ -263,8 +263,8 @@ class GroupJudge:
 
 def _coordinators(host: BrokerHost) -> Iterator[tuple[int, GroupCoordinator]]:
     """Those on a broker that have loaded their state, and the numbers of their partitions."""
-    if host.broker is not None and host.broker._groups is not None:
-        for number, hosted in host.broker._groups._coordinators._hosted.items():
+    if host.broker is not None and host.broker._features is not None:
+        for number, hosted in host.broker._features.groups._coordinators._hosted.items():
             if hosted.host._coordinator is not None:
                 yield number, hosted
 

@@ -257,15 +257,15 @@ class QueueJudge:
                 if end:
                     yield f"{_named(key)} has no delivery"
                 continue
-            head = delivery.book.progress.head
-            if head < end or len(delivery.letters) or delivery.book.has_changes:
+            head = delivery.changes.progress.head
+            if head < end or len(delivery.letters) or delivery.changes.has_changes:
                 yield f"{_named(key)} is at {head} of {end}, {len(delivery.letters)} letters"
 
     def backlog(self, committed_end: Callable[[Key], int]) -> int:
         """The most messages that can still be unsettled."""
         deliveries = {key: self._delivery(key) for key in self._partitions()}
         return sum(
-            committed_end(key) - (0 if delivery is None else delivery.book.progress.head)
+            committed_end(key) - (0 if delivery is None else delivery.changes.progress.head)
             for key, delivery in deliveries.items()
         )
 
@@ -279,7 +279,7 @@ class QueueJudge:
         broker = None if leader is None else self._world.hosts[leader].broker
         if broker is None or broker._features is None:
             return None
-        return broker._features.queues._deliveries.running(GROUP, *key)
+        return broker._features.queues._dispatchers.running(GROUP, *key)
 
     def judge_all(self, committed_end: Callable[[Key], int]) -> None:
         """Once all is settled. Raises Anomaly."""
