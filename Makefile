@@ -17,6 +17,10 @@ NEMESIS ?= all
 CHAOS_ARGS ?=
 COMPARE_ARGS ?=
 
+# `make search` begins at a seed that no earlier search had, unless FIRST is given, and upgrades from these versions.
+SEARCH_SEEDS ?= 200
+SEARCH_FROM ?= aca6f84 519d3508
+
 # Compose: found by itself, v2 before v1, or named: make up COMPOSE=docker-compose. Where containers reach the package
 # index through this machine's own network only: MILLPOND_BUILD_NETWORK=host make up
 COMPOSE ?=
@@ -45,7 +49,7 @@ GRPCIO_NEWEST := grpcio<2
 STUBS := client/src/millpond/v1 broker/src/millpond_broker/v1
 
 .DELETE_ON_ERROR:
-.PHONY: help demo up down chaos test proofs proofs-simulated proofs-real pytest test-python check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster failover upgrade bank soak stalled bench bench-kafka bench-queues compare figures docs deploy-check kafka-check clean
+.PHONY: help demo up down chaos test proofs proofs-simulated proofs-real search search-tests pytest test-python check check-style check-types check-architecture check-tests proto proto-check grpc-check storage-fuzz fuzz sim sim-cluster failover upgrade bank soak stalled bench bench-kafka bench-queues compare figures docs deploy-check kafka-check clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "%-17s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -74,6 +78,20 @@ proofs-simulated: $(VENV)/.installed-dev ## only the proofs that need no real br
 
 proofs-real: $(VENV)/.installed-dev ## only the others
 	$(PYTEST) -m real $(PYTEST_ARGS)
+
+search: $(VENV)/.installed-dev ## new cases for all that is random, before a release or after a larger change: SEARCH_SEEDS=n for each simulation
+	@first=$(if $(filter file,$(origin FIRST)),$$(($$(date +%s) * 1000)),$(FIRST)); failed=; \
+	try() { echo "== make $$*"; $(MAKE) --no-print-directory "$$@" || failed="$$failed\n  make $$*"; }; \
+	for simulation in sim sim-cluster 'sim-cluster GROUP=1' 'sim-cluster QUEUE=1' fuzz; do \
+		try $$simulation FIRST=$$first SEEDS=$(SEARCH_SEEDS); done; \
+	try search-tests FIRST=$$first; \
+	try storage-fuzz EXAMPLES=$$((10 * $(SEARCH_SEEDS))); \
+	for commit in $(SEARCH_FROM); do try upgrade FROM=$$commit; done; \
+	try bank MINUTES=1 SEED=$$first; \
+	[ -z "$$failed" ] || { printf "FAILED:$$failed\n"; exit 1; }
+
+search-tests: $(VENV)/.installed-dev ## the part of it that is tests: those with the mark `search` get more seeds, from FIRST on, and Hypothesis draws anew
+	SEARCH_FIRST=$(FIRST) $(PYTEST) --timeout=1800 -m 'search or hypothesis' $(PYTEST_ARGS)
 
 pytest: $(VENV)/.installed-dev ## all tests and nothing else, for a second interpreter
 	$(PYTEST) $(PYTEST_ARGS)

@@ -13,6 +13,7 @@ from hypothesis.internal.conjecture import providers
 
 from tests.support.clock import FakeClock, in_virtual_time
 from tests.support.marks import kinds_of, may_select
+from tests.support.seeds import IS_SEARCH
 
 # As `millpond._transport` has it; tests import grpc by themselves, some before it. See there.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
@@ -25,13 +26,13 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
-# What a busy machine takes long for is not a failure. Each run tries the same examples, unless EXAMPLES asks
-# for a search.
+# What a busy machine takes long for is not a failure. Each run tries the same examples, unless EXAMPLES or
+# `make search` asks for new ones.
 hypothesis.settings.register_profile(
     "millpond",
     deadline=None,
     suppress_health_check=[hypothesis.HealthCheck.too_slow],
-    derandomize="EXAMPLES" not in os.environ,
+    derandomize="EXAMPLES" not in os.environ and not IS_SEARCH,
 )
 hypothesis.settings.load_profile("millpond")
 if "EXAMPLES" not in os.environ:

@@ -5,7 +5,6 @@ the end they have the same values, which are those of a dictionary.
 from __future__ import annotations
 
 import contextlib
-import os
 from random import Random
 
 import pytest
@@ -13,12 +12,13 @@ import pytest
 from millpond.wire.errors import BrokerNotReady
 from millpond_broker.core.metadata.commands import TOPIC_SETTINGS_LEVEL
 from tests.support.fakes.brokers import Brokers, Node, brokers
+from tests.support.seeds import seeds
 from tests.support.waiting import until
 from tests.unit.replication.test_cleaner import clean, put, table
 
 pytestmark = pytest.mark.virtual_time
 
-SEEDS = int(os.environ.get("REPLICA_SEEDS", "6"))
+SEEDS = seeds(6, in_search=100)
 STEPS = 25
 KEYS = 12
 CONFIG = (("cleanup_policy", "compact"), ("delete_retention_ms", "0"), ("segment_bytes", "4096"))
@@ -77,7 +77,8 @@ class Story:
             assert table(node) == self.values
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.search
+@pytest.mark.parametrize("seed", SEEDS)
 async def test_all_replicas_have_the_latest_values(seed: int) -> None:
     async with brokers(TOPIC_SETTINGS_LEVEL) as cluster:
         await Story(cluster, seed).run()

@@ -1,12 +1,11 @@
 """Compaction keeps the latest value of each key, whatever happens to the process, the machine and the disk.
 
 `compaction_world` plays; here are its seeds, bugs that it has to find, and a pass that is interrupted at each
-single step. `COMPACTION_SEEDS=n` runs more of the same.
+single step. `make search` runs more of the same.
 """
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -25,16 +24,18 @@ from millpond_broker.storage.log import Log
 from millpond_broker.storage.segments import Segments
 from tests.property.compaction_world import DIRECTORY, Violation, World, run
 from tests.sim.disk import SimFiles, SimulatedCrash
+from tests.support.seeds import seeds
 
-SEEDS = int(os.environ.get("COMPACTION_SEEDS", "100"))
+SEEDS = seeds(100, in_search=1000)
 FOUND_WITHIN = 150
 """Seeds within which a planted bug is found."""
 
 
+@pytest.mark.search
 @pytest.mark.parametrize("part", range(5))
 def test_no_seed_loses_moves_or_revives_anything(part: int) -> None:
     """Rules 34 and 41."""
-    for seed in range(part, SEEDS, 5):
+    for seed in SEEDS[part::5]:
         assert run(seed) is None, f"seed {seed}"
 
 

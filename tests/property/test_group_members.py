@@ -11,12 +11,14 @@ from tests.sim.cluster.group import calm, coordinators_die, deaths
 from tests.sim.cluster.group_mutants import MUTANTS
 from tests.sim.cluster.mutants import Mutant
 from tests.sim.cluster.run import Plan, run
+from tests.support.seeds import seeds
 
-SEEDS = 3
+SEEDS = seeds(3, in_search=10)
 TRIES = 25
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.search
+@pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("story", [calm, deaths, coordinators_die], ids=lambda story: story.__name__)
 def test_a_group_keeps_its_promises(story, seed: int) -> None:
     report = run(Plan(seed, clients="sdk", group=True, story=story))
@@ -26,5 +28,5 @@ def test_a_group_keeps_its_promises(story, seed: int) -> None:
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_a_planted_bug_is_noticed(mutant: Mutant) -> None:
-    seeds = range(mutant.found_by, mutant.found_by + TRIES)  # any change of the code makes a seed another run
-    assert any(mutant.run(seed).anomaly in mutant.anomalies for seed in seeds)
+    tries = range(mutant.found_by, mutant.found_by + TRIES)  # any change of the code makes a seed another run
+    assert any(mutant.run(seed).anomaly in mutant.anomalies for seed in tries)

@@ -15,15 +15,17 @@ from millpond_broker.core.groups.requests import Topics
 from millpond_broker.core.groups.sessions import SessionOptions, Sessions
 from millpond_broker.core.groups.state import Holding
 from tests.property.group_world import Violation, run
+from tests.support.seeds import seeds
 
-SEEDS = 40
+SEEDS = seeds(40, in_search=400)
 SEEDS_MAX = 300
 
 
+@pytest.mark.search
 def test_members_share_partitions_and_lose_no_position_under_faults():
     """Rules H2 to H5, H8, G3, G4, G6 and G9."""
-    moved = sum(run(seed).machine.state.epoch for seed in range(SEEDS))
-    assert moved > 10 * SEEDS, "or nothing was put to the test"
+    moved = sum(run(seed).machine.state.epoch for seed in SEEDS)
+    assert moved > 10 * len(SEEDS), "or nothing was put to the test"
 
 
 # --- planted bugs --------------------------------------------------------------------------------------

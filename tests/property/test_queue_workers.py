@@ -17,13 +17,15 @@ from tests.sim.cluster.queue import (
 )
 from tests.sim.cluster.queue_mutants import MUTANTS
 from tests.sim.cluster.run import Plan, run
+from tests.support.seeds import seeds
 
 STORIES = (workers_come_and_go, brokers_restart, leaders_die, workers_are_cut_off, answers_are_lost)
-SEEDS = 2
+SEEDS = seeds(2, in_search=10)
 TRIES = 15
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.search
+@pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("story", STORIES, ids=lambda story: story.__name__)
 def test_a_queue_keeps_its_promises(story, seed: int) -> None:
     report = run(Plan(seed, clients="sdk", group=False, queue=True, story=story))
@@ -33,5 +35,5 @@ def test_a_queue_keeps_its_promises(story, seed: int) -> None:
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_a_planted_bug_is_noticed(mutant: Mutant) -> None:
-    seeds = range(mutant.found_by, mutant.found_by + TRIES)  # any change of the code makes a seed another run
-    assert any(mutant.run(seed).anomaly in mutant.anomalies for seed in seeds)
+    tries = range(mutant.found_by, mutant.found_by + TRIES)  # any change of the code makes a seed another run
+    assert any(mutant.run(seed).anomaly in mutant.anomalies for seed in tries)

@@ -16,28 +16,32 @@ from millpond_broker.core.queues.machine import QueueMachine, StoreProgress, cha
 from millpond_broker.core.queues.pending_changes import PendingChanges, Step
 from millpond_broker.core.queues.receipts import Receipts
 from tests.property.queue_world import Violation, run
+from tests.support.seeds import seeds
 
-SEEDS = 40
+SEEDS = seeds(40, in_search=400)
 SEEDS_MAX = 300
 
 
+@pytest.mark.search
 def test_each_message_is_settled_once_and_worked_on_by_one_worker_at_a_time():
     """Rules Q1 to Q6 and Q10."""
-    worlds = [run(seed) for seed in range(SEEDS)]
-    assert sum(len(world.epochs) for world in worlds) > 3 * SEEDS, "leaders changed"
-    assert sum(world.failures.total() for world in worlds) > 10 * SEEDS, "handlers failed"
-    assert sum(len(world.letters) for world in worlds) > SEEDS / 4, "some never succeeded"
+    worlds = [run(seed) for seed in SEEDS]
+    assert sum(len(world.epochs) for world in worlds) > 3 * len(SEEDS), "leaders changed"
+    assert sum(world.failures.total() for world in worlds) > 10 * len(SEEDS), "handlers failed"
+    assert sum(len(world.letters) for world in worlds) > len(SEEDS) / 4, "some never succeeded"
 
 
+@pytest.mark.search
 def test_a_change_of_the_leader_repeats_no_message():
-    for seed in range(SEEDS):
+    for seed in SEEDS:
         assert set(run(seed, calm=True).leased.values()) == {1}
 
 
+@pytest.mark.search
 def test_in_order_no_message_is_begun_before_those_in_front_of_it_are_done():
     """Rule Q7."""
-    worlds = [run(seed, in_order=True) for seed in range(SEEDS)]
-    assert sum(world.failures.total() for world in worlds) > 10 * SEEDS, "handlers failed"
+    worlds = [run(seed, in_order=True) for seed in SEEDS]
+    assert sum(world.failures.total() for world in worlds) > 10 * len(SEEDS), "handlers failed"
 
 
 # --- planted bugs --------------------------------------------------------------------------------------

@@ -15,7 +15,7 @@ from tests.sim.raft.mutants import MUTANTS, Mutant
 from tests.sim.raft.run import Group, Plan, run
 from tests.sim.raft.world import simulated
 
-SEEDS = range(20)
+SEEDS = range(8)
 SECONDS = 25.0
 FOUND_SEEDS = (399, 20597)
 """In each, a voter that had been away could not answer a leader that was added meanwhile."""

@@ -12,17 +12,19 @@ from millpond_broker.core.schedules import machine as machines
 from millpond_broker.core.schedules.agenda import Agenda, Entry, Pending
 from millpond_broker.core.schedules.machine import ScheduleMachine
 from tests.property.schedule_world import Violation, run
+from tests.support.seeds import seeds
 
-SEEDS = 40
+SEEDS = seeds(40, in_search=400)
 SEEDS_MAX = 400
 
 
+@pytest.mark.search
 def test_each_message_is_posted_once_or_cancelled_and_never_early():
     """Rules S1, S2 and H7."""
-    worlds = [run(seed) for seed in range(SEEDS)]
-    assert sum(world.loads for world in worlds) > 5 * SEEDS
-    assert sum(world.trims for world in worlds) > 5 * SEEDS
-    assert sum(len(world.posted) for world in worlds) > 30 * SEEDS
+    worlds = [run(seed) for seed in SEEDS]
+    assert sum(world.loads for world in worlds) > 5 * len(SEEDS)
+    assert sum(world.trims for world in worlds) > 5 * len(SEEDS)
+    assert sum(len(world.posted) for world in worlds) > 30 * len(SEEDS)
 
 
 def test_the_agenda_does_what_a_sorted_list_does(monkeypatch):

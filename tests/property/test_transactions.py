@@ -13,15 +13,17 @@ from millpond_broker.core.transactions import requests as r
 from millpond_broker.core.transactions.log import LogTransactions
 from millpond_broker.core.transactions.machine import TransactionMachine
 from tests.property.transaction_world import run
+from tests.support.seeds import seeds
 
-SEEDS = 80
+SEEDS = seeds(80, in_search=800)
 SEEDS_MAX = 600
 
 
+@pytest.mark.search
 def test_what_is_committed_is_read_whole_and_nothing_else() -> None:
     """Rules 18, 20 and 21."""
-    committed = sum(len(run(seed).committed) for seed in range(SEEDS))
-    assert committed > 2 * SEEDS, "or nothing was put to the test"
+    committed = sum(len(run(seed).committed) for seed in SEEDS)
+    assert committed > 2 * len(SEEDS), "or nothing was put to the test"
 
 
 def run_many() -> None:

@@ -36,6 +36,7 @@ from millpond.wire.header import (
 )
 from millpond.wire.names import check_group_name, check_topic_name
 from millpond.wire.record import NO_HEADERS, Headers, Record
+from tests.support.seeds import IS_SEARCH
 
 REFUSED = (CorruptBatch, UnsupportedFormat)
 CODECS = st.sampled_from([Codec.NONE, Codec.GZIP, Codec.LZ4, Codec.ZSTD])
@@ -50,7 +51,7 @@ HEADERS = st.just(NO_HEADERS) | st.builds(
 )
 TIMESTAMPS = st.integers(-(1 << 62), (1 << 62) - 1)
 
-thorough = settings(max_examples=400)
+thorough = settings(max_examples=2000 if IS_SEARCH else 300)
 
 
 class Records(NamedTuple):
@@ -202,7 +203,7 @@ def assert_refused_or_consistent(batch: Batch) -> None:
     assert all(left < right for left, right in pairwise(decoded.offsets))
 
 
-@settings(max_examples=1000)
+@thorough
 @given(records(), CODECS, st.data())
 def test_damage_that_a_right_checksum_covers_is_refused_or_decodes_consistently(
     made: Records, codec: Codec, data: st.DataObject
@@ -217,7 +218,7 @@ def test_damage_that_a_right_checksum_covers_is_refused_or_decodes_consistently(
     assert_refused_or_consistent(resealed(header, bytes(batch[HEADER_BYTES:end]) + more))
 
 
-@settings(max_examples=1000)
+@thorough
 @given(
     st.integers(0, (1 << 14) - 1),
     st.integers(-1, 12) | st.integers(-(1 << 31), (1 << 31) - 1),

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import logging
-import os
 import threading
+from itertools import product
 from random import Random
 
 import pytest
@@ -12,17 +12,22 @@ import pytest
 from millpond.errors import InvalidConfig
 from tests.integration.handlers import misbehaving
 from tests.integration.handlers.conftest import WAYS, Place
+from tests.support.seeds import IS_SEARCH, seeds
 from tests.support.waiting import block_until
 
-SEEDS = range(int(os.environ.get("HANDLER_SEEDS", "1")))
+SEEDS = seeds(1, in_search=3)
+SLOW = {("cluster", "loops in processes"), ("embedded", "threads in processes")}
+CASES = [case for case in product(("cluster", "embedded"), WAYS) if IS_SEARCH or case not in SLOW]
+"""A search runs every way in both places. Otherwise the two slowest ways run in one place each."""
 SLOTS = 4
 LIMIT_SECONDS = 4.0
 """Good jobs end within it, also on a busy machine."""
 
 
+@pytest.mark.search
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize(("place", "way"), CASES, indirect=["place"])
 def test_good_jobs_are_done_and_bad_ones_are_dead_letters_with_their_reason(place: Place, way, seed) -> None:
     handler, options = WAYS[way]
     bad = misbehaving.ANYWHERE | (

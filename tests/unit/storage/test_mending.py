@@ -36,6 +36,7 @@ from tests.support.builders.storage import (
     sync,
     tiny,
 )
+from tests.support.seeds import seeds
 
 BATCH_BYTES = STORED_BYTES + VALUE_BYTES
 OPTIONS = per_segment(4, VALUE_BYTES)
@@ -235,10 +236,11 @@ def write(random: Random, logs: Sequence[Log], number: int) -> None:
         sync(log)
 
 
+@pytest.mark.search
 def test_no_deleted_key_and_no_aborted_record_comes_back_from_a_replica_that_is_compacted_otherwise() -> None:
     options = replace(tiny(segment_bytes=600), compaction=CompactionOptions(delete_retention_ms=1))
     outcomes = []
-    for seed in range(250):
+    for seed in seeds(80, in_search=1000):
         random, disks = Random(seed), (disk(), disk())
         logs = [open_log(files, options) for files in disks]
         for number in range(30):
