@@ -27,6 +27,7 @@ from typing import Any
 from bench import (
     awaited,
     backup,
+    calls,
     compaction,
     coordinator,
     creation,
@@ -381,6 +382,7 @@ LONG_SECTIONS = {
     **mqtt.LONG_SECTIONS,
     **schedules.LONG_SECTIONS,
     **awaited.LONG_SECTIONS,
+    **calls.LONG_SECTIONS,
     **compaction.LONG_SECTIONS,
     **footprint.LONG_SECTIONS,
     **backup.LONG_SECTIONS,
