@@ -68,6 +68,7 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
     {
         "millpond.wire": Unit("wire", 0),
         "millpond.v1": Unit("v1", 0),
+        "millpond._streams": Unit("_streams", 1),
         "millpond.errors": Unit("errors", 1),  # public names for the table in wire
         "millpond._core": Unit("_core", 1),
         "millpond._transport": Unit("_transport", 2),
@@ -137,7 +138,7 @@ UNITS: Final[Mapping[str, Unit]] = MappingProxyType(
     }
 )
 
-SHARED: Final = ("millpond.wire", "millpond.v1")
+SHARED: Final = ("millpond.wire", "millpond.v1", "millpond._streams")
 """The only parts of the client package that the broker may import."""
 
 

@@ -179,6 +179,7 @@ async def serve(config: Config, *, parent: int | None = None, alone: Alone | Non
     encryption = Encryption() if tls is None else tls.clients
     options = RpcOptions(
         listen=config.broker.listen,
+        direct_listen=config.broker.direct_listen,
         encryption=encryption,
         connections_max=_connections_max(config.limits.partitions_max),
     )
@@ -187,9 +188,9 @@ async def serve(config: Config, *, parent: int | None = None, alone: Alone | Non
         cleanup.callback(syncs.close)
         cleanup.callback(disk.close)
         cleanup.callback(logs.close)
+        cleanup.push_async_callback(server.stop, 0)
         port = await server.start()
         _warn_if_exposed(config)
-        cleanup.push_async_callback(server.stop, 0)
         http = HttpServer(_routes(broker, metrics, Rollout(config.broker.id)), config.http.listen)
         http_address = await http.start()
         cleanup.push_async_callback(http.stop)

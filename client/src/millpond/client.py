@@ -17,7 +17,7 @@ from millpond._transport.connection import Connection
 from millpond._transport.default_address import default_bootstrap
 from millpond._transport.leaving import Delivering
 from millpond._transport.signatures import shows_options_of
-from millpond._transport.tls import ClientTls, FilePath, TlsFiles, tls_files
+from millpond._transport.tls import ClientTls, FilePath, TlsFiles, switch, tls_files
 from millpond.admin import Admin
 from millpond.consumer import Consumer, ConsumerOptions
 from millpond.group_consumer import GROUP_OPTIONS, NEED_GROUP, BoundConsumer, GroupConsumer
@@ -32,6 +32,7 @@ from millpond.worker import Worker
 K = TypeVar("K")
 V = TypeVar("V")
 
+DIRECT_VARIABLE: Final = "MILLPOND_DIRECT"
 BOOTSTRAP_VARIABLE: Final = "MILLPOND_BOOTSTRAP"
 
 
@@ -52,7 +53,9 @@ class Client(Delivering):
         tracing: Tracing | None = None,
         on_stats: Callable[[ClientStats], object] | None = None,
         stats_interval: float = 10.0,
+        is_direct: bool = True,
     ) -> None:
+        self._is_direct = is_direct
         self._bootstrap = bootstrap
         self._client_id = client_id
         self._timeout = timeout
@@ -69,7 +72,7 @@ class Client(Delivering):
             self._client_id, tls=tls, authorization=self._authorization
         )
         self._connection = await Connection.open(
-            bootstrap, self._client_id, self._timeout, tls, self._authorization
+            bootstrap, self._client_id, self._timeout, tls, self._authorization, is_direct=self._is_direct
         )
         if self._on_stats is not None:
             Reporter(self._connection, self._on_stats, self._stats_interval).start()
@@ -224,6 +227,7 @@ def connect(
     tracing: Tracing | bool | None = None,
     on_stats: Callable[[ClientStats], object] | None = None,
     stats_interval: Duration = 10.0,
+    direct: bool | None = None,
 ) -> Client:
     """Return a client of the cluster at `bootstrap`; await it or enter it with `async with` to connect.
 
@@ -248,6 +252,9 @@ def connect(
     `tracing` records traces of messages (of every message with True); `millpond.tracing.Tracing` has the
     settings. It defaults to the environment variable MILLPOND_TRACING, such as 0.01 for one message in a
     hundred. `on_stats` is called every `stats_interval` seconds with the result of `Client.stats`.
+
+    Busy streams of records and jobs move from gRPC to a faster connection to the same broker. `direct=False`,
+    or MILLPOND_DIRECT=0, keeps them on gRPC.
 
     Connecting raises ClusterUnavailable, which lists each address that was tried, Unauthenticated if the
     brokers do not know the caller, and InvalidConfig for a file that cannot be used.
@@ -276,4 +283,5 @@ def connect(
         tracing=settings,
         on_stats=on_stats,
         stats_interval=stats_interval,
+        is_direct=(switch(os.environ, DIRECT_VARIABLE) if direct is None else direct) is not False,
     )

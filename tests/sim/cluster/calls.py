@@ -316,7 +316,7 @@ def methods_of(broker: Broker) -> dict[str, Any]:
     """A broker's handlers by the path of their calls."""
     return {
         f"/{service}/{name}": handler
-        for service, handlers in services(broker).items()
+        for service, handlers in services(broker, None).items()
         for name, handler in handlers.items()
     }
 

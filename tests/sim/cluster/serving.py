@@ -11,9 +11,10 @@ from millpond.wire.errors import MillpondError
 from millpond_broker.broker import Broker
 from millpond_broker.core.replication.leader import Acks
 from millpond_broker.peers.port import StreamClosed
-from millpond_broker.serving.fetch import Fetched
+from millpond_broker.serving.fetch import NOTHING, Fetched
 from millpond_broker.serving.produce import Batch, Result
 from tests.sim.cluster.network import End
+from tests.support.sessions import taken
 
 PRODUCE: Final = "produce"
 FETCH: Final = "fetch"
@@ -115,21 +116,21 @@ async def _both(reading: Awaitable[None], writing: Awaitable[None]) -> None:
 
 
 async def _produce(broker: Broker, end: End, answered: Answered) -> None:
-    taken: dict[int, tuple[tuple[bytes, int], Acks]] = {}
+    offered: dict[int, tuple[tuple[bytes, int], Acks]] = {}
 
     async def take() -> None:
         while True:
             for message in await end.receive():
                 assert isinstance(message, Batches), "nothing else is sent"
                 for batch in message.batches:
-                    taken[batch.id] = ((batch.topic_id, batch.partition), message.acks)
+                    offered[batch.id] = ((batch.topic_id, batch.partition), message.acks)
                     session.offer(batch, message.acks)
                 await session.room()
 
     async def give() -> None:
-        while results := await session.take():
+        while results := await taken(session, []):
             for result in results:
-                batch = taken.pop(result.id)
+                batch = offered.pop(result.id)
                 if result.error is None:
                     answered(*batch)
             end.send(Results(tuple(results)))
@@ -154,8 +155,8 @@ async def _fetch(broker: Broker, end: End) -> None:
                             session.grant(size_bytes)
 
         async def give() -> None:
-            while taken := await session.take():
-                end.send(FetchedSome(tuple(taken.fetched)))
+            while message := await taken(session, NOTHING):
+                end.send(FetchedSome(tuple(message.fetched)))
 
         try:
             await _both(take(), give())

@@ -22,10 +22,11 @@ from millpond_broker.queues import dispatcher as module
 from millpond_broker.queues import worker_stream as work
 from millpond_broker.queues.dispatcher import Dispatchers
 from millpond_broker.queues.flush_timer import AWAITED_MS, NEEDED_MS
-from millpond_broker.queues.worker_stream import WorkerOptions, WorkSession
+from millpond_broker.queues.worker_stream import NOTHING, WorkerOptions, WorkSession
 from millpond_broker.replication.partition import Bounds
 from millpond_broker.rpc import queues as rpc
 from millpond_broker.system import SystemClock
+from tests.support.sessions import taken
 from tests.support.waiting import until
 
 WAIT_SECONDS = 60
@@ -158,13 +159,13 @@ async def test_an_outcome_is_stored_sooner_if_something_depends_on_it(broker, ve
     session.start(1, TOPIC, 0)
     session.grant(10)
     async with asyncio.timeout(WAIT_SECONDS):
-        (leased,) = (await session.take()).leased
+        (leased,) = (await taken(session, NOTHING)).leased
         asked = set()
         broker.dispatchers.of("g", TOPIC, 0).flush_timer.hurry = asked.add
         outcome = pb.Settlement(number=7, handle=1, ticket=leased.lease.ticket, end=1, verdict=verdict)
         rpc._take(session, pb.WorkRequest(settlements=[outcome], awaited=awaited), "", "")
         assert asked == hurries
-        assert [each.caller for each in (await session.take()).settled] == [7]
+        assert [each.caller for each in (await taken(session, NOTHING)).settled] == [7]
 
 
 @pytest.mark.parametrize("what", ["is_in_order", "is_full", "leased_to", "posting"])
@@ -242,7 +243,7 @@ async def test_a_batch_is_read_and_sent_once_however_few_messages_a_worker_takes
     async with asyncio.timeout(WAIT_SECONDS):
         while len(found) < 10:
             session.grant(1)
-            found += (await session.take()).leased
+            found += (await taken(session, NOTHING)).leased
     assert [each.lease.records.start for each in found] == list(range(10))
     assert [each.batches for each in found] == [b"ten records"] + [b""] * 9
     assert broker.dispatchers.of("g", TOPIC, 0).partition.reads == 1
@@ -261,7 +262,7 @@ async def test_what_cannot_be_read_takes_no_credit_from_other_partitions(broker)
 
     partition.read = read
     async with asyncio.timeout(WAIT_SECONDS):
-        message = await session.take()
+        message = await taken(session, NOTHING)
     assert [handle for handle, _ in message.ended] == [1]
     assert session.credit == 5
     session.close()
@@ -285,7 +286,7 @@ async def test_outcomes_that_wait_for_a_state_have_a_bound(broker, monkeypatch):
     assert reading.send(None) is not None, "it waits"
     reading.close()
     async with asyncio.timeout(WAIT_SECONDS):
-        await asyncio.gather(session.room(), session.take())
+        await asyncio.gather(session.room(), taken(session, NOTHING))
     session.close()
 
 

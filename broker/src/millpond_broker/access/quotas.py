@@ -35,7 +35,7 @@ WARNING_SECONDS: Final = 3600.0
 class Hold:
     """Throttles a stream: pauses its sending, and wakes it when the pause is over."""
 
-    def __init__(self, wake: asyncio.Event) -> None:
+    def __init__(self, wake: Callable[[], None]) -> None:
         self.wait_seconds: Callable[[], float] | None = None
         """Returns how long to pause because the caller has read too fast. None if it has no read quota."""
         self._wake = wake
@@ -51,7 +51,7 @@ class Hold:
 
     def _over(self) -> None:
         self._timer = None
-        self._wake.set()
+        self._wake()
 
 
 class Held(NamedTuple):

@@ -80,6 +80,17 @@ class BrokerConfig:
     """The address that clients are told to connect to, if it differs from `listen`, for example behind NAT or
     a published container port. By default, the host of `listen` (this machine's host name if `listen` is a
     wildcard address) and the port that was bound."""
+    direct_port: int = _integer(-1, 65535, default=0)
+    """The port, on the host of `listen`, to which clients move their busy streams: they go on there without
+    gRPC, which makes small messages faster. 0 picks a free port, -1 opens none. Clients that cannot reach it
+    use `listen` alone."""
+
+    @property
+    def direct_listen(self) -> str | None:
+        """The host:port for direct connections of clients, or None."""
+        return (
+            None if self.direct_port < 0 else str(Address.parse(self.listen)._replace(port=self.direct_port))
+        )
 
     def client_address(self, port: int) -> str:
         """The host:port that clients are told to connect to; `port` is the one that was bound."""
@@ -535,6 +546,7 @@ def _check_ports(config: Config) -> None:
         ("broker.listen", clients),
         ("cluster.peer_listen", peers),
         ("http.listen", Address.parse(config.http.listen)),
+        ("broker.direct_port", clients._replace(port=max(0, config.broker.direct_port))),
         ("cluster.direct_port", peers._replace(port=max(0, config.cluster.direct_port))),
     ):
         for other, theirs in taken.items():

@@ -48,7 +48,7 @@ class Committed(NamedTuple):
 
 class MemberStream:
     """Passes a member's requests to its coordinator, and queues the responses. A session in the sense of
-    `rpc.calls`.
+    `rpc.streams`.
     """
 
     def __init__(self, find: Callable[[str], GroupCoordinator]) -> None:
@@ -62,7 +62,8 @@ class MemberStream:
         self._is_over = self._input_ended = False
         self._is_closed = False
         self._error: MillpondError | None = None
-        self._has_news = asyncio.Event()
+        self.wake: Callable[[], None] = lambda: None
+        """Called whenever `take` may have something new. Whoever serves the stream sets it."""
         self._has_room = asyncio.Event()
 
     @property
@@ -121,7 +122,7 @@ class MemberStream:
         self._has_room.set()
         if not request_id and not (isinstance(reply, MillpondError) and reply.refresh_metadata):
             if self._input_ended or self._error is not None:
-                self._has_news.set()  # this may let the stream end
+                self.wake()  # this may let the stream end
             return  # no answer is wanted
         if isinstance(reply, MillpondError):
             self._refused(request_id, reply)
@@ -162,35 +163,34 @@ class MemberStream:
             self.fail(InvalidRequest(reason=f"{UNREAD_MAX} responses were not read"))
             return
         self._responses.append(response)
-        self._has_news.set()
+        self.wake()
 
-    async def take(self) -> list[Response]:
-        """Wait for responses and return them; an empty list at the end. Raises the error that ended the
-        stream.
-        """
-        while not self._responses:
+    def take(self) -> list[Response] | None:
+        """Return the new responses; None at the end. Raises the error that ended the stream."""
+        if not self._responses:
             if self._error is not None and not self._unanswered:
                 raise self._error
-            if self._is_over or (self._input_ended and not self._unanswered):
-                return []
-            self._has_news.clear()
-            await self._has_news.wait()
+            return None if self._is_over or (self._input_ended and not self._unanswered) else []
         responses, self._responses = self._responses, []
         self._has_room.set()
         return responses
 
     # --- the stream -----------------------------------------------------------------------------------
 
+    def has_room(self) -> bool:
+        """Whether the next message may be read."""
+        return self._unanswered < UNANSWERED_MAX
+
     async def room(self) -> None:
         """Return when the next message may be read."""
-        while self._unanswered >= UNANSWERED_MAX:
+        while not self.has_room():
             self._has_room.clear()
             await self._has_room.wait()
 
     def end_of_input(self) -> None:
         """Note that the client has half-closed: the stream ends once every request is answered."""
         self._input_ended = True
-        self._has_news.set()
+        self.wake()
 
     def fail(self, error: MillpondError) -> None:
         """End the stream with an error, once earlier requests are answered. An error with an unknown outcome
@@ -198,7 +198,7 @@ class MemberStream:
         """
         if self._error is None or error.outcome is Outcome.UNKNOWN:
             self._error = error
-        self._has_news.set()
+        self.wake()
 
     def close(self) -> None:
         """Release the closed stream. The member's session continues without it."""

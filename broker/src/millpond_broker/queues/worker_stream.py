@@ -72,7 +72,7 @@ class Leased(NamedTuple):
 
 
 class WorkMessage(NamedTuple):
-    """One message for the worker; false if there is nothing to send."""
+    """One message for the worker."""
 
     leased: Sequence[Leased] = ()
     settled: Sequence[Settled] = ()
@@ -85,8 +85,8 @@ class WorkMessage(NamedTuple):
     sent only together with other content.
     """
 
-    def __bool__(self) -> bool:
-        return any(self)
+
+NOTHING: Final = WorkMessage()
 
 
 class PartitionWork:
@@ -157,7 +157,7 @@ class PartitionWork:
 
 
 class WorkSession:
-    """The stream of one worker, as a session of `rpc.calls`."""
+    """The stream of one worker, as a session of `rpc.streams`."""
 
     def __init__(
         self,
@@ -186,8 +186,9 @@ class WorkSession:
         self._missed: list[tuple[int, int]] = []
         self._error: MillpondError | None = None
         self._input_ended = self._is_done = False
-        self._wake = asyncio.Event()
-        self.hold: Final = Hold(self._wake)
+        self.wake: Callable[[], None] = lambda: None
+        """Called whenever `take` may have something new. Whoever serves the stream sets it."""
+        self.hold: Final = Hold(lambda: self.wake())  # noqa: PLW0108 - `wake` is set later
         self._has_room = asyncio.Event()
 
     @property
@@ -218,7 +219,7 @@ class WorkSession:
             dispatcher = self._dispatchers.of(self.options.group, topic_id, number)
         except MillpondError as error:
             self._ended.append((handle, error))
-            self._wake.set()
+            self.wake()
             return
         work = self._works[handle] = PartitionWork(
             self, handle, dispatcher, start, may_dead_letter=may_dead_letter
@@ -238,7 +239,7 @@ class WorkSession:
             if work.is_connected and table is not None and table.available(now):
                 self.ready(work)
         if self._ready:
-            self._wake.set()
+            self.wake()
 
     def settle(self, handle: int, settlement: Settlement) -> None:
         """Apply an outcome. `settlement.caller` is the settlement's number."""
@@ -284,11 +285,16 @@ class WorkSession:
                 work.dispatcher.wake()  # so that the dispatcher disconnects its workers
             elif not table.renew(work.worker, now):
                 self._leave(work, BrokerNotReady(reason="the worker was silent for too long"))
-        self._wake.set()
+        self.wake()
+
+    def has_room(self) -> bool:
+        """Whether the next request may be read."""
+        early = sum(map(len, self._early.values())) if self._early else 0
+        return len(self._settled) + len(self._ended) + early < UNREAD_MAX
 
     async def room(self) -> None:
         """Wait until the next request may be read."""
-        while len(self._settled) + len(self._ended) + sum(map(len, self._early.values())) >= UNREAD_MAX:
+        while not self.has_room():
             self._has_room.clear()
             await self._has_room.wait()
 
@@ -302,12 +308,12 @@ class WorkSession:
         """Note that the worker has half-closed the stream, or that its connection is gone."""
         self.credit = 0
         self._input_ended = True
-        self._wake.set()
+        self.wake()
 
     def fail(self, error: MillpondError) -> None:
         """End the stream with this error."""
         self._error = error
-        self._wake.set()
+        self.wake()
 
     def close(self) -> None:
         """Leave all dispatchers after the stream has ended."""
@@ -336,13 +342,13 @@ class WorkSession:
         if not work.is_ready:
             work.is_ready = True
             self._ready.append(work)
-            self._wake.set()
+            self.wake()
         return max(0, self.credit + 1 - len(self._ready))
 
     def settled(self, answer: Settled) -> None:
         """Queue the confirmation that outcomes are stored."""
         self._settled.append(answer)
-        self._wake.set()
+        self.wake()
 
     def end(self, work: PartitionWork, error: MillpondError) -> None:
         """End the subscription to a partition with this error."""
@@ -350,7 +356,7 @@ class WorkSession:
             self._early.pop(work.handle, None)
             self._has_room.set()
             self._ended.append((work.handle, error))
-            self._wake.set()
+            self.wake()
 
     def _leave(self, work: PartitionWork, error: MillpondError) -> None:
         """Drop a subscription. The worker has to subscribe again, and report what it holds."""
@@ -359,24 +365,19 @@ class WorkSession:
 
     # --- answers --------------------------------------------------------------------------------------
 
-    async def take(self) -> WorkMessage:
-        """Wait for something to send. An empty message ends the stream. Raises the error that ended it."""
-        while True:
-            if self._error is not None:
-                raise self._error
-            leased = self._collect()
-            settled, self._settled = self._settled, []
-            ended, self._ended = self._ended, []
-            pong, self._pong = self._pong, 0
-            redriven, self._redriven = self._redriven, []
-            if message := WorkMessage(leased, settled, ended, pong, redriven):
-                self._has_room.set()
-                missed, self._missed = self._missed, []
-                return message._replace(missed=missed) if missed else message
-            if self._input_ended:
-                return message
-            self._wake.clear()
-            await self._wake.wait()
+    def take(self) -> WorkMessage | None:
+        """Return the next message; NOTHING if there is none yet, and None at the end of the stream. Raises
+        the error that ended it.
+        """
+        if self._error is not None:
+            raise self._error
+        leased = self._collect() if self._ready else []
+        if not (leased or self._settled or self._ended or self._pong or self._redriven):
+            return None if self._input_ended else NOTHING
+        message = WorkMessage(leased, self._settled, self._ended, self._pong, self._redriven, self._missed)
+        self._settled, self._ended, self._pong, self._redriven, self._missed = [], [], 0, [], []
+        self._has_room.set()
+        return message
 
     def _collect(self) -> list[Leased]:
         found: list[Leased] = []

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Final, NoReturn, Protocol, TypeVar
+from typing import Any, Final, NoReturn, TypeVar
 
 import grpc
 from google.protobuf.message import DecodeError, Message
@@ -38,7 +38,7 @@ M = TypeVar("M", bound=Message)
 Context = grpc.aio.ServicerContext[bytes, bytes]
 
 
-def parse(message: type[M], data: bytes, bytes_max: int = REQUEST_BYTES_MAX) -> M:
+def parse(message: type[M], data: bytes | memoryview, bytes_max: int = REQUEST_BYTES_MAX) -> M:
     """Parse a message of the call that is being served. Raises InvalidRequest, and Forbidden if the caller
     may not send it: every message comes through here.
     """
@@ -47,7 +47,7 @@ def parse(message: type[M], data: bytes, bytes_max: int = REQUEST_BYTES_MAX) -> 
             reason=f"{message.DESCRIPTOR.name} has {len(data)} bytes, more than the limit of {bytes_max}"
         )
     try:
-        parsed = message.FromString(data)
+        parsed = message.FromString(data)  # type: ignore[arg-type]  # it takes any buffer
     except DecodeError as error:
         raise InvalidRequest(reason=f"not a valid {message.DESCRIPTOR.name}: {error}") from None
     if (its := gate()) is not None:
@@ -83,57 +83,15 @@ def unary(
         except TimeoutError:
             await refuse(context, OperationTimeout(what=request.DESCRIPTOR.name, timeout=seconds))
         except Exception as error:  # the top level of a call: logged, and reported to the client
-            await refuse(context, _unexpected(request, error))
+            await refuse(context, unexpected(request, error))
 
     return grpc.unary_unary_rpc_method_handler(handle)
 
 
-def _unexpected(request: type[Message], error: Exception) -> InternalError:
+def unexpected(request: type[Message], error: Exception) -> InternalError:
+    """Log a defect in serving a request, and return the error for the client."""
     event(_log, logging.ERROR, "call_failed", request=request.DESCRIPTOR.name, error=repr(error), trace=error)
     return InternalError(reason=f"{type(error).__name__} in {request.DESCRIPTOR.name}")
-
-
-class Session(Protocol):
-    """The state of one stream, shared by the task that reads and the one that writes."""
-
-    def end_of_input(self) -> None:
-        """The client has half-closed the stream."""
-
-    def fail(self, error: MillpondError) -> None:
-        """End the stream with this error, which the writing task reports."""
-
-    def close(self) -> None:
-        """The stream has ended."""
-
-
-async def read_all(
-    context: Context,
-    session: Session,
-    message: type[M],
-    take: Callable[[M], None],
-    room: Callable[[], Awaitable[None]],
-    *,
-    bytes_max: int = REQUEST_BYTES_MAX,
-) -> None:
-    """Read a stream to its end. Each message is read only once there is `room`, and limited to `bytes_max`.
-
-    Invalid messages end the stream.
-    """
-    try:
-        while True:
-            await room()
-            data: object = await context.read()
-            if data is grpc.aio.EOF:
-                session.end_of_input()
-                return
-            assert isinstance(data, bytes), "no deserializer is set"
-            take(parse(message, data, bytes_max))
-    except MillpondError as error:
-        session.fail(error)
-    except asyncio.CancelledError:
-        raise
-    except Exception as error:  # the top level of a task: passed to the writing task, which ends the stream
-        session.fail(_unexpected(message, error))
 
 
 def bidi(run: Callable[[Context], Awaitable[None]]) -> grpc.RpcMethodHandler[Any, Any]:
@@ -197,29 +155,7 @@ class Exchange:
         except TimeoutError:
             raise OperationTimeout(what=request.DESCRIPTOR.name, timeout=CALL_SECONDS_MAX) from None
         except Exception as error:  # the top level of a request: logged, and reported to the client
-            raise _unexpected(request, error) from None
+            raise unexpected(request, error) from None
         if (its := gate()) is not None:
             its.shown(response)
         return response
-
-
-async def serve(
-    session: Session, reader: Coroutine[Any, Any, None], writer: Coroutine[Any, Any, None]
-) -> None:
-    """Run the two tasks of a stream until the writer ends. Raises the error that ended the session."""
-    if (call := open_call.get()) is not None:
-        call.fail = session.fail
-    failure: MillpondError | None = None
-    try:
-        with watched(session):
-            async with asyncio.TaskGroup() as tasks:
-                reading = tasks.create_task(reader)
-                try:
-                    await writer
-                except MillpondError as error:
-                    failure = error
-                reading.cancel()
-    finally:
-        session.close()
-    if failure is not None:
-        raise failure

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import ssl
 import uuid
@@ -33,11 +34,34 @@ class Encryption:
     def __init__(self, certificates: CertificateFiles | None = None, *, is_optional: bool = False) -> None:
         self._certificates = certificates
         self._mixed = MixedPort() if certificates is not None and is_optional else None
+        self._context: tuple[Certificate, ssl.SSLContext] | None = None
 
     @property
     def is_used(self) -> bool:
         """Whether there are certificates."""
         return self._certificates is not None
+
+    @property
+    def is_optional(self) -> bool:
+        """Whether connections with and without TLS are accepted."""
+        return self._mixed is not None
+
+    def server_context(self) -> ssl.SSLContext | None:
+        """Return the TLS for a direct connection, with the current certificate; None without one. It asks
+        for no certificate, because the client was identified on gRPC. Raises OSError.
+        """
+        if self._certificates is None:
+            return None
+        now = self._certificates.current
+        if self._context is None or self._context[0] is not now:
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+            context.minimum_version, context.num_tickets = ssl.TLSVersion.TLSv1_3, 0
+            # OpenSSL reads only files. This one is in memory, and has what was checked.
+            with open(os.memfd_create("certificate"), "wb", buffering=0) as file:  # noqa: PTH123 - a descriptor
+                file.write(now.chain + b"\n" + now.key)
+                context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
+            self._context = now, context
+        return self._context[1]
 
     def add_port(self, server: grpc.Server | grpc.aio.Server) -> Callable[[str], int]:
         """Return the function that makes the server listen on an address, and returns the port."""

@@ -6,20 +6,24 @@ from typing import Any
 
 import grpc
 
+from millpond._streams.outbox import Messages
 from millpond.v1 import fetch_pb2
 from millpond.wire.errors import InvalidRequest
 from millpond_broker.broker import Broker
-from millpond_broker.rpc.calls import Context, bidi, read_all, serve
+from millpond_broker.rpc.calls import Context, bidi
 from millpond_broker.rpc.convert import error_detail
+from millpond_broker.rpc.direct_port import DirectPort
 from millpond_broker.rpc.gate import has_read, reading_paced, topics_admitted
-from millpond_broker.serving.fetch import SUBSCRIPTIONS_MAX, Fetched, FetchSession
+from millpond_broker.rpc.streams import Stream
+from millpond_broker.serving.fetch import NOTHING, SUBSCRIPTIONS_MAX, Fetched, FetchSession
 
 
 class FetchService:
     """Sends the batches of subscribed partitions."""
 
-    def __init__(self, broker: Broker) -> None:
+    def __init__(self, broker: Broker, direct: DirectPort | None) -> None:
         self._broker = broker
+        self._direct = direct
 
     def handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
         """Return the methods by name."""
@@ -55,15 +59,21 @@ class FetchService:
                 if request.ping:
                     session.ping(request.ping)
 
-            reader = read_all(context, session, fetch_pb2.FetchRequest, take, session.room)
-            await serve(session, reader, _write(context, session))
+            responses = _responses(session)
+            await Stream(
+                context, session, fetch_pb2.FetchRequest, take, responses, direct=self._direct
+            ).serve()
 
 
-async def _write(context: Context, session: FetchSession) -> None:
-    while taken := await session.take():
-        response = fetch_pb2.FetchResponse(fetched=map(_fetched, taken.fetched), pong=taken.pong)
+def _responses(session: FetchSession) -> Messages:
+    while (taken := session.take()) is not None:
+        if taken is NOTHING:
+            yield None
+            continue
         has_read(taken.fetched)
-        await context.write(response.SerializeToString())
+        yield fetch_pb2.FetchResponse(
+            fetched=map(_fetched, taken.fetched), pong=taken.pong
+        ).SerializeToString()
 
 
 def _fetched(fetched: Fetched) -> fetch_pb2.Fetched:

@@ -8,6 +8,7 @@ from urllib.parse import unquote
 
 import grpc
 
+from millpond._streams.outbox import Messages
 from millpond.v1 import groups_pb2 as pb
 from millpond.wire.errors import InvalidRequest, MillpondError
 from millpond_broker.access.context import current
@@ -17,9 +18,10 @@ from millpond_broker.core.groups.assignors import DEFAULT, Partition
 from millpond_broker.core.groups.state import Position
 from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.groups.member_stream import Change, Committed, MemberStream, Response
-from millpond_broker.rpc.calls import Context, bidi, read_all, serve, unary
+from millpond_broker.rpc.calls import Context, bidi, unary
 from millpond_broker.rpc.convert import error_detail
 from millpond_broker.rpc.gate import PATTERN_END, meter, own_pattern, sees_group, sees_topic
+from millpond_broker.rpc.streams import Stream
 
 SESSION_MS: Final = 10_000
 """The session timeout of a member that specifies none."""
@@ -56,8 +58,7 @@ class GroupService:
                 else:
                     _ask(stream, request)
 
-            reader = read_all(context, stream, pb.MemberRequest, take, stream.room)
-            await serve(stream, reader, _write(context, stream))
+            await Stream(context, stream, pb.MemberRequest, take, _responses(stream), direct=None).serve()
 
     async def _stage(self, request: pb.CommitInTransactionRequest) -> pb.CommitOffsetsResult:
         commit, transaction = request.commit, Transaction(request.producer_id, request.producer_epoch)
@@ -171,10 +172,12 @@ def _positions(offsets: Iterable[pb.GroupOffset]) -> dict[Partition, Position]:
 # --- to messages -------------------------------------------------------------------------------------
 
 
-async def _write(context: Context, stream: MemberStream) -> None:
-    while responses := await stream.take():
+def _responses(stream: MemberStream) -> Messages:
+    while (responses := stream.take()) is not None:
+        if not responses:
+            yield None
         for response in responses:
-            await context.write(_response(response).SerializeToString())
+            yield _response(response).SerializeToString()
 
 
 def _response(response: Response) -> pb.MemberResponse:

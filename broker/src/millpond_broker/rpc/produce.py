@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
-import asyncio
+from collections.abc import Generator
 from typing import Any, Final
 
 import grpc
 
+from millpond._streams.outbox import Messages, pause
 from millpond.v1 import produce_pb2
 from millpond.wire.batch import MESSAGE_BATCHES_MAX
 from millpond.wire.errors import BrokerNotReady, InvalidRequest
 from millpond_broker.access.quotas import Meter
 from millpond_broker.broker import Broker
 from millpond_broker.core.replication.leader import Acks
-from millpond_broker.rpc.calls import MESSAGE_BYTES_MAX, Context, bidi, read_all, serve, unary
+from millpond_broker.rpc.calls import MESSAGE_BYTES_MAX, Context, bidi, unary
 from millpond_broker.rpc.convert import error_detail
+from millpond_broker.rpc.direct_port import DirectPort
 from millpond_broker.rpc.gate import WRITE_RATE, meter, topics_admitted
+from millpond_broker.rpc.streams import Stream
 from millpond_broker.serving.produce import Batch, ProduceSession, Result
 
 _ACKS: Final = {
@@ -36,8 +39,9 @@ NOTICE_SECONDS: Final = 0.25
 class ProduceService:
     """Appends batches and returns their results."""
 
-    def __init__(self, broker: Broker) -> None:
+    def __init__(self, broker: Broker, direct: DirectPort | None) -> None:
         self._broker = broker
+        self._direct = direct
 
     def handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
         """Return the methods by name."""
@@ -48,63 +52,58 @@ class ProduceService:
             session.admit = topics_admitted()
             session.checks = self._broker.record_checks()
 
-            is_answered = True
-
-            async def room() -> None:
-                await session.room()
-                if not is_answered and (its := meter()) is not None:
-                    await asyncio.sleep(its.wait_seconds(WRITE_RATE))
-
-            def take(request: produce_pb2.ProduceRequest) -> None:
+            def take(request: produce_pb2.ProduceRequest) -> float | None:
                 acks = _ACKS.get(request.acks)
                 if acks is None:
                     raise InvalidRequest(reason=f"acks {request.acks} is not one of all, leader and none")
                 if len(request.batches) > MESSAGE_BATCHES_MAX:
                     count = f"{len(request.batches)} batches in a message"
                     raise InvalidRequest(reason=f"{count} exceed the limit of {MESSAGE_BATCHES_MAX}")
-                nonlocal is_answered
                 is_answered = acks is not Acks.NONE
                 if (its := meter()) is not None:
                     if is_answered and its.wait_seconds(WRITE_RATE) > DELAY_SECONDS_MAX:
                         for item in request.batches:
                             session.refuse(item.id, BrokerNotReady(reason=its.why_held_back(WRITE_RATE)))
-                        return
+                        return None
                     its.take(WRITE_RATE, sum(len(item.batch) for item in request.batches))
                 for item in request.batches:
                     session.offer(Batch(item.id, item.topic_id, item.partition, item.batch), acks)
+                # Without answers to delay, a caller is slowed down by not reading from it.
+                return None if is_answered or its is None else its.wait_seconds(WRITE_RATE)
 
-            reader = read_all(
+            await Stream(
                 context,
                 session,
                 produce_pb2.ProduceRequest,
                 take,
-                room,
+                _responses(session),
+                direct=self._direct,
                 bytes_max=MESSAGE_BYTES_MAX,
-            )
-            await serve(session, reader, _write(context, session))
+            ).serve()
 
 
-async def _write(context: Context, session: ProduceSession) -> None:
-    while results := await session.take():
+def _responses(session: ProduceSession) -> Messages:
+    while (results := session.take()) is not None:
+        if not results:
+            yield None
+            continue
         throttled_ms = 0
         if (its := meter()) is not None and any(result.error is None for result in results):
-            throttled_ms = await _held_back(context, its)
+            throttled_ms = yield from _held_back(its)
         response = produce_pb2.ProduceResponse(results=map(_result, results), throttled_ms=throttled_ms)
-        await context.write(response.SerializeToString())
+        yield response.SerializeToString()
 
 
-async def _held_back(context: Context, its: Meter) -> int:
+def _held_back(its: Meter) -> Generator[bytes | float, None, int]:
     """Delay a response to a caller that has written too fast. Return the delay in ms, beyond what the notices
     have reported meanwhile.
     """
     left = DELAY_SECONDS_MAX
     while (seconds := min(left, its.wait_seconds(WRITE_RATE))) > NOTICE_SECONDS:
-        notice = produce_pb2.ProduceResponse(throttled_ms=round(1000 * NOTICE_SECONDS))
-        await context.write(notice.SerializeToString())
-        await asyncio.sleep(NOTICE_SECONDS)
+        yield produce_pb2.ProduceResponse(throttled_ms=round(1000 * NOTICE_SECONDS)).SerializeToString()
+        yield from pause(NOTICE_SECONDS)
         left -= NOTICE_SECONDS
-    if seconds:
-        await asyncio.sleep(seconds)
+    yield from pause(seconds)
     return round(1000 * seconds)
 
 

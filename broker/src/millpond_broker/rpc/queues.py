@@ -10,6 +10,7 @@ from urllib.parse import unquote
 
 import grpc
 
+from millpond._streams.outbox import Messages
 from millpond.v1 import queues_pb2 as pb
 from millpond.wire.errors import InvalidRequest
 from millpond.wire.ranges import Range
@@ -21,6 +22,7 @@ from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.queues.flush_timer import AWAITED_MS, NEEDED_MS
 from millpond_broker.queues.service import Queue, Wanted
 from millpond_broker.queues.worker_stream import (
+    NOTHING,
     Leased,
     Start,
     WorkerOptions,
@@ -28,8 +30,9 @@ from millpond_broker.queues.worker_stream import (
     WorkSession,
     with_right,
 )
-from millpond_broker.rpc.calls import Context, bidi, read_all, serve, unary
+from millpond_broker.rpc.calls import Context, bidi, unary
 from millpond_broker.rpc.convert import error_detail
+from millpond_broker.rpc.direct_port import DirectPort
 from millpond_broker.rpc.gate import (
     gate,
     has_read,
@@ -38,6 +41,7 @@ from millpond_broker.rpc.gate import (
     reading_paced,
     topics_admitted,
 )
+from millpond_broker.rpc.streams import Stream
 
 _VERDICTS: Final = {
     pb.VERDICT_ACK: Verdict.ACK,
@@ -80,8 +84,9 @@ LEASE_SECONDS_MAX: Final = 7 * 24 * 3600.0
 class QueueService:
     """Serves the workers and the administrators of work queues."""
 
-    def __init__(self, broker: Broker) -> None:
+    def __init__(self, broker: Broker, direct: DirectPort | None) -> None:
         self._broker = broker
+        self._direct = direct
 
     def handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
         """Return the methods by name."""
@@ -102,14 +107,14 @@ class QueueService:
             session.may_dead_letter = may_dead_letter
             session.hold.wait_seconds = reading_paced()
             client = current().client_id, unquote(context.peer()).partition(":")[2]
-            reader = read_all(
+            await Stream(
                 context,
                 session,
                 pb.WorkRequest,
                 lambda request: _take(session, request, *client),
-                session.room,
-            )
-            await serve(session, reader, _write(context, session))
+                _responses(session),
+                direct=self._direct,
+            ).serve()
 
     # --- administrators -------------------------------------------------------------------------------
 
@@ -268,10 +273,13 @@ def _settlement(message: pb.Settlement) -> Settlement:
     )
 
 
-async def _write(context: Context, session: WorkSession) -> None:
-    while message := await session.take():
+def _responses(session: WorkSession) -> Messages:
+    while (message := session.take()) is not None:
+        if message is NOTHING:
+            yield None
+            continue
         has_read(message.leased)
-        await context.write(_response(message).SerializeToString())
+        yield _response(message).SerializeToString()
 
 
 def _response(message: WorkMessage) -> pb.WorkResponse:

@@ -30,6 +30,7 @@ from millpond_broker.rpc.access import AccessService
 from millpond_broker.rpc.admin import AdminService
 from millpond_broker.rpc.backup import BackupService
 from millpond_broker.rpc.calls import MESSAGE_BYTES_MAX
+from millpond_broker.rpc.direct_port import DirectPort
 from millpond_broker.rpc.encryption import Encryption
 from millpond_broker.rpc.entrance import guarded
 from millpond_broker.rpc.fetch import FetchService
@@ -65,6 +66,10 @@ IDLE_MS_MAX: Final = 10 * 60_000
 """A connection without any call is closed after this long. Our own clients always have a call open, and other
 clients reconnect automatically.
 """
+DIRECT_STREAMS_MAX: Final = 4096
+"""The most streams with a direct connection. Further ones stay on gRPC."""
+DIRECT_SHARE: Final = 8
+"""At most one in this many of the descriptors for clients is kept for direct connections."""
 _OPTIONS: Final = (
     ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
     ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
@@ -101,21 +106,25 @@ class RpcOptions:
     encryption: Encryption = field(default_factory=Encryption)
     connections_max: int | None = None
     """How many clients may be connected. The descriptors that are left are for logs."""
+    direct_listen: str | None = None
+    """host:port for direct connections; None if all streams stay on gRPC."""
 
 
-def services(broker: Broker) -> dict[str, dict[str, grpc.RpcMethodHandler[Any, Any]]]:
+def services(
+    broker: Broker, direct: DirectPort | None
+) -> dict[str, dict[str, grpc.RpcMethodHandler[Any, Any]]]:
     """Return the handlers by the full name of their service and by method."""
     known: Mapping[str, tuple[Any, dict[str, grpc.RpcMethodHandler[Any, Any]]]] = {
-        "ProduceService": (produce_pb2, ProduceService(broker).handlers()),
+        "ProduceService": (produce_pb2, ProduceService(broker, direct).handlers()),
         "ProducerService": (produce_pb2, ProducerService(broker).handlers()),
-        "FetchService": (fetch_pb2, FetchService(broker).handlers()),
+        "FetchService": (fetch_pb2, FetchService(broker, direct).handlers()),
         "MetadataService": (metadata_pb2, MetadataService(broker).handlers()),
         "OffsetService": (offsets_pb2, OffsetService(broker).handlers()),
         "AdminService": (admin_pb2, AdminService(broker).handlers()),
         "AccessService": (access_pb2, AccessService(broker).handlers()),
         "BackupService": (backup_pb2, BackupService(broker).handlers()),
         "GroupService": (groups_pb2, GroupService(broker).handlers()),
-        "QueueService": (queues_pb2, QueueService(broker).handlers()),
+        "QueueService": (queues_pb2, QueueService(broker, direct).handlers()),
         "RightsService": (rights_pb2, RightsService(broker).handlers()),
         "ScheduleService": (schedules_pb2, ScheduleService(broker).handlers()),
         "SchemaService": (schemas_pb2, SchemaService(broker).handlers()),
@@ -137,9 +146,11 @@ class RpcServer:
     def __init__(self, broker: Broker, options: RpcOptions) -> None:
         self._options = options
         limit = options.connections_max
-        more = () if limit is None else (("grpc.max_allowed_incoming_connections", limit),)
+        direct_max = DIRECT_STREAMS_MAX if limit is None else min(DIRECT_STREAMS_MAX, limit // DIRECT_SHARE)
+        self._direct = DirectPort(options.encryption, direct_max)
+        more = () if limit is None else (("grpc.max_allowed_incoming_connections", limit - direct_max),)
         self._server = grpc.aio.server(options=(*_OPTIONS, *more))
-        served = services(broker)
+        served = services(broker, self._direct)
         self._health = Health(served)
         self._names = (*served, SIGN_IN, HEALTH, reflection.SERVICE_NAME)
         is_open = {HEALTH: self._health.handlers(), SIGN_IN: SignInService(broker.identity).handlers()}
@@ -153,6 +164,8 @@ class RpcServer:
         reflection.enable_server_reflection(self._names, self._server)
         port = bind(self._options.listen, "broker.listen", self._options.encryption.add_port(self._server))
         await self._server.start()
+        if self._options.direct_listen is not None and not self._options.encryption.is_optional:
+            self._direct.listen(self._options.direct_listen, port)
         return port
 
     def set_serving(self, *, serving: bool) -> None:
@@ -162,5 +175,6 @@ class RpcServer:
     async def stop(self, seconds: float) -> None:
         """Refuse new calls, wait up to `seconds` for the others, and end them."""
         self._health.set_serving(serving=False)
+        await self._direct.close()
         await self._server.stop(seconds)
         self._options.encryption.close()

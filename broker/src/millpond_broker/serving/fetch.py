@@ -56,15 +56,13 @@ class Fetched(NamedTuple):
 
 
 class FetchMessage(NamedTuple):
-    """One message for the consumer; false if there is nothing to send. `pong` is 0 if no ping was
-    received.
-    """
+    """One message for the consumer. `pong` is 0 if no ping was received."""
 
     fetched: list[Fetched]
     pong: int = 0
 
-    def __bool__(self) -> bool:
-        return bool(self.fetched or self.pong)
+
+NOTHING: Final = FetchMessage([])
 
 
 class Subscription:
@@ -109,7 +107,7 @@ class Subscription:
 
 
 class FetchSession:
-    """The subscriptions of one stream. One task may handle requests while another calls `take`."""
+    """The subscriptions of one stream."""
 
     def __init__(self, partitions: ReplicaManager, limits: FetchLimits, metrics: BrokerMetrics) -> None:
         self._partitions = partitions
@@ -130,8 +128,9 @@ class FetchSession:
         self._pong = 0
         self._input_ended = False
         self._error: MillpondError | None = None
-        self._wake = asyncio.Event()
-        self.hold: Final = Hold(self._wake)
+        self.wake: Callable[[], None] = lambda: None
+        """Called whenever `take` may have something new. Whoever serves the stream sets it."""
+        self.hold: Final = Hold(lambda: self.wake())  # noqa: PLW0108 - `wake` is set later
         self._has_room = asyncio.Event()
 
     # --- requests -------------------------------------------------------------------------------------
@@ -139,7 +138,7 @@ class FetchSession:
     def grant(self, credit_bytes: int) -> None:
         """Add to the credit of the consumer."""
         self._credit_bytes = min(self._credit_bytes + credit_bytes, self._limits.credit_bytes_max)
-        self._wake.set()
+        self.wake()
 
     def start(
         self,
@@ -190,7 +189,7 @@ class FetchSession:
         alive.
         """
         self._pong = number
-        self._wake.set()
+        self.wake()
 
     def stop(self, handle: int) -> None:
         """End a subscription. One that has already ended is ignored."""
@@ -203,23 +202,27 @@ class FetchSession:
         if not subscription.is_ready:
             subscription.is_ready = True
             self._ready.append(subscription)
-            self._wake.set()
+            self.wake()
+
+    def has_room(self) -> bool:
+        """Whether the next request may be read."""
+        return len(self._ends) < SUBSCRIPTIONS_MAX
 
     async def room(self) -> None:
         """Wait until the next request may be read. Reading stops while the client does not take responses."""
-        while len(self._ends) >= SUBSCRIPTIONS_MAX:
+        while not self.has_room():
             self._has_room.clear()
             await self._has_room.wait()
 
     def end_of_input(self) -> None:
         """The consumer has half-closed the stream: end it."""
         self._input_ended = True
-        self._wake.set()
+        self.wake()
 
     def fail(self, error: MillpondError) -> None:
         """End the stream with this error, which `take` raises."""
         self._error = error
-        self._wake.set()
+        self.wake()
 
     def _end(
         self,
@@ -230,24 +233,23 @@ class FetchSession:
     ) -> None:
         self._subscriptions.pop(handle, None)
         self._ends.append(Fetched(handle, b"", None, error, diverged_at, hidden_offsets=hidden_offsets))
-        self._wake.set()
+        self.wake()
 
     # --- answers --------------------------------------------------------------------------------------
 
-    async def take(self) -> FetchMessage:
-        """Wait for something to send. Return at least one response and at most about one chunk of bytes, or
-        an empty message once the consumer has half-closed the stream. Raises the error that ended the stream.
+    def take(self) -> FetchMessage | None:
+        """Return the next message, with at most about one chunk of bytes; NOTHING if there is none yet, and
+        None once the consumer has half-closed the stream. Raises the error that ended the stream.
         """
-        while True:
-            if self._error is not None:
-                raise self._error
-            if self._input_ended:
-                return FetchMessage([])
-            if taken := FetchMessage(self._collect(), self._pong):
-                self._pong = 0
-                return taken
-            self._wake.clear()
-            await self._wake.wait()
+        if self._error is not None:
+            raise self._error
+        if self._input_ended:
+            return None
+        fetched = self._collect() if self._ready or self._ends else []
+        if not (fetched or self._pong):
+            return NOTHING
+        pong, self._pong = self._pong, 0
+        return FetchMessage(fetched, pong)
 
     def _collect(self) -> list[Fetched]:
         answers: list[Fetched] = []

@@ -130,7 +130,7 @@ class _Waiting:
 
 
 class ProduceSession:
-    """The batches of one stream. `offer` and `take` may be called by two tasks; `close` ends both."""
+    """The batches of one stream. `offer` takes them, and `take` returns their results."""
 
     def __init__(
         self,
@@ -155,13 +155,24 @@ class ProduceSession:
         # Results that were not sent yet. Bounded by RESULTS_UNREAD_MAX, plus the results of one message and
         # of the batches that were in progress when the limit was reached.
         self._results: list[Result] = []
-        self._has_results = asyncio.Event()
+        self.wake: Callable[[], None] = lambda: None
+        """Called whenever `take` may have something new. Whoever serves the stream sets it."""
         self._has_room = asyncio.Event()
         self._unanswered_bytes = 0
         self._unanswered = 0
         self._input_ended = False
         self._error: MillpondError | None = None
         self._closed = False
+
+    def has_room(self) -> bool:
+        """Whether the next message may be read without a call of `room`."""
+        backlog = self._backlog
+        return (
+            not self._unchecked
+            and self._unanswered_bytes < backlog.limits.stream_bytes_max
+            and len(self._results) < RESULTS_UNREAD_MAX
+            and backlog.unanswered_bytes < backlog.limits.total_bytes_max
+        )
 
     async def room(self) -> None:
         """Check the batches of the last message, and wait until the next message may be read."""
@@ -276,34 +287,31 @@ class ProduceSession:
 
     def _add(self, result: Result) -> None:
         self._results.append(result)
-        self._has_results.set()
+        self.wake()
 
     def end_of_input(self) -> None:
-        """The client sends no more batches: `take` returns an empty list once all are answered."""
+        """The client sends no more batches: `take` returns None once all are answered."""
         self._input_ended = True
-        self._has_results.set()
+        self.wake()
 
     def fail(self, error: MillpondError) -> None:
         """End the stream with this error: no more batches are accepted, and `take` raises the error once all
         appended batches are answered.
         """
         self._error = error
-        self._has_results.set()
+        self.wake()
 
-    async def take(self) -> list[Result]:
-        """Wait for results. Return those since the last call, or an empty list once the client has
-        half-closed the stream and all batches are answered.
-
-        Raises the error that ended the stream.
+    def take(self) -> list[Result] | None:
+        """Return the results since the last call, or None once the client has half-closed the stream and all
+        batches are answered. Raises the error that ended the stream.
         """
-        while not self._results:
+        if not self._results:
             if not self._unanswered:
                 if self._error is not None:
                     raise self._error
                 if self._input_ended:
-                    return []
-            self._has_results.clear()
-            await self._has_results.wait()
+                    return None
+            return []
         results, self._results = self._results, []
         self._has_room.set()
         return results

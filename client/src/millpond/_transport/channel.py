@@ -12,6 +12,8 @@ from google.protobuf.descriptor import ServiceDescriptor
 from google.protobuf.message_factory import GetMessageClass
 
 from millpond._core.cluster_view import Unreached
+from millpond._streams.frame_socket import FrameSocket, connect, framed
+from millpond._streams.notices import TICKET_BYTES, WISH_KEY, Offer, wish
 from millpond._transport.authorization import Authorization, TokenFile
 from millpond._transport.convert import call_metadata, error_in
 from millpond._transport.process import wall_clock_ahead_s
@@ -76,8 +78,14 @@ class Link:
         check: Callable[[], None],
         tls: ClientTls | None = None,
         authorization: Authorization = None,
+        *,
+        is_direct: bool = False,
     ) -> None:
+        """`is_direct`: whether streams may move to direct connections."""
         self.address = address
+        self._is_direct = is_direct
+        self.direct_again_at = 0.0
+        """No stream moves before this time of the loop's clock, because a direct connection has failed."""
         self._tls = tls
         self._credentials = None if tls is None else tls.credentials
         self._is_lost = False
@@ -90,7 +98,7 @@ class Link:
             client_id, None if isinstance(authorization, TokenFile) else authorization
         )
         self._channel = self._open()
-        self._callables: dict[tuple[str, str], Any] = {}
+        self._callables: dict[tuple[str, str, bool], Any] = {}
 
     def _open(self) -> grpc.aio.Channel:
         if self._credentials is None:
@@ -158,17 +166,49 @@ class Link:
         self._check()
         return self._begin(self._callable(service, method, "stream_stream"))
 
+    def raw_stream(self, service: ServiceDescriptor, method: str) -> Any:
+        """Open a stream of serialized messages, which the broker may offer a direct connection."""
+        self._check()
+        multicallable = self._callable(service, method, "stream_stream", is_raw=True)
+        if not self._is_direct:
+            return self._begin(multicallable)
+        wished = wish(self.address.rpartition(":")[2], is_encrypted=self._tls is not None)
+        return self._begin(multicallable, more=((WISH_KEY, wished),))
+
+    async def connect_directly(self, offer: Offer) -> FrameSocket:
+        """Return the connection that the broker has offered for a stream. Raises OSError."""
+        host, tls = self.address.rpartition(":")[0].strip("[]"), self._tls
+        connection = await connect(host, offer.port)
+        socket = await framed(connection, TICKET_BYTES, None if tls is None else tls.context, host)
+        try:
+            socket.send(offer.ticket)
+            if await socket.receive() != offer.receipt:
+                raise ConnectionRefusedError("another program answers there")
+        except BaseException:  # also after a cancellation, nothing may stay open
+            socket.close()
+            raise
+        socket.buffer.frame_bytes_max = MESSAGE_BYTES_MAX
+        return socket
+
     def watch(self, service: ServiceDescriptor, method: str, request: Any) -> Any:
         """Open a stream of responses to one request (grpc.aio.UnaryStreamCall)."""
         self._check()
         return self._begin(self._callable(service, method, "unary_stream"), request)
 
-    def _begin(self, multicallable: Any, *request: Any, timeout: float | None = None) -> Any:
+    def _begin(
+        self,
+        multicallable: Any,
+        *request: Any,
+        timeout: float | None = None,
+        more: tuple[tuple[str, str], ...] = (),
+    ) -> Any:
         """Begin a call with this client's credential. A stream keeps its token for as long as it is open."""
         if (file := self._token_file) is None:
-            return multicallable(*request, timeout=timeout, metadata=self._metadata)
+            return multicallable(*request, timeout=timeout, metadata=(*self._metadata, *more))
         shown = file.current()
-        call = multicallable(*request, timeout=timeout, metadata=call_metadata(self._client_id, shown))
+        call = multicallable(
+            *request, timeout=timeout, metadata=(*call_metadata(self._client_id, shown), *more)
+        )
         call.add_done_callback(lambda _call: file.ended(shown))
         return call
 
@@ -210,16 +250,18 @@ class Link:
             return ClusterUnavailable(tried={self.address: reason})
         return told
 
-    def _callable(self, service: ServiceDescriptor, method: str, kind: str) -> Any:
+    def _callable(self, service: ServiceDescriptor, method: str, kind: str, *, is_raw: bool = False) -> Any:
         if self._is_lost:
             self._renew()
-        key = service.full_name, method
+        key = service.full_name, method, is_raw
         if (found := self._callables.get(key)) is None:
             descriptor = service.methods_by_name[method]
             found = getattr(self._channel, kind)(
                 f"/{service.full_name}/{method}",
-                request_serializer=GetMessageClass(descriptor.input_type).SerializeToString,
-                response_deserializer=GetMessageClass(descriptor.output_type).FromString,
+                request_serializer=bytes
+                if is_raw
+                else GetMessageClass(descriptor.input_type).SerializeToString,
+                response_deserializer=bytes if is_raw else GetMessageClass(descriptor.output_type).FromString,
             )
             self._callables[key] = found
         return found

@@ -137,7 +137,10 @@ class Connection:
         timeout: float,
         tls: ClientTls | None = None,
         authorization: Authorization = None,
+        *,
+        is_direct: bool = True,
     ) -> None:
+        self._is_direct = is_direct
         self.client_id = client_id
         self._tls = tls
         self._authorization = authorization
@@ -183,6 +186,8 @@ class Connection:
         timeout: float,
         tls: ClientTls | None = None,
         authorization: Authorization = None,
+        *,
+        is_direct: bool = True,
     ) -> Connection:
         """Connect to the first address that answers.
 
@@ -191,7 +196,7 @@ class Connection:
         addresses is a broker's. Raises Unauthenticated if a broker does not know this client.
         """
         process.check()
-        connection = cls(addresses_of(bootstrap), client_id, timeout, tls, authorization)
+        connection = cls(addresses_of(bootstrap), client_id, timeout, tls, authorization, is_direct=is_direct)
         try:
             connection.deadline(timeout)
             assert connection._guard is not None, "a new connection has its guard"
@@ -464,7 +469,7 @@ class Connection:
             broker = view.address
         if (link := self.links.get(broker)) is None:
             link = self.links[broker] = Link(
-                broker, self.client_id, self.check, self._tls, self._authorization
+                broker, self.client_id, self.check, self._tls, self._authorization, is_direct=self._is_direct
             )
         return link
 

@@ -9,23 +9,36 @@ when to open the next stream.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Sized
+import logging
+from collections.abc import Callable, Sized
 from contextlib import suppress
 from typing import Any, Final, Self
 
 import grpc.aio
 from google.protobuf.descriptor import ServiceDescriptor
+from google.protobuf.message_factory import GetMessageClass
 
+from millpond._streams.frame_socket import FrameSocket
+from millpond._streams.notices import END_FRAME, MOVED, NOTICE, Offer
+from millpond._streams.outbox import Outbox
 from millpond._transport.channel import WRITE_ERRORS, Link, read_within
+from millpond._transport.runner import forks
 from millpond._transport.tasks import Tasks, end
-from millpond.wire.errors import MillpondError
+from millpond.wire.errors import ClusterUnavailable, MillpondError
 
 HALF_CLOSE_SECONDS: Final = 1.0
 """How long a broker may take to end a half-closed stream before it is cancelled."""
+CONNECT_SECONDS: Final = 5.0
+"""How long a direct connection may take. The stream does not wait for it."""
+DIRECT_AGAIN_SECONDS: Final = 30.0
+"""How long no stream to a broker moves after a direct connection has failed."""
+
+_log: Final = logging.getLogger("millpond")
 
 
 class StreamPump:
-    """Opens a stream, and passes each response to `receive` from a task that reads it.
+    """Opens a stream, passes each response to `receive`, and writes the requests of `start_writer`. It moves
+    the stream to a direct connection if the broker offers one.
 
     Leaving the `async with` block cancels the stream if it is still open, and ends its tasks.
     """
@@ -38,23 +51,42 @@ class StreamPump:
         method: str,
         receive: Callable[[Any], None],
     ) -> None:
-        self.call: Final = link.stream(service, method)
-        self.reading: Final = tasks.start(self._read(link, method, receive), f"{method.lower()}-read")
+        self.call: Final = link.raw_stream(service, method)
+        self._parse: Any = GetMessageClass(service.methods_by_name[method].output_type).FromString
+        self._receive = receive
+        self._link = link
         self._tasks = tasks
         self._method = method
+        self._loop = asyncio.get_running_loop()
+        self._outbox: Outbox | None = None
+        self._socket: FrameSocket | None = None
+        self._moving: list[asyncio.Task[None]] = []
+        self._direct_ended: asyncio.Event | None = None
+        """Set after the last response on the direct connection. None until the responses have moved there."""
+        self.reading: Final = tasks.start(self._read(), f"{method.lower()}-read")
         self._running: list[asyncio.Task[Any]] = [self.reading]
 
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, *_: object) -> None:
+    async def __aexit__(self, kind: object, *_: object) -> None:
         if not self.call.done():
             self.call.cancel()
-        await end(*self._running)
+            if kind is None and self._socket is not None:  # the direct connection may be what hangs
+                self._link.direct_again_at = self._loop.time() + DIRECT_AGAIN_SECONDS
+        if self._socket is not None:
+            self._socket.close()
+        await end(*self._running, *self._moving)
 
-    def start_writer(self, writer: Coroutine[Any, Any, None]) -> None:
-        """Run `writer` as a task. It writes to `call`, suppresses WRITE_ERRORS, and finally half-closes."""
-        self._running.append(self._tasks.start(writer, f"{self._method.lower()}-write"))
+    def start_writer(self, outbox: Outbox) -> None:
+        """Write the requests of the outbox from now on, and half-close the stream after the last."""
+        self._outbox = outbox
+        self._running.append(self._tasks.start(self._write(outbox), f"{self._method.lower()}-write"))
+
+    async def _write(self, outbox: Outbox) -> None:
+        with suppress(*WRITE_ERRORS):  # the reader says why
+            await outbox.run(self.call.write)
+            await self.call.done_writing()
 
     @property
     def is_running(self) -> bool:
@@ -74,16 +106,67 @@ class StreamPump:
         has_result = reading.done() and not reading.cancelled() and reading.exception() is None
         return reading.result() if has_result else None
 
-    async def _read(self, link: Link, method: str, receive: Callable[[Any], None]) -> MillpondError | None:
-        call = self.call
+    async def _read(self) -> MillpondError | None:
+        call, link, error = self.call, self._link, None
         try:
-            while (response := await call.read()) is not grpc.aio.EOF:
-                receive(response)
+            while (message := await call.read()) is not grpc.aio.EOF:
+                if not message.startswith(NOTICE):
+                    self._receive(self._parse(message))
+                elif message == MOVED:
+                    self._read_directly()
+                else:
+                    self._moving.append(self._tasks.start(self._move(Offer.unpack(message)), "direct"))
             if await call.code() is not grpc.StatusCode.OK:
-                return await _status_of(call, link, method)
-        except grpc.aio.AioRpcError as error:
-            return link.error_of(error, method)
-        return None
+                error = await _status_of(call, link, self._method)
+        except grpc.aio.AioRpcError as failed:
+            error = link.error_of(failed, self._method)
+        if self._direct_ended is not None and not isinstance(error, ClusterUnavailable):
+            with suppress(TimeoutError):  # the status may have overtaken the last responses
+                async with asyncio.timeout(HALF_CLOSE_SECONDS):
+                    await self._direct_ended.wait()
+        if self._socket is not None:
+            self._socket.close()
+        return error
+
+    # --- the direct connection --------------------------------------------------------------------------
+
+    async def _move(self, offer: Offer) -> None:
+        link = self._link
+        await asyncio.sleep(max(0.0, link.direct_again_at - self._loop.time()))
+        try:
+            async with asyncio.timeout(CONNECT_SECONDS):
+                socket = await link.connect_directly(offer)
+        except (OSError, TimeoutError, RuntimeError) as error:  # at its exit, Python resolves no names
+            _log.debug("no direct connection to %s, so the stream stays on gRPC: %r", link.address, error)
+            link.direct_again_at = self._loop.time() + DIRECT_AGAIN_SECONDS
+            return
+        assert self._outbox is not None, "the broker offers it only after requests"
+        self._socket, socket.on_frame, socket.on_closed = socket, self._receive_frame, self._direct_closed
+        self._outbox.move(socket)
+        try:
+            with forks.private(socket.connection):
+                await asyncio.Event().wait()  # until the stream ends
+        finally:
+            socket.close()
+
+    def _read_directly(self) -> None:
+        assert self._socket is not None, "the broker moves after the client"
+        self._direct_ended = asyncio.Event()
+        self._socket.resume()
+        if self._socket.is_closed:
+            self._direct_ended.set()
+
+    def _receive_frame(self, frame: memoryview) -> None:
+        if frame != END_FRAME:
+            self._receive(self._parse(frame))
+        elif self._socket is not None:
+            self._socket.close()
+
+    def _direct_closed(self) -> None:
+        if self._outbox is not None:
+            self._outbox.stop()
+        if self._direct_ended is not None:
+            self._direct_ended.set()
 
 
 async def until_ended(streams: Sized, changed: asyncio.Event, seconds: float) -> None:

@@ -69,7 +69,7 @@ def tls_files(
     if tls is False and given:
         raise InvalidConfig(key="tls", reason=f"is False, but {given[0]} is given, which needs TLS")
     if tls is None and not given:
-        tls = _switched(environ.get(TLS_VARIABLE, ""))
+        tls = switch(environ, TLS_VARIABLE)
     if tls is False:
         return None
     if certificate is None and key is None:
@@ -81,11 +81,13 @@ def tls_files(
     return files if tls or any(files) else None
 
 
-def _switched(text: str) -> bool | None:
+def switch(environ: Mapping[str, str], name: str) -> bool | None:
+    """Return whether a variable is on or off; None if it is not set. Raises InvalidConfig."""
+    text = environ.get(name, "")
     try:
         return _SWITCH[text.strip().lower()]
     except KeyError:
-        raise InvalidConfig(key=TLS_VARIABLE, reason=f"{text!r} is neither 1 nor 0") from None
+        raise InvalidConfig(key=name, reason=f"{text!r} is neither 1 nor 0") from None
 
 
 class ClientTls:

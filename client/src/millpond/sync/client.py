@@ -47,6 +47,7 @@ def connect(
     tracing: Tracing | bool | None = None,
     on_stats: Callable[[ClientStats], object] | None = None,
     stats_interval: Duration = 10.0,
+    direct: bool | None = None,
 ) -> Client:
     """Connect to the cluster at `bootstrap`. Close the client after use, or use it in a `with` block.
 
@@ -68,6 +69,7 @@ def connect(
             tracing=tracing,
             on_stats=on_stats,
             stats_interval=stats_interval,
+            direct=direct,
         )
     )
 

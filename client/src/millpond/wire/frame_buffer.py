@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import struct
 from typing import Final
 
 LENGTH_BYTES: Final = 4
@@ -13,42 +13,50 @@ BUFFER_BYTES: Final = 64 << 10
 BUFFER_KEPT_BYTES_MAX: Final = (1 << 20) + (64 << 10)
 """A larger buffer is given back after the frame that needed it. Pushes and fetched parts have up to 1 MiB."""
 
+_LENGTH: Final = struct.Struct(">I").unpack_from
+
 
 class FrameBuffer:
     """Received bytes that were not taken yet. `frame_bytes_max` may be changed at any time."""
 
     def __init__(self, frame_bytes_max: int) -> None:
         self.frame_bytes_max = frame_bytes_max
-        self._buffer = bytearray(BUFFER_BYTES_MIN)
+        self._buffer = memoryview(bytearray(BUFFER_BYTES_MIN))
+        self._size_bytes = BUFFER_BYTES_MIN
         # What was received and not taken is between these two.
         self._start = self._end = 0
 
     def room(self) -> memoryview:
         """Where the next bytes belong; never empty."""
-        return memoryview(self._buffer)[self._end :]
+        return self._buffer[self._end :]
 
-    def received(self, count: int) -> Iterator[memoryview]:
-        """This many bytes were written to `room`: yield the frames that they complete, without their lengths.
-        Each is valid until `room` is called. Raises ValueError for a frame that is too long.
+    def received(self, count: int) -> list[memoryview]:
+        """This many bytes were written to `room`: return the frames that they complete, without their
+        lengths. Each is valid until `room` is called. Raises ValueError for a frame that is too long.
         """
-        self._end += count
-        is_full = self._end == len(self._buffer)
+        buffer, start, end = self._buffer, self._start, self._end + count
+        frames: list[memoryview] = []
         needed = LENGTH_BYTES
-        while self._end - self._start >= LENGTH_BYTES:
-            begin = self._start + LENGTH_BYTES
-            length = int.from_bytes(self._buffer[self._start : begin], "big")
+        while end - start >= LENGTH_BYTES:
+            (length,) = _LENGTH(buffer, start)
             if length > self.frame_bytes_max:
                 raise ValueError(f"a frame of {length} bytes")
-            if self._end - begin < length:
+            begin = start + LENGTH_BYTES
+            if end - begin < length:
                 needed = LENGTH_BYTES + length
                 break
-            self._start = begin + length
-            yield memoryview(self._buffer)[begin : self._start]
-        self._make_room(needed, is_full=is_full)
+            start = begin + length
+            frames += (buffer[begin:start],)
+        if start == end < self._size_bytes <= BUFFER_KEPT_BYTES_MAX:
+            self._start = self._end = 0
+        else:
+            self._start, self._end = start, end
+            self._make_room(needed, is_full=end == self._size_bytes)
+        return frames
 
     def _make_room(self, needed: int, *, is_full: bool) -> None:
         """Make the next frame fit. Always in a new buffer, because callers may still hold `room`."""
-        size = len(self._buffer)
+        size = self._size_bytes
         wanted = size
         if is_full and size < BUFFER_BYTES:
             wanted = min(4 * size, BUFFER_BYTES)
@@ -57,7 +65,8 @@ class FrameBuffer:
         if wanted == size and self._start == self._end:
             self._start = self._end = 0
         elif wanted != size or self._start + needed > size:
-            left = memoryview(self._buffer)[self._start : self._end]
-            self._buffer = bytearray(max(needed, wanted))
+            left = self._buffer[self._start : self._end]
+            self._size_bytes = max(needed, wanted)
+            self._buffer = memoryview(bytearray(self._size_bytes))
             self._buffer[: len(left)] = left
             self._start, self._end = 0, len(left)

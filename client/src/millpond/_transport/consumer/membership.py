@@ -205,7 +205,7 @@ class Membership:
                     self._wake.clear()
                     for request_id, request in self._member.take(self._loop.time()):
                         async with asyncio.timeout(core.HEARTBEAT_ANSWER_SECONDS):
-                            await call.write(self._message(request_id, request))
+                            await call.write(self._message(request_id, request).SerializeToString())
                     await self._until_due()
                 await call.done_writing()
             error = await pump.result()

@@ -7,15 +7,15 @@ its own.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from millpond._core.cluster_view import ClusterView
 from millpond._core.consumer.cursor import FetchAsk, FetchedPart, Session
 from millpond._core.consumer.fetcher import Fetcher
-from millpond._transport.channel import WRITE_ERRORS, Link
+from millpond._streams.outbox import Messages, Outbox
+from millpond._transport.channel import Link
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
 from millpond._transport.stream_pump import HALF_CLOSE_SECONDS, StreamPump, until_ended
@@ -52,8 +52,8 @@ class FetchStreams:
         self._tasks = Tasks("consumer")
         self._wake = asyncio.Event()
         """Wakes the supervisor after a seek, or when a stream has ended."""
-        self._streams: dict[int, asyncio.Event] = {}
-        """Wakes the writer of a stream, by session."""
+        self._streams: dict[int, Outbox] = {}
+        """By session."""
         self._loop = asyncio.get_running_loop()
         self._closing = False
 
@@ -68,8 +68,8 @@ class FetchStreams:
 
     def handed_out(self) -> None:
         """Grant new credit after records left the buffer."""
-        for wake in self._streams.values():
-            wake.set()
+        for outbox in self._streams.values():
+            outbox.wake()
 
     async def close(self, timeout: float | None) -> None:
         """End every stream, then every task."""
@@ -100,7 +100,7 @@ class FetchStreams:
                 self._follow(view)
                 seen = view
             for session in self._fetcher.plan(view, self._loop.time()):
-                self._streams[session.id] = asyncio.Event()
+                self._streams[session.id] = Outbox(self._requests(session))
                 running = self._tasks.start(self._run(session), f"fetch-{session.broker}")
                 running.add_done_callback(partial(self._lost, session))
             self.handed_out()  # wakes the writers, which send the changed subscriptions
@@ -139,12 +139,12 @@ class FetchStreams:
 
     async def _stream(self, link: Link, session: Session) -> MillpondError | None:
         async with StreamPump(self._tasks, link, FETCH, "Fetch", partial(self._receive, session)) as pump:
-            pump.start_writer(self._write(pump.call, session))
+            pump.start_writer(self._streams[session.id])
             while pump.is_running:
                 now = self._loop.time()
                 if session.stalled(now):
                     return ClusterUnavailable(tried={link.address: "the stream stalled: no answer to a ping"})
-                self._streams[session.id].set()  # a ping may be due
+                self._streams[session.id].flush()  # a ping may be due
                 await pump.wait(timeout=max(0.01, session.wake_at - now))
             return await pump.result()
 
@@ -169,18 +169,15 @@ class FetchStreams:
         if parts:
             self._progress()
 
-    async def _write(self, call: Any, session: Session) -> None:
-        """Write the fetcher's requests until the session is closing, then half-close the stream."""
-        wake = self._streams[session.id]
-        # The reader reports the error of a failed stream, so the writer just ends.
-        with contextlib.suppress(*WRITE_ERRORS):
-            while not (session.closing or self._closing):
-                wake.clear()
-                if (ask := self._fetcher.take_request(session, self._loop.time())) is not None:
-                    await call.write(_request(ask, is_uncommitted=self._is_uncommitted))
-                else:
-                    await wake.wait()
-            await call.done_writing()
+    def _requests(self, session: Session) -> Messages:
+        """Yield the fetcher's requests until the session is closing."""
+        while not (session.closing or self._closing):
+            ask = self._fetcher.take_request(session, self._loop.time())
+            yield (
+                None
+                if ask is None
+                else _request(ask, is_uncommitted=self._is_uncommitted).SerializeToString()
+            )
 
 
 def _request(ask: FetchAsk, *, is_uncommitted: bool) -> fetch_pb2.FetchRequest:

@@ -7,13 +7,13 @@ sender knows best whether to retry, and its sequence number lets the leader reco
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections import deque
 from functools import partial
-from typing import Any, Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from millpond._core.cluster_view import TopicView
-from millpond._transport.channel import WRITE_ERRORS, Link
+from millpond._streams.outbox import Messages, Outbox
+from millpond._transport.channel import Link
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
 from millpond._transport.producer.stream import ACKS, HALF_CLOSE_SECONDS, PRODUCE
@@ -60,7 +60,8 @@ class _Stream:
         self.waiting: deque[_Sent] = deque()
         self.waiting_bytes = 0
         self.unanswered: dict[int, _Sent] = {}
-        self.wake = asyncio.Event()
+        self.is_closing = False
+        self.outbox = Outbox(_requests(self))
 
     def fail(self, error: MillpondError) -> None:
         """What was not written yet has the same error: it may not overtake what came before it."""
@@ -110,14 +111,15 @@ class BatchWriter:
         request = pb.ProduceBatch(id=self._last_id, topic_id=topic.topic_id, partition=partition, batch=batch)
         answer: asyncio.Future[Written] = self._loop.create_future()
         stream.waiting.append(_Sent(request, acks, answer))
-        stream.wake.set()
+        stream.outbox.wake()
         return answer
 
     async def close(self, timeout: float | None = None) -> None:
         """End all streams. Batches without an answer fail."""
         self._is_closing = True
         for stream in self._streams.values():
-            stream.wake.set()
+            stream.is_closing = True
+            stream.outbox.wake()
         await until_ended(self._streams, self._ended, HALF_CLOSE_SECONDS if timeout is None else timeout)
         self._connection.release(self)
         await self._tasks.stop()
@@ -135,29 +137,26 @@ class BatchWriter:
 
     async def _stream(self, link: Link, stream: _Stream) -> MillpondError | None:
         async with StreamPump(self._tasks, link, PRODUCE, "Produce", partial(_receive, stream)) as pump:
-            pump.start_writer(self._write(pump.call, stream))
+            pump.start_writer(stream.outbox)
             await pump.wait()
             return await pump.result(timeout=HALF_CLOSE_SECONDS)
 
-    async def _write(self, call: Any, stream: _Stream) -> None:
-        # The reader reports the error of a failed stream, so the writer just ends.
-        with contextlib.suppress(*WRITE_ERRORS):
-            while stream.waiting or not self._is_closing:
-                if not stream.waiting:
-                    stream.wake.clear()
-                    await stream.wake.wait()
-                    continue
-                sent = _message(stream.waiting)
-                stream.waiting_bytes -= sum(len(each.batch.batch) for each in sent)
-                acks = sent[0].acks
-                stream.unanswered |= {each.batch.id: each for each in sent}
-                await call.write(pb.ProduceRequest(acks=ACKS[acks], batches=[each.batch for each in sent]))
-                if acks == "none":
-                    for each in sent:
-                        stream.unanswered.pop(each.batch.id, None)
-                        if not each.answer.done():
-                            each.answer.set_result(Written(-1))
-            await call.done_writing()
+
+def _requests(stream: _Stream) -> Messages:
+    while stream.waiting or not stream.is_closing:
+        if not stream.waiting:
+            yield None
+            continue
+        sent = _message(stream.waiting)
+        stream.waiting_bytes -= sum(len(each.batch.batch) for each in sent)
+        acks = sent[0].acks
+        stream.unanswered |= {each.batch.id: each for each in sent}
+        yield pb.ProduceRequest(acks=ACKS[acks], batches=[each.batch for each in sent]).SerializeToString()
+        if acks == "none":
+            for each in sent:
+                stream.unanswered.pop(each.batch.id, None)
+                if not each.answer.done():
+                    each.answer.set_result(Written(-1))
 
 
 def _message(waiting: deque[_Sent]) -> list[_Sent]:

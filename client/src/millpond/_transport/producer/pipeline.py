@@ -138,8 +138,8 @@ class Pipeline:
     def _end_tick(self) -> None:
         with self.lock:
             self.accumulator.end_tick()
-            if self._producing is not None and not self.connection.closed:
-                self._producing.wake()
+        if self._producing is not None and not self.connection.closed:
+            self._producing.wake()
 
     def is_yield_due(self) -> bool:
         """Whether other tasks should run now: a send with room never waits, and nothing leaves meanwhile."""
@@ -192,9 +192,10 @@ class Pipeline:
         with self.lock:
             self.accumulator.end_tick()
             self.sender.flush()
-            assert self._producing is not None, "only an open producer has batches"
-            self._producing.wake()
-            return list(self.accumulator.unsettled.values())
+            unsettled = list(self.accumulator.unsettled.values())
+        assert self._producing is not None, "only an open producer has batches"
+        self._producing.wake()
+        return unsettled
 
     async def flush(self, timeout: float | None) -> None:
         """Wait until all current batches are settled. Raises OperationTimeout after `timeout` seconds."""
@@ -208,8 +209,8 @@ class Pipeline:
             if self.accumulator.settled_up_to(number):
                 return
             self._flushing[wake] = number
-            assert self._producing is not None, "only an open producer has batches"
-            self._producing.wake()
+        assert self._producing is not None, "only an open producer has batches"
+        self._producing.wake()
         telling = loop.call_later(WARN_AFTER_SECONDS, self._tell)
         try:
             async with asyncio.timeout(timeout):

@@ -1,14 +1,13 @@
 """Runs a sender: opens a stream to each broker that it has batches for, writes messages and reads answers.
 
-The sender makes all decisions. One supervisor task follows the metadata and the clock; each stream has one
-task that reads and one that writes. Streams end by half-close. The sender is used only under `lock`, since
+The sender makes all decisions. One supervisor task follows the metadata and the clock; each stream has a
+`StreamPump`. Streams end by half-close. The sender is used only under `lock`, since
 threads of the synchronous client add records.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import math
 from collections.abc import Callable, Sequence
@@ -18,6 +17,7 @@ from typing import Any, Final
 
 from millpond._core.cluster_view import ClusterView
 from millpond._core.producer.sender import Answer, Attempt, Sender, Session
+from millpond._streams.outbox import Messages, Outbox
 from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
@@ -48,12 +48,11 @@ REPAIR_SECONDS: Final = 1.0
 
 
 class _Stream:
-    """The stream of one session, with the events that its tasks wait for."""
+    """The stream of one session."""
 
-    def __init__(self, session: Session, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, session: Session, requests: Messages, loop: asyncio.AbstractEventLoop) -> None:
         self.session = session
-        self.wake = asyncio.Event()
-        """Set when there may be something to write."""
+        self.outbox = Outbox(requests)
         self.stalled: asyncio.Future[None] = loop.create_future()
 
 
@@ -80,6 +79,8 @@ class ProduceStreams:
         """Wakes the supervisor."""
         self._wake_at = 0.0
         """When the supervisor runs next if it is not woken."""
+        self._look_seconds = min(REPAIR_SECONDS, sender.options.stall_s)
+        """No deadline of a batch that is sent now comes sooner than this."""
         self._defect: InternalError | None = None
         """The error that ended the supervisor, if any."""
         self._closing = False
@@ -93,14 +94,15 @@ class ProduceStreams:
         self._tasks.keep(self._watch_view, "produce-view")
 
     def wake(self) -> None:
-        """Process new records or a flush. Called in the loop's thread, under the lock."""
-        if self._defect is not None:
-            self._sender.fail(self._defect)
-            return
-        unplaced = self._sender.place_new(self._connection.view)
+        """Send new records, or what a flush has made due. Called in the loop's thread, without the lock."""
+        with self._lock:
+            if self._defect is not None:
+                self._sender.fail(self._defect)
+                return
+            unplaced = self._sender.place_new(self._connection.view)
         for stream in self._streams.values():
-            stream.wake.set()
-        if unplaced or self._sender.wake_at() < self._wake_at:
+            stream.outbox.flush()
+        if unplaced or self._wake_at > self._loop.time() + self._look_seconds:
             self._wake.set()
 
     async def close(self, seconds: float | None) -> None:
@@ -111,7 +113,7 @@ class ProduceStreams:
         self._closing = True
         self._wake.set()
         for stream in self._streams.values():
-            stream.wake.set()
+            stream.outbox.wake()
         try:
             await until_ended(
                 self._streams, self._ended, patience if seconds is None else min(patience, seconds)
@@ -155,15 +157,15 @@ class ProduceStreams:
                 sessions = self._sender.plan(view, now)
                 self._wake_at = self._sender.wake_at()
                 if self._sender.accumulator.unsettled:
-                    self._wake_at = min(self._wake_at, repair_at)
+                    self._wake_at = min(self._wake_at, repair_at, now + self._look_seconds)
             for session in sessions:
-                self._streams[session.number] = _Stream(session, self._loop)
+                self._streams[session.number] = _Stream(session, self._requests(session), self._loop)
                 running = self._tasks.start(self._run(session), f"produce-{session.broker}")
                 running.add_done_callback(partial(self._lost, session))
             for stream in self._streams.values():
                 if stream.session.failed is not None and not stream.stalled.done():
                     stream.stalled.set_result(None)
-                stream.wake.set()
+                stream.outbox.flush()
             await _until(self._wake, self._wake_at, self._loop)
 
     # --- one stream -------------------------------------------------------------------------------------
@@ -191,8 +193,9 @@ class ProduceStreams:
 
     async def _stream(self, link: Link, stream: _Stream) -> MillpondError | None:
         async with StreamPump(self._tasks, link, PRODUCE, "Produce", partial(self._receive, stream)) as pump:
-            pump.start_writer(self._write(pump.call, stream))
-            await pump.wait(stream.stalled)
+            if await self._connects(pump.call, stream):
+                pump.start_writer(stream.outbox)
+                await pump.wait(stream.stalled)
             return await pump.result(stream.stalled, timeout=HALF_CLOSE_SECONDS)
 
     def _receive(self, stream: _Stream, response: produce_pb2.ProduceResponse) -> None:
@@ -204,30 +207,24 @@ class ProduceStreams:
             )
             for result in response.results
         ]
-        # First, so that the broker gets its next batches before tasks that waited for room go on.
-        stream.wake.set()
         with self._lock:
             self._sender.throttled_ms += response.throttled_ms
             self._sender.answered(stream.session, answers, self._loop.time())
+        if self._sender.accumulator.active:
+            stream.outbox.flush()  # before tasks that waited for room go on
 
-    async def _write(self, call: Any, stream: _Stream) -> None:
-        """Write the sender's messages until the producer closes, then half-close the stream."""
-        # The reader reports the error of a failed stream, so the writer just ends.
-        with contextlib.suppress(*WRITE_ERRORS):
-            if not await self._connects(call, stream):
-                return
-            while not self._closing:
-                stream.wake.clear()
+    def _requests(self, session: Session) -> Messages:
+        """Yield the sender's messages until the producer closes."""
+        while not self._closing:
+            with self._lock:
+                attempts = self._sender.take(session, self._loop.time())
+            if not attempts:
+                yield session.wake_at
+                continue
+            yield self._request(attempts).SerializeToString()
+            if self._acks == produce_pb2.ACKS_NONE:
                 with self._lock:
-                    attempts = self._sender.take(stream.session, self._loop.time())
-                if not attempts:
-                    await _until(stream.wake, stream.session.wake_at, self._loop)
-                    continue
-                await call.write(self._request(attempts))
-                if self._acks == produce_pb2.ACKS_NONE:
-                    with self._lock:
-                        self._sender.written(stream.session, attempts)
-            await call.done_writing()
+                    self._sender.written(session, attempts)
 
     async def _connects(self, call: Any, stream: _Stream) -> bool:
         """Wait for the stream's connection, and give the stream up if there is none in time.
@@ -244,6 +241,8 @@ class ProduceStreams:
             session.failed = ClusterUnavailable(tried=tried)
             if not stream.stalled.done():
                 stream.stalled.set_result(None)
+            return False
+        except WRITE_ERRORS:  # the reader says why
             return False
         return True
 

@@ -10,14 +10,15 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from millpond._core.queue_lanes import dead_letters_of, topics_of
 from millpond._core.worker.lane import HUNGRY_SECONDS, Lane, Leased, Partition, Request, Settled, Stream
 from millpond._core.worker.messages import Verdict
 from millpond._core.worker.prefetcher import AHEAD_SECONDS, Prefetcher
 from millpond._core.worker.ready import Now
-from millpond._transport.channel import WRITE_ERRORS, Link
+from millpond._streams.outbox import Messages, Outbox, pause
+from millpond._transport.channel import Link
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
 from millpond._transport.stream_pump import HALF_CLOSE_SECONDS, StreamPump, until_ended
@@ -104,7 +105,7 @@ class WorkerStreams:
         """The number of retries, for brokers that are too old to say which attempt is the last."""
         self._progress = progress
         self._tasks = Tasks("worker")
-        self._wakes: dict[Stream, asyncio.Event] = {}
+        self._outboxes: dict[Stream, Outbox] = {}
         self._wake = asyncio.Event()
         self._loop = connection.loop
         self._closing = False
@@ -133,8 +134,8 @@ class WorkerStreams:
 
     def wake(self) -> None:
         """Wake the writers, because handlers have room or there are outcomes to send."""
-        for wake in self._wakes.values():
-            wake.set()
+        for outbox in self._outboxes.values():
+            outbox.wake()
 
     async def close(self) -> None:
         """End all streams and tasks."""
@@ -142,7 +143,7 @@ class WorkerStreams:
         self.wake()
         if self._looking is not None:
             self._looking.cancel()
-        await until_ended(self._wakes, self._wake, 2 * HALF_CLOSE_SECONDS)
+        await until_ended(self._outboxes, self._wake, 2 * HALF_CLOSE_SECONDS)
         await self._tasks.stop()
 
     async def _follow(self) -> None:
@@ -162,7 +163,7 @@ class WorkerStreams:
                 self.pulse.beat()
             for lane in prefetcher.lanes:
                 for stream in lane.plan(self._connection.view, self._names(lane), now, self.begin):
-                    self._wakes[stream] = asyncio.Event()
+                    self._outboxes[stream] = Outbox(self._requests(stream))
                     running = self._tasks.start(self._run(stream), f"work-{stream.broker}")
                     running.add_done_callback(partial(self._lost, stream))
                 if any(stream.start for stream in lane.streams.values()):
@@ -215,7 +216,7 @@ class WorkerStreams:
     # --- streams --------------------------------------------------------------------------------------
 
     def _lost(self, stream: Stream, _task: asyncio.Task[None]) -> None:
-        del self._wakes[stream]
+        del self._outboxes[stream]
         stream.lane.lost(stream, self._loop.time() + random.uniform(0, 0.1))  # noqa: S311 - spreads attempts
         self._wake.set()
 
@@ -232,7 +233,7 @@ class WorkerStreams:
 
     async def _stream(self, link: Link, stream: Stream) -> MillpondError | None:
         async with StreamPump(self._tasks, link, QUEUES, "Work", partial(self._receive, stream)) as pump:
-            pump.start_writer(self._write(pump.call, stream))
+            pump.start_writer(self._outboxes[stream])
             while pump.is_running:
                 if stream.is_silent(self._loop.time()):
                     return InternalError(reason=f"broker {stream.broker} does not answer pings")
@@ -240,34 +241,30 @@ class WorkerStreams:
                 await pump.wait(timeout=1.0)
                 # Nothing could be heard while the program blocked the event loop.
                 stream.heard_at += max(0.0, self._loop.time() - due)
-                self._wakes[stream].set()  # a ping may be due
+                self._outboxes[stream].flush()  # a ping may be due
             return await pump.result()
 
-    async def _write(self, call: Any, stream: Stream) -> None:
-        wake, prefetcher = self._wakes[stream], self._prefetcher
-        with suppress(*WRITE_ERRORS):  # the reader says why
-            await call.write(pb.WorkRequest(worker=self._worker))
-            while not self._closing:
-                wake.clear()
-                ready = prefetcher.ready
-                request = prefetcher.request(stream, self._loop.time())
-                if (
-                    request.outcomes or prefetcher.ready > ready
-                ):  # in order, outcomes and time make others ready
-                    self._progress()
-                if request:
-                    await call.write(_message(request))
-                    await asyncio.sleep(
-                        next(gather_s for pace, gather_s in GATHER_SECONDS if prefetcher.pace >= pace)
-                    )
-                    continue
-                try:
-                    async with asyncio.timeout(HUNGRY_SECONDS if prefetcher.is_hungry else None):
-                        await wake.wait()
-                except TimeoutError:
+    def _requests(self, stream: Stream) -> Messages:
+        prefetcher, now = self._prefetcher, self._loop.time
+        yield pb.WorkRequest(worker=self._worker).SerializeToString()
+        while not self._closing:
+            ready = prefetcher.ready
+            request = prefetcher.request(stream, now())
+            if request.outcomes or prefetcher.ready > ready:  # in order, outcomes and time make others ready
+                self._progress()
+            if request:
+                yield _message(request).SerializeToString()
+                yield from pause(
+                    next(gather_s for pace, gather_s in GATHER_SECONDS if prefetcher.pace >= pace)
+                )
+            elif prefetcher.is_hungry:
+                hungry_until = now() + HUNGRY_SECONDS
+                yield hungry_until
+                if now() >= hungry_until:
                     self.wake()  # the others may be asked, too
-            await call.write(pb.WorkRequest(done=True))
-            await call.done_writing()
+            else:
+                yield None
+        yield pb.WorkRequest(done=True).SerializeToString()
 
     def _receive(self, stream: Stream, response: pb.WorkResponse) -> None:
         prefetcher, lane, now = self._prefetcher, stream.lane, Now(self._loop.time(), time.time() * 1000)
@@ -301,7 +298,7 @@ class WorkerStreams:
                 _tell_lost(partition, [(max(start, each.start), min(end_, each.end)) for start, end_ in held])
             prefetcher.leased(stream, leased, now)
         if response.leased and prefetcher.ready == ready:
-            self._wakes[stream].set()  # gaps and markers of transactions are settled at once
+            self._outboxes[stream].wake()  # gaps and markers of transactions are settled at once
         for handle, count in response.missed.items():
             if (partition := stream.partitions.get(handle)) is not None:
                 _log.warning(

@@ -1,0 +1,191 @@
+"""Serves a bidirectional stream of a client, on gRPC or on the direct connection to which it has moved."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final, Generic, Protocol
+
+import grpc
+
+from millpond._streams.frame_socket import FrameSocket
+from millpond._streams.notices import END_FRAME, MOVED, WISH_KEY, Offer
+from millpond._streams.outbox import Messages, Outbox
+from millpond.wire.errors import BrokerNotReady, MillpondError, Outcome
+from millpond_broker.access.identity import open_call
+from millpond_broker.rpc.calls import MESSAGE_BYTES_MAX, REQUEST_BYTES_MAX, Context, M, parse, unexpected
+from millpond_broker.rpc.direct_port import DirectPort
+from millpond_broker.rpc.gate import watched
+
+OFFER_AFTER_MESSAGES: Final = 16
+"""A stream with fewer messages, in both directions together, is not worth another connection."""
+CLOSE_SECONDS_MAX: Final = 1.0
+"""How long the end of a call waits for the client to read the last responses on a direct connection."""
+
+
+class Session(Protocol):
+    """The state of one stream."""
+
+    wake: Callable[[], None]
+    """Called whenever there may be a response, or the stream may have ended. `Stream` sets it."""
+
+    def has_room(self) -> bool:
+        """Whether the next request may be read."""
+
+    async def room(self) -> None:
+        """Wait until `has_room`."""
+
+    def end_of_input(self) -> None:
+        """The client has half-closed the stream."""
+
+    def fail(self, error: MillpondError) -> None:
+        """End the stream with this error, which its responses raise."""
+
+    def close(self) -> None:
+        """The stream has ended."""
+
+
+class Stream(Generic[M]):
+    """Passes each request to `take`, and writes the `responses`. Invalid requests end the stream.
+
+    `take` may return how many seconds to wait before the next request. Without `direct`, the stream stays on
+    gRPC.
+    """
+
+    def __init__(
+        self,
+        context: Context,
+        session: Session,
+        request: type[M],
+        take: Callable[[M], float | None],
+        responses: Messages,
+        *,
+        direct: DirectPort | None,
+        bytes_max: int = REQUEST_BYTES_MAX,
+    ) -> None:
+        self._context = context
+        self._session = session
+        self._request = request
+        self._take = take
+        self._direct = direct
+        self._bytes_max = bytes_max
+        self._outbox = Outbox(responses)
+        self._messages = 0
+        self._offer: Offer | None = None
+        self._socket: FrameSocket | None = None
+        self._has_moved = False
+        self._pause_seconds: float | None = None
+        self._paused = asyncio.Event()
+        self._closed = asyncio.Event()
+        session.wake = self._outbox.wake
+
+    async def serve(self) -> None:
+        """Run the stream until its responses end. Raises the error that ended the session."""
+        if (call := open_call.get()) is not None:
+            call.fail = self._session.fail
+        try:
+            try:
+                failure = await self._exchange()
+            finally:
+                self._session.close()
+            if self._socket is not None and self._outbox.has_moved:
+                # Closing with unread requests would reset the connection, and could destroy responses.
+                self._socket.on_frame = lambda _frame: None
+                self._socket.resume()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(CLOSE_SECONDS_MAX):
+                        await self._closed.wait()
+        finally:
+            if self._direct is not None and self._offer is not None:
+                self._direct.withdraw(self._offer)
+            if self._socket is not None:
+                self._socket.close()
+        if failure is not None:
+            raise failure
+
+    async def _exchange(self) -> MillpondError | None:
+        failure: MillpondError | None = None
+        with watched(self._session):
+            async with asyncio.TaskGroup() as tasks:
+                reading = tasks.create_task(self._read())
+                try:
+                    await self._outbox.run(self._write)
+                except MillpondError as error:
+                    failure = error
+                reading.cancel()
+        return failure
+
+    async def _write(self, message: bytes) -> None:
+        self._count_message()
+        await self._context.write(message)
+
+    async def _read(self) -> None:
+        """Read requests from gRPC. After the move, only resume the socket whenever there is room again."""
+        try:
+            while True:
+                await self._session.room()
+                if self._pause_seconds:
+                    await asyncio.sleep(self._pause_seconds)
+                    self._pause_seconds = None
+                if self._socket is not None and self._has_moved:
+                    self._paused.clear()
+                    self._socket.resume()
+                    await self._paused.wait()
+                    continue
+                data: object = await self._context.read()
+                if data is grpc.aio.EOF:
+                    self._session.end_of_input()
+                    return
+                assert isinstance(data, bytes), "no deserializer is set"
+                if self._socket is not None and data == MOVED:
+                    self._move(self._socket)
+                else:
+                    self._count_message()
+                    self._pause_seconds = self._take(parse(self._request, data, self._bytes_max))
+        except Exception as error:  # the top level of a task: passed to the responses, which end the stream
+            self._fail(error)
+
+    def _fail(self, error: Exception) -> None:
+        self._session.fail(error if isinstance(error, MillpondError) else unexpected(self._request, error))
+
+    # --- the direct connection --------------------------------------------------------------------------
+
+    def _count_message(self) -> None:
+        self._messages += 1
+        if self._messages % OFFER_AFTER_MESSAGES == 0 and self._offer is None and self._direct is not None:
+            wished = dict(self._context.invocation_metadata() or ()).get(WISH_KEY)
+            self._offer = self._direct.offer(wished, self._connected)
+            if self._offer is not None:
+                self._outbox.tell(self._offer.pack())
+
+    def _connected(self, socket: FrameSocket) -> None:
+        self._socket = socket
+        socket.buffer.frame_bytes_max = MESSAGE_BYTES_MAX
+        socket.on_frame, socket.on_closed = self._receive, self._lost
+
+    def _move(self, socket: FrameSocket) -> None:
+        self._has_moved = True
+        self._outbox.move(socket)
+        if socket.is_closed:
+            self._lost()
+
+    def _receive(self, frame: memoryview) -> None:
+        assert self._socket is not None, "the frame came from it"
+        try:
+            if frame == END_FRAME:
+                self._socket.on_frame = lambda _frame: None
+                self._session.end_of_input()
+                return
+            self._pause_seconds = self._take(parse(self._request, frame, self._bytes_max))
+            if self._pause_seconds or not self._session.has_room():
+                self._socket.pause()
+                self._paused.set()
+        except Exception as error:  # a callback of the event loop: as in `_read`
+            self._socket.on_frame = lambda _frame: None
+            self._fail(error)
+
+    def _lost(self) -> None:
+        self._closed.set()
+        if self._has_moved:
+            self._outbox.stop(BrokerNotReady(reason="the direct connection broke", outcome=Outcome.UNKNOWN))

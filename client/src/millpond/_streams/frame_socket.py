@@ -1,0 +1,258 @@
+"""Frames on a socket of the event loop, with or without TLS: a length in four bytes, and as many bytes.
+
+asyncio's transports are not used. Their TLS runs in Python, and a Ctrl-C inside them can drop received bytes
+unnoticed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import ssl
+from collections import deque
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Final
+
+from millpond.wire.frame_buffer import LENGTH_BYTES, FrameBuffer
+
+COPIED_BYTES_MAX: Final = 16 << 10
+"""A larger frame is written apart from its length, which costs less than a copy."""
+TLS_RECORD_BYTES: Final = 16 << 10
+"""The most that one read or write with TLS moves."""
+TLS_RECORDS_MAX: Final = 32
+"""How many records are read before other callbacks get a turn."""
+KEEPALIVE_SECONDS: Final = 30
+"""How often an idle connection is probed, so that firewalls do not forget it."""
+
+_NOT_NOW: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+
+
+class FrameSocket:
+    """Sends and receives frames. It begins paused; its owner sets the callbacks, and calls `resume`.
+
+    The connection is closed if anything goes wrong, also if a callback raises: no frame is ever skipped.
+    """
+
+    def __init__(self, connection: socket.socket, frame_bytes_max: int) -> None:
+        self.connection: Final = connection
+        self.buffer: Final = FrameBuffer(frame_bytes_max)
+        self.on_frame: Callable[[memoryview], None] = _ignore
+        """Receives each frame, which is valid until the call returns."""
+        self.on_writable: Callable[[], None] = _ignore
+        """Called when `is_writable` has become true again."""
+        self.on_closed: Callable[[], None] = _ignore
+        self.is_writable = True
+        """Whether the connection is open, and the kernel has taken all frames. Writers wait for this."""
+        self.is_closed = False
+        self._loop = asyncio.get_running_loop()
+        self._descriptor = connection.fileno()
+        self._pid = os.getpid()
+        self._tls = connection if isinstance(connection, ssl.SSLSocket) else None
+        self._is_paused = True
+        self._unread: deque[bytes] = deque()
+        """Frames that were received before the pause; at most one buffer of them."""
+        self._unsent: deque[memoryview] = deque()
+
+    # --- sending ----------------------------------------------------------------------------------------
+
+    def send(self, frame: bytes) -> None:
+        """Send a frame, or queue what the kernel does not take. A closed connection drops it."""
+        size = len(frame)
+        length = size.to_bytes(LENGTH_BYTES, "big")
+        if not self.is_writable:
+            if not self.is_closed:
+                self._unsent += (memoryview(length), memoryview(frame))
+            return
+        try:
+            if size <= COPIED_BYTES_MAX:
+                sent = self.connection.send(length + frame)
+            elif self._tls is None:
+                sent = self.connection.sendmsg((length, frame))
+            else:
+                sent = self.connection.send(length + frame[: TLS_RECORD_BYTES - LENGTH_BYTES])
+        except _NOT_NOW:
+            sent = 0
+        except OSError:
+            self.close()
+            return
+        if sent < LENGTH_BYTES + size:
+            # TLS wants a write that it has put off repeated with at least the same bytes.
+            rest = (
+                memoryview(length + frame)[sent:]
+                if sent < LENGTH_BYTES
+                else memoryview(frame)[sent - LENGTH_BYTES :]
+            )
+            self._unsent.append(rest)
+            self.is_writable = False
+            self._loop.add_writer(self._descriptor, self._write)
+
+    def _write(self) -> None:
+        unsent = self._unsent
+        try:
+            while unsent:
+                sent = self.connection.send(unsent[0]) if unsent[0] else 0
+                if sent < len(unsent[0]):
+                    unsent[0] = unsent[0][sent:]
+                else:
+                    unsent.popleft()
+            self._loop.remove_writer(self._descriptor)
+            self.is_writable = True
+        except _NOT_NOW:
+            return
+        except OSError:
+            self.close()
+            return
+        except BaseException:  # an interrupt: how much was sent is unknown
+            self.close()
+            raise
+        self.on_writable()
+
+    # --- receiving --------------------------------------------------------------------------------------
+
+    def pause(self) -> None:
+        """Receive no more frames until `resume`."""
+        if not (self._is_paused or self.is_closed):
+            self._loop.remove_reader(self._descriptor)
+        self._is_paused = True
+
+    def resume(self) -> None:
+        """Receive frames. Callbacks run with the context variables of this call."""
+        if self._is_paused and not self.is_closed:
+            self._is_paused = False
+            self._loop.add_reader(self._descriptor, self._read)
+            if self._unread or self._tls is not None:  # which may hold bytes that the kernel no longer has
+                self._loop.call_soon(self._read)
+
+    def _read(self) -> None:
+        unread, buffer, tls = self._unread, self.buffer, self._tls
+        try:
+            while unread and not self._is_paused:
+                self.on_frame(memoryview(unread.popleft()))
+            records = 0
+            while not self._is_paused:
+                try:
+                    count = self.connection.recv_into(buffer.room())
+                    frames = buffer.received(count)
+                except _NOT_NOW:
+                    return
+                except (OSError, ValueError):  # the latter for a frame that is too long
+                    count, frames = 0, []
+                if not count:
+                    self.close()
+                    return
+                for frame in frames:
+                    if self._is_paused:
+                        unread.append(bytes(frame))
+                    else:
+                        self.on_frame(frame)
+                records += 1
+                if tls is None or self.is_closed:
+                    return
+                if not tls.pending() and (count < TLS_RECORD_BYTES or records >= TLS_RECORDS_MAX):
+                    return
+        except BaseException:  # an interrupt, or a defect of the callback: frames may have been lost
+            self.close()
+            raise
+
+    def close(self) -> None:
+        """Close the connection at once, and drop what is not sent yet. Closing again does nothing."""
+        if self.is_closed:
+            return
+        self.is_closed = self._is_paused = True
+        self.is_writable = False
+        self._unsent.clear()
+        is_ours = os.getpid() == self._pid  # a forked child shares the selector of its parent
+        if is_ours:
+            self._loop.remove_reader(self._descriptor)
+            self._loop.remove_writer(self._descriptor)
+        self.connection.close()
+        if is_ours:
+            self.on_closed()
+
+    async def receive(self) -> bytes:
+        """Wait for one frame, as in a greeting, and pause again. Raises ConnectionResetError."""
+        frames: list[bytes] = []
+        done = asyncio.Event()
+
+        def take(frame: memoryview) -> None:
+            frames.append(bytes(frame))
+            self.pause()
+            done.set()
+
+        self.on_frame, self.on_closed = take, done.set
+        self.resume()
+        if not self.is_closed:
+            await done.wait()
+        if not frames or self.is_closed:
+            raise ConnectionResetError("the connection was closed")
+        return frames[0]
+
+
+def _ignore(*_: object) -> None:
+    return
+
+
+async def connect(host: str, port: int) -> socket.socket:
+    """Return a connection to the first address of the host that accepts one. Raises OSError."""
+    loop = asyncio.get_running_loop()
+    try:
+        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+    except socket.gaierror:
+        found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    failure = OSError(f"{host} has no address")
+    for family, *_, address in found:
+        try:
+            with ExitStack() as opened:
+                connection = opened.enter_context(socket.socket(family))
+                connection.setblocking(False)
+                await loop.sock_connect(connection, address)
+                opened.pop_all()
+        except OSError as error:
+            failure = error
+        else:
+            return connection
+    raise failure
+
+
+async def framed(
+    connection: socket.socket, frame_bytes_max: int, tls: ssl.SSLContext | None, host: str | None = None
+) -> FrameSocket:
+    """Return frames on a new connection, after a TLS handshake if there is a context. `host`: the name that
+    the server must prove; None on the server. Raises OSError, and closes the connection if it raises.
+    """
+    try:
+        connection.setblocking(False)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        if hasattr(socket, "TCP_KEEPIDLE"):
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_SECONDS)
+        if tls is not None:
+            connection = tls.wrap_socket(
+                connection, server_side=host is None, server_hostname=host, do_handshake_on_connect=False
+            )
+            await _shake_hands(connection)
+        return FrameSocket(connection, frame_bytes_max)
+    except BaseException:  # also after a cancellation, nothing may stay open
+        connection.close()
+        raise
+
+
+async def _shake_hands(connection: ssl.SSLSocket) -> None:
+    loop, descriptor, ready = asyncio.get_running_loop(), connection.fileno(), asyncio.Event()
+    while True:
+        try:
+            connection.do_handshake()
+        except ssl.SSLWantReadError:
+            loop.add_reader(descriptor, ready.set)
+        except ssl.SSLWantWriteError:
+            loop.add_writer(descriptor, ready.set)
+        else:
+            return
+        try:
+            ready.clear()
+            await ready.wait()
+        finally:
+            loop.remove_reader(descriptor)
+            loop.remove_writer(descriptor)

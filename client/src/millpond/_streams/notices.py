@@ -1,0 +1,42 @@
+"""The messages by which a stream moves. They begin with a zero byte, as no protobuf message does."""
+
+from __future__ import annotations
+
+import struct
+from typing import Final, NamedTuple, Self
+
+WISH_KEY: Final = "millpond-direct"
+"""The key of the wish in the metadata of a call."""
+NOTICE: Final = b"\0"
+MOVED: Final = b"\0moved"
+END: Final = b"\0end"
+END_FRAME: Final = memoryview(END)
+TICKET_BYTES: Final = 16
+
+_OFFER: Final = struct.Struct(f">6sH{TICKET_BYTES}s{TICKET_BYTES}s")
+
+
+def wish(port: int | str, *, is_encrypted: bool) -> str:
+    """Return the wish of a client that has dialled this port.
+
+    A broker grants only the wish that describes its own port. Any other has passed a proxy or a mapped port,
+    which a direct connection must not bypass, and usually cannot.
+    """
+    return f"{port},tls" if is_encrypted else str(port)
+
+
+class Offer(NamedTuple):
+    """Where a stream may move. Ticket and receipt are random, and valid once."""
+
+    port: int
+    ticket: bytes
+    receipt: bytes
+
+    def pack(self) -> bytes:
+        """Return the offer as a message."""
+        return _OFFER.pack(b"\0offer", *self)
+
+    @classmethod
+    def unpack(cls, message: bytes) -> Self:
+        """Return the offer in a message."""
+        return cls(*_OFFER.unpack_from(message)[1:])
