@@ -62,3 +62,19 @@ async def test_errors_of_a_call_and_of_what_follows_reach_the_caller(blocking: B
         await run_then(blocking, lambda: 0, lambda result: done.append(1 // result))
     await run_then(blocking, lambda: 1, done.append)
     assert done == [1]
+
+
+async def test_a_quick_call_is_waited_for_without_a_turn_of_the_loop() -> None:
+    thread, done = DiskThread("test"), []
+    asyncio.get_running_loop().call_soon(done.append, "another callback")
+    await run_then(thread, lambda: 1, done.append, block_seconds=60)
+    assert done == [1]
+    thread.close()
+
+
+async def test_a_call_that_hangs_lets_the_loop_go_on() -> None:
+    thread, done, may_end = DiskThread("test"), [], threading.Event()
+    asyncio.get_running_loop().call_soon(may_end.set)
+    await run_then(thread, lambda: may_end.wait(60), done.append, block_seconds=0.001)
+    assert done == [True]
+    thread.close()

@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Final, Protocol, TypeVar, cast
+from typing import Any, Final, Protocol, TypeVar
 
 from millpond_broker.core.cluster.clocks import SKEW_MS_MAX, ClockReport, ClusterTime, Correction
 
@@ -140,23 +140,26 @@ class DiskThread:
         self._running = 0
         self._is_closed = False
 
-    async def run(self, call: Callable[[], T], then: Callable[[T], None] | None = None) -> T:
-        """As `Blocking.run`. `then`: see `run_then`."""
+    async def run(
+        self, call: Callable[[], T], then: Callable[[T], None] | None = None, block_seconds: float = 0.0
+    ) -> T:
+        """As `Blocking.run`. For the other arguments see `run_then`."""
         assert not self._is_closed, "whoever needs the disk ends before this"
         if self._running >= len(self._threads) < self._threads_max:
             thread = threading.Thread(target=self._work, name=f"{self._name}_{self._running}", daemon=True)
             self._threads.append(thread)
             thread.start()
-        made = _Call(call, then, asyncio.get_running_loop())
+        made = _Call(call, then, asyncio.get_running_loop(), is_blocking=block_seconds > 0)
         self._running += 1
         self._calls.put(made)
         try:
-            await made.over()
+            if not (block_seconds and made.block(block_seconds)):
+                await made.over()
         finally:
             self._running -= 1
         if made.error is not None:
             raise made.error
-        return cast(T, made.result)
+        return made.result  # type: ignore[no-any-return]  # it is what `call` returned
 
     def close(self) -> None:
         """Wait for running calls and end the threads."""
@@ -172,12 +175,17 @@ class DiskThread:
             del call  # do not keep its objects alive until the next call
 
 
-async def run_then(blocking: Blocking, call: Callable[[], T], then: Callable[[T], None]) -> None:
+async def run_then(
+    blocking: Blocking, call: Callable[[], T], then: Callable[[T], None], block_seconds: float = 0.0
+) -> None:
     """Run `call` off the event loop, and then run `then` on the event loop with the result, also if the
     caller is cancelled meanwhile. Raises what either raises.
+
+    For up to `block_seconds`, the event loop may stand still and wait for the call, which costs less than
+    being woken. A call that hangs holds it up no longer.
     """
     if isinstance(blocking, DiskThread):
-        await blocking.run(call, then)  # one event loop iteration earlier than the code below
+        await blocking.run(call, then, block_seconds)  # one event loop iteration earlier than the code below
         return
     results: list[T] = []
     try:
@@ -190,20 +198,26 @@ async def run_then(blocking: Blocking, call: Callable[[], T], then: Callable[[T]
 class _Call:
     """A call that a thread carries out, and the task that waits for it."""
 
-    __slots__ = ("_call", "_is_over", "_loop", "_then", "_waiter", "error", "result")
+    __slots__ = ("_call", "_done", "_is_over", "_loop", "_then", "_token", "_waiter", "error", "result")
 
     def __init__(
         self,
         call: Callable[[], object],
         then: Callable[[Any], None] | None,
         loop: asyncio.AbstractEventLoop,
+        *,
+        is_blocking: bool,
     ) -> None:
         self._call = call
         self._then = then
         self._loop = loop
         self._is_over = False
+        self._token = {True: True} if is_blocking else {}
+        """Whoever pops it decides: the thread that `block` gets the result, `block` that it has given up."""
+        self._done = threading.Lock()
+        self._done.acquire()
         self._waiter: asyncio.Future[None] | None = None
-        self.result: object = None
+        self.result: Any = None
         self.error: BaseException | None = None
 
     def carry_out(self) -> None:
@@ -212,8 +226,18 @@ class _Call:
             self.result = self._call()
         except BaseException as error:  # raised where the call was made
             self.error = error
+        if self._token.pop(True, False):
+            self._done.release()
+            return
         with suppress(RuntimeError):  # the event loop is closed, so nobody waits
             self._loop.call_soon_threadsafe(self._finish)
+
+    def block(self, seconds: float) -> bool:
+        """Wait for the call without the event loop. Return whether it has ended within `seconds`."""
+        if not self._done.acquire(timeout=seconds) and self._token.pop(True, False):
+            return False
+        self._finish()
+        return True
 
     def _finish(self) -> None:
         if self._then is not None and self.error is None:

@@ -6,6 +6,9 @@ acknowledgements. While a sync is running, further partitions gather for the nex
 larger, not more frequent. With flush=interval, a log is synced `flush_interval_ms` after its first unsynced
 byte.
 
+When a few records are all that waits and the last sync was quick, the event loop stands still for the sync
+instead of being woken by it. The sync still runs in the thread, so a disk that hangs stalls no heartbeat.
+
 If a sync fails, nothing that it covered is acknowledged, and the log is out of service until it was cut and
 reopened (rule 40; `replica_manager` sees to that).
 """
@@ -14,12 +17,21 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final
 
 from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.replication.partition import Partition
 from millpond_broker.storage.group_commit import GroupCommit, Synced
 from millpond_broker.storage.log import PendingSync
 from millpond_broker.system import Blocking, Clock, run_then
+
+QUICK_SECONDS: Final = 0.001
+"""The event loop waits for a sync only if the one before took no longer than this."""
+BLOCK_SECONDS_MAX: Final = 0.002
+"""How long the event loop waits for a sync before it goes on."""
+FEW_RECORDS: Final = 4
+"""With more unsynced records, the next ones are probably arriving, and are better read during the sync."""
 
 
 class Syncer:
@@ -45,10 +57,12 @@ class Syncer:
         self._timers: dict[Partition, asyncio.TimerHandle] = {}
         self._wake = asyncio.Event()
         # Logs that are being synced: they must not be closed or reopened.
-        self._syncing: frozenset[Partition] = frozenset()
+        self._syncing: dict[Partition, PendingSync] = {}
+        # Set when the current sync has ended; None unless somebody waits for that.
+        self._synced: asyncio.Event | None = None
         # The monotonic time at which the current sync began; None if there is none.
         self._began: float | None = None
-        self._idle = asyncio.Condition()
+        self._was_quick = False
 
     def request(self, partition: Partition) -> None:
         """Schedule a sync after an append, or a repair after a failure. Repeated requests cost next to
@@ -65,8 +79,8 @@ class Syncer:
             self._timers[partition] = timer
 
     def _make_due(self, partition: Partition) -> None:
-        if (timer := self._timers.pop(partition, None)) is not None:
-            timer.cancel()
+        if partition in self._timers:
+            self._timers.pop(partition).cancel()
         self._due[partition] = None
         self._wake.set()
 
@@ -82,64 +96,66 @@ class Syncer:
         if (timer := self._timers.pop(partition, None)) is not None:
             timer.cancel()
         self._due.pop(partition, None)
-        async with self._idle:
-            await self._idle.wait_for(lambda: partition not in self._syncing)
+        while partition in self._syncing:
+            self._synced = self._synced or asyncio.Event()
+            await self._synced.wait()
 
     async def run(self) -> None:
         """Sync until cancelled. A running sync is finished and its results are applied before this
         returns.
         """
+        block_seconds = 0.0
         while True:
-            await self._wake.wait()
-            self._wake.clear()
-            partitions, self._due = list(self._due), {}
-            pending = self._begin(partitions)
-            if pending:
-                await self._sync(pending)
+            if not self._due:
+                self._wake.clear()
+                await self._wake.wait()
+            elif block_seconds:
+                await asyncio.sleep(0)  # the event loop never stands still twice in a row
+            records = self._begin()
+            if not self._syncing:
+                continue
+            block_seconds = BLOCK_SECONDS_MAX if self._was_quick and records <= FEW_RECORDS else 0.0
+            self._began = self._clock.monotonic()
+            try:
+                sync = partial(self._group_commit.sync, [*self._syncing.values()])
+                await run_then(self._disk, sync, self._settle, block_seconds)
+            finally:
+                self._began, self._syncing = None, {}
+                if self._synced is not None:
+                    self._synced.set()
+                    self._synced = None
 
-    def _begin(self, partitions: list[Partition]) -> list[tuple[Partition, PendingSync]]:
-        pending = []
-        for partition in partitions:
+    def _begin(self) -> int:
+        """Move the partitions that are due to `_syncing`. Return the number of their unsynced records."""
+        due, self._due, records = self._due, {}, 0
+        for partition in due:
             log = partition.log
             if log is None:
                 continue
             if log.failure is not None:
                 self._failed(partition)
             elif (part := log.begin_sync()) is not None:
-                pending.append((partition, part))
+                self._syncing[partition] = part
+                records += part.next_offset - log.durable_end
             else:
                 partition.advance()  # the log has synced itself: it does so to remove a refused append
-        return pending
+        return records
 
-    async def _sync(self, pending: list[tuple[Partition, PendingSync]]) -> None:
-        parts = [part for _, part in pending]
-        began = self._began = self._clock.monotonic()
-        self._syncing = frozenset(partition for partition, _ in pending)
-
-        def settle(results: Sequence[Synced]) -> None:
-            self._began = None
-            self._metrics.sync_seconds.observe(self._clock.monotonic() - began)
-            self._metrics.syncs += 1
-            for (partition, _), result in zip(pending, results, strict=True):
-                self._settle(partition, result)
-
-        try:
-            await run_then(self._disk, lambda: self._group_commit.sync(parts), settle)
-        finally:
-            self._began = None
-            self._syncing = frozenset()
-            async with self._idle:
-                self._idle.notify_all()
-
-    def _settle(self, partition: Partition, result: Synced) -> None:
-        result.settle()
-        log = partition.log
-        if log is None:
-            return
-        if log.failure is not None:
-            self._metrics.sync_failures += 1
-            self._failed(partition)
-            return
-        partition.advance()
-        if log.is_dirty:
-            self.request(partition)
+    def _settle(self, results: Sequence[Synced]) -> None:
+        assert self._began is not None, "a sync is running"
+        seconds, self._began = self._clock.monotonic() - self._began, None
+        self._was_quick = seconds <= QUICK_SECONDS
+        self._metrics.sync_seconds.observe(seconds)
+        self._metrics.syncs += 1
+        for partition, result in zip(self._syncing, results, strict=True):
+            result.settle()
+            log = partition.log
+            if log is None:
+                continue
+            if log.failure is not None:
+                self._metrics.sync_failures += 1
+                self._failed(partition)
+                continue
+            partition.advance()
+            if log.is_dirty:
+                self.request(partition)
