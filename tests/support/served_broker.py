@@ -129,7 +129,7 @@ async def serving(
         metrics=BrokerMetrics(),
         new_id=lambda: uuid.uuid4().bytes,
     )
-    server = RpcServer(broker, RpcOptions(listen=listen))
+    server = RpcServer(broker, RpcOptions(listen=listen, direct_listen="127.0.0.1:0"))
     port = await server.start()
     address = f"127.0.0.1:{port}"
     stopping, ready = asyncio.Event(), asyncio.Event()

@@ -97,6 +97,7 @@ class BrokerMetrics:
         "batches_out",
         "bytes_in",
         "bytes_out",
+        "direct_streams",
         "duplicates",
         "fetch_read_seconds",
         "fetch_streams",
@@ -125,6 +126,7 @@ class BrokerMetrics:
         self.refused: dict[str, int] = {}
         self.produce_streams = 0
         self.fetch_streams = 0
+        self.direct_streams = 0
         self.syncs = 0
         self.sync_failures = 0
         self.produce_seconds = Histogram()
@@ -183,6 +185,7 @@ _COUNTERS: Final = {
 _GAUGES: Final = {
     "produce_streams": "Open produce streams",
     "fetch_streams": "Open fetch streams",
+    "direct_streams": "Streams of clients that have a direct connection",
     "loop_lag_last_seconds": "Delay of the event loop at the last measurement",
 }
 _HISTOGRAMS: Final = {

@@ -15,6 +15,7 @@ from typing import Final
 from millpond._streams.frame_socket import FrameSocket, framed
 from millpond._streams.notices import TICKET_BYTES, Offer, wish
 from millpond_broker.listening import bind
+from millpond_broker.observe.metrics import BrokerMetrics
 from millpond_broker.rpc.encryption import Encryption
 from millpond_broker.rpc.mixed_port import listener
 
@@ -29,7 +30,8 @@ ACCEPT_AGAIN_SECONDS: Final = 1.0
 class DirectPort:
     """Offers direct connections from `listen` to `close`, to at most `streams_max` streams at a time."""
 
-    def __init__(self, encryption: Encryption, streams_max: int) -> None:
+    def __init__(self, encryption: Encryption, streams_max: int, metrics: BrokerMetrics) -> None:
+        self._metrics = metrics
         self._encryption = encryption
         self._streams_max = streams_max
         self._port = 0
@@ -78,7 +80,9 @@ class DirectPort:
 
     def withdraw(self, offer: Offer) -> None:
         """Forget the offer to a stream that has ended."""
-        del self._offers[offer.ticket]
+        _, take = self._offers.pop(offer.ticket)
+        if take is None:
+            self._metrics.direct_streams -= 1
 
     def _own(self, task: asyncio.Task[None]) -> None:
         self._tasks.add(task)
@@ -106,6 +110,7 @@ class DirectPort:
                 offer, take = self._offers.get(ticket, (None, None))
                 if offer is not None and take is not None:
                     self._offers[ticket] = offer, None
+                    self._metrics.direct_streams += 1
                     known, stranger = stranger, None
                     take(known)
                     known.send(offer.receipt)

@@ -147,7 +147,7 @@ class RpcServer:
         self._options = options
         limit = options.connections_max
         direct_max = DIRECT_STREAMS_MAX if limit is None else min(DIRECT_STREAMS_MAX, limit // DIRECT_SHARE)
-        self._direct = DirectPort(options.encryption, direct_max)
+        self._direct = DirectPort(options.encryption, direct_max, broker.metrics)
         more = () if limit is None else (("grpc.max_allowed_incoming_connections", limit - direct_max),)
         self._server = grpc.aio.server(options=(*_OPTIONS, *more))
         served = services(broker, self._direct)

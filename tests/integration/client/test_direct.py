@@ -1,0 +1,150 @@
+"""Streams move to direct connections without losing order, and stay on gRPC where they cannot."""
+
+import asyncio
+import gc
+import socket
+import urllib.request
+
+import pytest
+
+import millpond
+from millpond._streams.frame_socket import FrameSocket, connect, framed
+from millpond._streams.notices import TICKET_BYTES
+from millpond._transport import channel, stream_pump
+from millpond.errors import InvalidConfig
+from millpond.testing import LocalCluster
+from millpond_broker.rpc.streams import OFFER_AFTER_MESSAGES
+from tests.support.served_broker import serving
+from tests.support.waiting import until
+
+ENOUGH = 2 * OFFER_AFTER_MESSAGES
+
+
+@pytest.fixture
+async def served(tmp_path):
+    async with serving(tmp_path) as made:
+        async with millpond.connect(made.address) as client:
+            await client.admin.create_topic("t", partitions=1)
+        yield made
+
+
+def moved(served):
+    return served.broker.metrics.direct_streams
+
+
+async def send_some(producer):
+    return [(await producer.send("t", b"x")).offset for _ in range(ENOUGH)]
+
+
+async def test_records_of_any_size_keep_their_order_while_both_streams_move(served):
+    values = [b"%d" % number * (1 + (number % 7 == 0) * 30_000) for number in range(600)]
+    async with (
+        millpond.connect(served.address) as client,
+        client.producer() as producer,
+        client.consumer("t") as consumer,
+    ):
+        for number, value in enumerate(values):
+            delivery = await producer.enqueue("t", value)
+            await (delivery if number % 5 == 0 else asyncio.sleep(0))
+        await producer.flush()
+        assert [(await anext(consumer)).value for _ in values] == values
+        await until(lambda: moved(served) == 2)
+    await until(lambda: moved(served) == 0)
+
+
+async def test_a_worker_moves_and_settles_every_job(served):
+    async with (
+        millpond.connect(served.address) as client,
+        client.producer() as producer,
+        client.worker("t", group="g") as worker,
+    ):
+        for offset in range(3 * ENOUGH):
+            await producer.send("t", b"x")
+            message = await anext(worker)
+            assert (message.offset, message.attempt) == (offset, 1)
+            await message.ack()
+        assert moved(served) == 2
+
+
+async def test_a_direct_connection_that_breaks_loses_and_doubles_nothing(served, monkeypatch):
+    monkeypatch.setattr(stream_pump, "DIRECT_AGAIN_SECONDS", 0.0)
+    async with millpond.connect(served.address) as client, client.producer() as producer:
+        offsets = []
+        for _ in range(3):
+            offsets += await send_some(producer)
+            await until(lambda: moved(served) == 1)
+            offsets += await send_some(producer)
+            served.syncs.hold()
+            delivery = producer.send_nowait("t", b"x")
+            await until(lambda: served.syncs.waiting)
+            for each in gc.get_objects():
+                if type(each) is FrameSocket and not each.is_closed:
+                    each.connection.shutdown(socket.SHUT_RDWR)
+                    break
+            served.syncs.release()
+            offsets.append((await delivery).offset)
+        assert offsets == list(range(len(offsets)))
+
+
+async def test_a_stream_does_not_wait_for_a_port_that_never_answers(served, monkeypatch):
+    tried = asyncio.Event()
+
+    async def dropped(*_):
+        tried.set()
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(channel, "connect", dropped)
+    async with millpond.connect(served.address) as client, client.producer() as producer:
+        await send_some(producer)
+        await until(tried.is_set)
+        assert await send_some(producer) == list(range(ENOUGH, 2 * ENOUGH))
+        assert moved(served) == 0
+
+
+@pytest.mark.parametrize("how", ["argument", "variable", "another port"])
+async def test_streams_stay_on_grpc_if_asked_or_behind_a_proxy(served, monkeypatch, how):
+    if how == "variable":
+        monkeypatch.setenv("MILLPOND_DIRECT", "0")
+    if how == "another port":
+        monkeypatch.setattr(channel, "wish", lambda *_, **__: "1")
+    async with (
+        millpond.connect(served.address, direct=False if how == "argument" else None) as client,
+        client.producer() as producer,
+    ):
+        await send_some(producer)
+        assert not served.server._direct._offers
+
+
+def test_a_variable_that_is_neither_on_nor_off_is_refused(monkeypatch):
+    monkeypatch.setenv("MILLPOND_DIRECT", "perhaps")
+    with pytest.raises(InvalidConfig, match="MILLPOND_DIRECT"):
+        millpond.connect()
+
+
+@pytest.mark.parametrize("greeting", [bytes(TICKET_BYTES), b"", bytes(1000)])
+async def test_a_connection_without_a_ticket_is_closed(served, greeting):
+    stranger = await framed(await connect("127.0.0.1", served.server._direct._port), 100, None)
+    stranger.send(greeting)
+    with pytest.raises(ConnectionResetError):
+        await stranger.receive()
+
+
+async def test_streams_with_tls_and_a_token_move_too():
+    def count():
+        with urllib.request.urlopen(f"http://{cluster.http_address()}/metrics") as answer:
+            return next(
+                float(line.split()[1]) for line in answer if line.startswith(b"millpond_direct_streams")
+            )
+
+    values = [bytes([number]) * (1 + number * 4001) for number in range(100)]
+    async with (
+        LocalCluster(secure=True) as cluster,
+        cluster.client() as client,
+        client.producer() as producer,
+    ):
+        await client.admin.create_topic("t", partitions=1)
+        async with client.consumer("t") as consumer:
+            for value in values:
+                await producer.send("t", value)
+                assert (await anext(consumer)).value == value
+            await until(lambda: count() == 2)
