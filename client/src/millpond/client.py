@@ -271,16 +271,13 @@ def connect(
         raise ValueError(f"stats_interval must be greater than 0, not {stats_interval}")
     if bootstrap is None:
         bootstrap = os.environ.get(BOOTSTRAP_VARIABLE) or None
-    files = tls_files(os.environ, tls=tls, ca=ca, certificate=certificate, key=key)
-    authorization = authorization_of(os.environ, token, user, token_file)
-    settings = Tracing.of(tracing, os.environ)
     return Client(
         bootstrap,
         client_id,
         timeout,
-        files,
-        authorization,
-        tracing=settings,
+        tls_files(os.environ, tls=tls, ca=ca, certificate=certificate, key=key),
+        authorization_of(os.environ, token, user, token_file),
+        tracing=Tracing.of(tracing, os.environ),
         on_stats=on_stats,
         stats_interval=stats_interval,
         is_direct=(switch(os.environ, DIRECT_VARIABLE) if direct is None else direct) is not False,

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 
 import grpc
 import grpc.aio
 import pytest
 
+from millpond._streams.outbox import Outbox
+from millpond._transport.consumer.stream import FETCH
 from millpond._transport.stream_pump import StreamPump
 from millpond._transport.tasks import Tasks
+from millpond.v1.fetch_pb2 import FetchResponse
 
 
 class Stream:
@@ -19,7 +23,7 @@ class Stream:
         self.script, self._code = list(script), code
         self.has_ended = self.is_cancelled = False
 
-    def stream(self, _service, _method):
+    def raw_stream(self, _service, _method):
         return self
 
     def error_of(self, error, method):
@@ -29,7 +33,7 @@ class Stream:
         if not self.script:
             await asyncio.Future()
         result = self.script.pop(0)
-        self.has_ended = not isinstance(result, str)
+        self.has_ended = not isinstance(result, bytes)
         if isinstance(result, Exception):
             raise result
         return result
@@ -40,7 +44,7 @@ class Stream:
     async def details(self):
         return None
 
-    initial_metadata = trailing_metadata = details
+    initial_metadata = trailing_metadata = write = details
 
     def done(self):
         return self.has_ended
@@ -49,6 +53,7 @@ class Stream:
         self.is_cancelled = True
 
 
+PONGS = [FetchResponse(pong=1), FetchResponse(pong=2)]
 BROKEN = grpc.StatusCode.UNAVAILABLE
 
 
@@ -61,20 +66,20 @@ BROKEN = grpc.StatusCode.UNAVAILABLE
     ],
 )
 async def test_responses_arrive_in_order_and_a_read_or_the_status_says_why_they_end(last, code, error):
-    stream, received = Stream("a", "b", last, code=code), []
-    async with StreamPump(Tasks("test"), stream, None, "Fetch", received.append) as pump:
-        pump.start_writer(asyncio.Event().wait())
+    stream, received = Stream(*(each.SerializeToString() for each in PONGS), last, code=code), []
+    async with StreamPump(Tasks("test"), stream, FETCH, "Fetch", received.append) as pump:
+        pump.start_writer(Outbox(None for _ in itertools.count()))
         await pump.wait()
         assert not pump.is_running
         assert await pump.result() == error
-    assert received == ["a", "b"]
+    assert received == PONGS
     assert not stream.is_cancelled
 
 
 async def test_a_stream_that_the_broker_does_not_end_is_cancelled_and_leaves_no_task():
     stream, before = Stream(), asyncio.all_tasks()
-    async with StreamPump(Tasks("test"), stream, None, "Fetch", print) as pump:
-        pump.start_writer(asyncio.Event().wait())
+    async with StreamPump(Tasks("test"), stream, FETCH, "Fetch", print) as pump:
+        pump.start_writer(Outbox(None for _ in itertools.count()))
         assert await pump.result(timeout=0) is None
     assert stream.is_cancelled
     assert asyncio.all_tasks() == before

@@ -118,7 +118,7 @@ async def test_a_stream_that_waits_has_one_timer_however_often_it_asks(monkeypat
     loop, wake, timers = asyncio.get_running_loop(), asyncio.Event(), []
     call_later = loop.call_later
     monkeypatch.setattr(loop, "call_later", lambda *args: timers.append(call_later(*args)) or timers[-1])
-    hold = Hold(wake)
+    hold = Hold(wake.set)
     assert not hold.is_on()
     hold.wait_seconds = lambda: 0.01
     assert all(hold.is_on() for _ in range(100))

@@ -70,9 +70,11 @@ class Outbox:
                     self.wake()
                     return
                 message = next(messages)
-                if type(message) is not bytes:
-                    if message is not None and message < self._timer_at:  # type: ignore[operator]
-                        self._wake_at(message)  # type: ignore[arg-type]
+                if message is None:
+                    return
+                if not isinstance(message, bytes):
+                    if message < self._timer_at:
+                        self._wake_at(message)
                     return
                 socket.send(message)
                 size_bytes += len(message)

@@ -63,8 +63,7 @@ class StreamPump:
         self._moving: list[asyncio.Task[None]] = []
         self._direct_ended: asyncio.Event | None = None
         """Set after the last response on the direct connection. None until the responses have moved there."""
-        self.reading: Final = tasks.start(self._read(), f"{method.lower()}-read")
-        self._running: list[asyncio.Task[Any]] = [self.reading]
+        self._running: list[asyncio.Task[Any]] = [tasks.start(self._read(), f"{method.lower()}-read")]
 
     async def __aenter__(self) -> Self:
         return self
@@ -76,7 +75,14 @@ class StreamPump:
                 self._link.direct_again_at = self._loop.time() + DIRECT_AGAIN_SECONDS
         if self._socket is not None:
             self._socket.close()
-        await end(*self._running, *self._moving)
+        # A cancelled task refers to this object. That cycle would keep the call, and gRPC's thread, alive.
+        tasks, self._running, self._moving = (*self._running, *self._moving), [], []
+        await end(*tasks)
+
+    @property
+    def reading(self) -> asyncio.Task[MillpondError | None]:
+        """The task that reads the call. Its result is the stream's error."""
+        return self._running[0]
 
     def start_writer(self, outbox: Outbox) -> None:
         """Write the requests of the outbox from now on, and half-close the stream after the last."""

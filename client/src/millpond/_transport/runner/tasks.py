@@ -80,9 +80,7 @@ class TaskHandlers(Handlers):
                 try:
                     if (result := await handler(message)) is not None:
                         result = await finished(result)
-                except (
-                    BaseException
-                ) as failed:  # `_on_handler_ended` raises it again unless the message has failed
+                except BaseException as failed:  # raised again, unless the message has failed
                     await self._on_handler_ended(slot, message, None, failed)
                 else:
                     if message[6] is not NO_HEADERS or process.forks != forks:
