@@ -282,8 +282,8 @@ class World:
             del worker.work[offset]
             if sent.outcome is Verdict.ACK and not answer.lost:
                 self.is_done(offset, answer)
-            elif not answer.lost and not answer.unknown and not answer.dead:
-                worker.awaited.add(offset)
+            elif worker.work and not answer.lost and not answer.unknown and not answer.dead:
+                worker.awaited.add(offset)  # as in the SDK: with nothing behind it, another may get it
 
     def act(self, worker):
         if worker.is_cut:
