@@ -14,14 +14,16 @@ from typing import Final, NamedTuple
 
 from crc32c import crc32c
 
-from millpond.wire.columns import Columns, decode_columns, encode_columns
+from millpond.wire.columns import decode_columns, encode_columns
 from millpond.wire.columns import decode_times as decode_time_columns
 from millpond.wire.columns import decode_values as decode_value_column
 from millpond.wire.compression import Codec, compress, decompress
 from millpond.wire.errors import CorruptBatch, InvalidRecord, RecordTooLarge
 from millpond.wire.header import (
+    CHECKED_LAYOUT,
     CRC_START,
     HEADER_BYTES,
+    LAYOUT,
     LENGTH_END,
     MAGIC_COLUMNS,
     NO_PRODUCER_ID,
@@ -116,42 +118,28 @@ def encode_batch(
     count = len(values)
     assert 1 <= count <= RECORDS_MAX, "a batch has at least one record, and no more than decoders accept"
     if isinstance(timestamps, int):
-        base, latest, deltas = timestamps, timestamps, None
+        base, latest, earliest, deltas = timestamps, timestamps, timestamps, None
     else:
         assert len(timestamps) == count, "there is one timestamp for each value"
         base, latest, earliest = timestamps[0], max(timestamps), min(timestamps)
         deltas = None if latest == base == earliest else [timestamp - base for timestamp in timestamps]
-        _check_time(earliest)
-    _check_time(latest)
-    flags, body = encode_columns(Columns(values, keys, headers, deltas))
+    if earliest < -TIMESTAMP_MAX_MS or latest > TIMESTAMP_MAX_MS:
+        wrong = earliest if earliest < -TIMESTAMP_MAX_MS else latest
+        raise InvalidRecord(reason=f"timestamp {wrong} ms is out of range for a record")
+    flags, body = encode_columns((values, keys, headers, deltas, None))
     if is_transactional:
         flags |= Attributes.TRANSACTIONAL
-    if len(body) > BODY_BYTES_MAX:
-        raise RecordTooLarge(size_bytes=len(body), limit_bytes=BODY_BYTES_MAX)
-    block = compress(codec, body)
-    if len(block) >= len(body):
-        codec, block = Codec.NONE, body
-    unchecked = BatchHeader(
-        base_offset=0,
-        batch_length=HEADER_BYTES - LENGTH_END + BODY_SIZE.size + len(block),
-        leader_epoch=-1,
-        magic=MAGIC_COLUMNS,
-        crc=0,
-        attributes=flags | codec,
-        last_offset_delta=count - 1,
-        base_timestamp=base,
-        max_timestamp=latest,
-        producer_id=producer.producer_id,
-        producer_epoch=producer.epoch,
-        base_sequence=producer.base_sequence,
-        record_count=count,
-    )
-    return seal(unchecked, BODY_SIZE.pack(len(body)), block)
-
-
-def _check_time(timestamp: int) -> None:
-    if not -TIMESTAMP_MAX_MS <= timestamp <= TIMESTAMP_MAX_MS:
-        raise InvalidRecord(reason=f"timestamp {timestamp} ms is out of range for a record")
+    block_bytes = body_bytes = len(body)
+    if body_bytes > BODY_BYTES_MAX:
+        raise RecordTooLarge(size_bytes=body_bytes, limit_bytes=BODY_BYTES_MAX)
+    if codec is not Codec.NONE and len(block := compress(codec, body)) < body_bytes:
+        flags, body, block_bytes = flags | codec, block, len(block)
+    # The fields of `BatchHeader`, from the attributes on.
+    checked = (flags, count - 1, base, latest, *producer, count)
+    size = BODY_SIZE.pack(body_bytes)
+    crc = crc32c(body, crc32c(CHECKED_LAYOUT.pack(*checked) + size))
+    fields = (0, HEADER_BYTES - LENGTH_END + BODY_SIZE.size + block_bytes, -1, MAGIC_COLUMNS, crc, *checked)
+    return Batch(tuple.__new__(BatchHeader, fields), LAYOUT.pack(*fields) + size + body)
 
 
 def seal(header: BatchHeader, *parts: bytes | memoryview) -> Batch:
@@ -169,7 +157,7 @@ def parse_batch(data: bytes | memoryview) -> Batch:
     Raises CorruptBatch or UnsupportedFormat. The body is not decoded.
     """
     header = parse_header(data)
-    if header.size_bytes != len(data):
+    if LENGTH_END + header.batch_length != len(data):
         raise CorruptBatch(reason=f"a batch of {header.size_bytes} bytes in {len(data)}")
     check_header(header)
     if crc32c(memoryview(data)[CRC_START:]) != header.crc:
@@ -179,10 +167,11 @@ def parse_batch(data: bytes | memoryview) -> Batch:
 
 def declared_body_bytes(batch: Batch) -> int:
     """The declared size of the uncompressed body. Raises CorruptBatch if the batch is too short for it."""
-    if len(batch.data) < HEADER_BYTES + BODY_SIZE.size:
-        raise CorruptBatch(reason="no room for the size of the body")
-    (size,) = BODY_SIZE.unpack_from(batch.data, HEADER_BYTES)
-    return int(size)
+    try:
+        size: int = BODY_SIZE.unpack_from(batch.data, HEADER_BYTES)[0]
+    except struct.error:
+        raise CorruptBatch(reason="no room for the size of the body") from None
+    return size
 
 
 def decode_batch(batch: Batch) -> DecodedBatch:

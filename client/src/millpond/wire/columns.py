@@ -16,6 +16,7 @@ from array import array
 from collections.abc import Iterable, Sequence
 from io import BytesIO
 from itertools import accumulate, chain
+from types import NoneType
 from typing import Any, Final, NamedTuple
 
 from millpond.wire.errors import CorruptBatch
@@ -24,6 +25,7 @@ from millpond.wire.record import NO_HEADERS, Headers
 
 _U32: Final = "I"
 _I64: Final = "q"
+_ITEM_BYTES: Final = {_U32: 4, _I64: 8}
 _SWAP: Final = sys.byteorder == "big"
 assert array(_U32).itemsize == 4, "the type code means 32 bits here"
 assert array(_I64).itemsize == 8, "the type code means 64 bits here"
@@ -43,47 +45,57 @@ class Columns(NamedTuple):
     offset_deltas: Sequence[int] | None = None
 
 
-def encode_columns(columns: Columns) -> tuple[int, bytes]:
+ColumnTuple = tuple[
+    Sequence[bytes | None],
+    Sequence[bytes | None] | None,
+    Sequence[Headers] | None,
+    Sequence[int] | None,
+    Sequence[int] | None,
+]
+"""`Columns`, or its fields as a plain tuple, which is cheaper to make."""
+
+
+def encode_columns(columns: ColumnTuple) -> tuple[int, bytes]:
     """Encode columns. Returns the attribute bits that describe the body, and the uncompressed body.
 
     Raises TypeError for a value or key that is neither bytes nor None.
     """
+    values, keys, headers, timestamp_deltas, offset_deltas = columns
     flags = Attributes.COLUMNS
-    count = len(columns.values)
-    lengths, null_values, value_blobs = _lengths("values", columns.values)
-    head: list[bytes] = [_dump(lengths)]
+    lengths, null_values, value_blobs = _lengths("values", values)
+    head = [lengths]
     nulls: list[bytes] = []
     blobs: list[bytes] = []
-    if columns.keys is not None:
-        assert len(columns.keys) == count, "a key for each value"
-        lengths, null_keys, key_blobs = _lengths("keys", columns.keys)
-        head.append(_dump(lengths))
+    if keys is not None:
+        assert len(keys) == len(values), "a key for each value"
+        lengths, null_keys, key_blobs = _lengths("keys", keys)
+        head.append(lengths)
         blobs += key_blobs
         flags |= Attributes.KEYS
         if null_keys:
-            nulls.append(_bitmap(columns.keys))
+            nulls.append(_bitmap(keys))
             flags |= Attributes.NULL_KEYS
     if null_values:
-        nulls.append(_bitmap(columns.values))
+        nulls.append(_bitmap(values))
         flags |= Attributes.NULL_VALUES
     blobs += value_blobs
     head += nulls
-    if columns.headers is not None:
-        assert len(columns.headers) == count, "headers for each value"
-        pairs = [headers.multi_items() for headers in columns.headers]
+    if headers is not None:
+        assert len(headers) == len(values), "headers for each value"
+        pairs = [each.multi_items() for each in headers]
         names = [name.encode() for name, _ in chain.from_iterable(pairs)]
         contents = [content for _, content in chain.from_iterable(pairs)]
         for column in (pairs, names, contents):
             head.append(_dump(array(_U32, map(len, column))))
         blobs += [*names, *contents]
         flags |= Attributes.HEADERS
-    if columns.timestamp_deltas is not None:
-        assert len(columns.timestamp_deltas) == count, "a timestamp for each value"
-        head.append(_dump(array(_I64, columns.timestamp_deltas)))
+    if timestamp_deltas is not None:
+        assert len(timestamp_deltas) == len(values), "a timestamp for each value"
+        head.append(_dump(array(_I64, timestamp_deltas)))
         flags |= Attributes.TIMESTAMP_DELTAS
-    if columns.offset_deltas is not None:
-        assert len(columns.offset_deltas) == count, "an offset for each value"
-        head.append(_dump(array(_U32, columns.offset_deltas)))
+    if offset_deltas is not None:
+        assert len(offset_deltas) == len(values), "an offset for each value"
+        head.append(_dump(array(_U32, offset_deltas)))
         flags |= Attributes.OFFSET_DELTAS
     return flags, b"".join(head + blobs)
 
@@ -180,21 +192,14 @@ def decode_keys(
     return _with_nulls(reader.blobs(key_lengths), null_keys, "key"), null_values, offset_deltas
 
 
-def _lengths(what: str, column: Sequence[bytes | None]) -> tuple[array[int], bool, Iterable[bytes]]:
-    """Return the lengths of a column, whether any item is None, and the bytes to join."""
-    try:
-        return array(_U32, map(len, column)), False, _bytes_only(what, column)  # type: ignore[arg-type]  # a null raises
-    except TypeError:
-        blobs = [b"" if item is None else item for item in column]
-        return array(_U32, map(len, _bytes_only(what, blobs))), True, blobs
-
-
-def _bytes_only(what: str, column: Iterable[Any]) -> Any:
-    """Check that a column has only bytes. A str would otherwise fail later, with a less helpful error."""
-    kinds = set(map(type, column)) - {bytes, type(None)}
-    if kinds:
-        raise TypeError(f"{what} must be bytes or None, not {min(kind.__name__ for kind in kinds)}")
-    return column
+def _lengths(what: str, column: Sequence[Any]) -> tuple[bytes, bool, Iterable[bytes]]:
+    """Return the encoded lengths of a column, whether any item is None, and the bytes to join."""
+    kinds = set(map(type, column))
+    if has_nulls := NoneType in kinds:
+        column = [b"" if item is None else item for item in column]
+    if others := kinds - {bytes, NoneType}:  # a str would otherwise fail later, with a less helpful error
+        raise TypeError(f"{what} must be bytes or None, not {min(kind.__name__ for kind in others)}")
+    return _dump(array(_U32, map(len, column))), has_nulls, column
 
 
 def _bitmap(column: Sequence[bytes | None]) -> bytes:
@@ -217,13 +222,14 @@ class _Reader:
 
     def __init__(self, body: bytes) -> None:
         self._body = body
+        self._size = len(body)
         self._at = 0
 
     def skip(self, size: int) -> None:
         """Skip columns of `size` bytes."""
         end = self._at + size
-        if end > len(self._body):
-            raise CorruptBatch(reason=f"a column of {size} bytes, {len(self._body) - self._at} are left")
+        if end > self._size:
+            raise CorruptBatch(reason=f"a column of {size} bytes, {self._size - self._at} are left")
         self._at = end
 
     def _take(self, size: int) -> bytes:
@@ -231,8 +237,7 @@ class _Reader:
         return self._body[self._at - size : self._at]
 
     def column(self, code: str, count: int) -> array[int]:
-        column = array(code)
-        column.frombytes(self._take(count * column.itemsize))
+        column = array(code, self._take(count * _ITEM_BYTES[code]))
         if _SWAP:
             column.byteswap()
         return column
@@ -246,7 +251,7 @@ class _Reader:
         return [index for index, bit in enumerate(reversed(f"{bits:b}")) if bit == "1"]
 
     def blobs(self, lengths: array[int]) -> list[bytes]:
-        size, left = sum(lengths), len(self._body) - self._at
+        size, left = sum(lengths), self._size - self._at
         if size > left:
             raise CorruptBatch(reason=f"blobs of {size} bytes, {left} are left")
         source = BytesIO(self._body)  # it shares the bytes, and reads in a third of the time of slices
@@ -255,8 +260,8 @@ class _Reader:
         return list(map(source.read, lengths))
 
     def finish(self) -> None:
-        if self._at != len(self._body):
-            raise CorruptBatch(reason=f"{len(self._body) - self._at} bytes after the last column")
+        if self._at != self._size:
+            raise CorruptBatch(reason=f"{self._size - self._at} bytes after the last column")
 
 
 def _with_nulls(items: list[bytes], nulls: Sequence[int], what: str) -> list[bytes | None]:

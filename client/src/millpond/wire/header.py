@@ -12,9 +12,11 @@ from typing import Final, NamedTuple
 from millpond.wire.compression import Codec
 from millpond.wire.errors import CorruptBatch, UnsupportedFormat
 
-_LAYOUT: Final = struct.Struct(">qiibIHiqqqhii")
+LAYOUT: Final = struct.Struct(">qiibIHiqqqhii")
+CHECKED_LAYOUT: Final = struct.Struct(">Hiqqqhii")
+"""The fields that the checksum covers."""
 
-HEADER_BYTES: Final = _LAYOUT.size
+HEADER_BYTES: Final = LAYOUT.size
 LENGTH_END: Final = 12
 """The bytes that `batch_length` does not include: the base offset and batch_length itself."""
 CRC_START: Final = 21
@@ -54,7 +56,7 @@ class Attributes:
 
 CODEC_MASK: Final = 0b111
 _KNOWN_BITS: Final = (1 << 14) - 1
-_CODECS: Final = frozenset(Codec)
+_CODECS: Final = {int(codec): codec for codec in Codec}
 
 
 class BatchHeader(NamedTuple):
@@ -87,18 +89,20 @@ class BatchHeader(NamedTuple):
     @property
     def codec(self) -> Codec:
         """The codec of the body. `check_header` must have checked that it is known."""
-        return Codec(self.attributes & CODEC_MASK)
+        return _CODECS[self.attributes & CODEC_MASK]
 
     def pack(self) -> bytes:
         """Encode the header to its 61 bytes."""
-        return _LAYOUT.pack(*self)
+        return LAYOUT.pack(*self)
 
 
 def parse_header(data: bytes | memoryview, at: int = 0) -> BatchHeader:
     """Unpack the header at `at` without checking it. Raises CorruptBatch if there are fewer than 61 bytes."""
-    if len(data) - at < HEADER_BYTES:
-        raise CorruptBatch(reason=f"{len(data) - at} bytes are too few for a batch header of {HEADER_BYTES}")
-    return BatchHeader._make(_LAYOUT.unpack_from(data, at))
+    try:
+        return tuple.__new__(BatchHeader, LAYOUT.unpack_from(data, at))
+    except struct.error:
+        reason = f"{len(data) - at} bytes are too few for a batch header of {HEADER_BYTES}"
+        raise CorruptBatch(reason=reason) from None
 
 
 def check_header(header: BatchHeader) -> None:
