@@ -37,7 +37,7 @@ class Counters:
         elif batch.error is not None:
             self.send_errors[batch.error.code] += batch.count
         else:
-            seconds = max(0.0, now - batch.created_at)
+            seconds = now - batch.created_at if now > batch.created_at else 0.0
             self.records_sent += batch.count
             self.send_seconds += seconds * batch.count
             self.send_times[bisect_left(SECONDS, seconds)] += batch.count

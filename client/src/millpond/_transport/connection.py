@@ -26,7 +26,7 @@ from millpond._transport import at_exit, process
 from millpond._transport.authorization import Authorization, explained
 from millpond._transport.channel import Link, may_have_arrived, read_within
 from millpond._transport.convert import update_of
-from millpond._transport.own_loop import OwnLoop, is_other
+from millpond._transport.own_loop import OwnLoop
 from millpond._transport.tasks import Tasks
 from millpond._transport.tls import ClientTls
 from millpond.v1 import metadata_pb2
@@ -89,6 +89,9 @@ REFUSED_AGAIN_SECONDS: Final = 5.0
 
 NOTHING: Final = metadata_pb2.DescribeRequest(topics=["."])
 """Asks for a topic with an invalid name, so that the answer has brokers but no topics."""
+
+_running_loop: Final = asyncio._get_running_loop  # noqa: SLF001 - documented, and raises nothing
+"""Returns None if no loop runs. The program may then still start the client's own loop again."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -234,7 +237,7 @@ class Connection:
         """Raise ForkedClient in a forked child process, and InvalidRequest in another event loop."""
         if self._fork != process.forks:
             raise ForkedClient(what="client")
-        if not self._is_shared and is_other(self._loop):
+        if not self._is_shared and _running_loop() not in (self._loop, None):
             raise InvalidRequest(reason=OTHER_LOOP)
 
     @property

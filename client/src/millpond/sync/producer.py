@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
 from datetime import datetime, tzinfo
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
@@ -38,10 +39,9 @@ class _Shared:
 
     __slots__ = ("lock", "thread")
 
-    def __init__(self, thread: LoopThread) -> None:
+    def __init__(self, thread: LoopThread, lock: AbstractContextManager[Any]) -> None:
         self.thread = thread
-        # Reentrant, since a signal handler may send while the thread that it interrupted holds the lock.
-        self.lock = threading.RLock()
+        self.lock = lock
 
 
 class Delivery:
@@ -111,8 +111,7 @@ class Producer(Closing, Generic[K, V]):
         self._inner: asyncio_producer.Producer[K, V] = inner
         self._thread = thread
         self._pipeline = inner._pipeline  # noqa: SLF001 - one producer with two surfaces
-        self._shared = _Shared(thread)
-        self._pipeline.lock = self._shared.lock
+        self._shared = _Shared(thread, self._pipeline.lock)
         self._topics: dict[str, BoundTopic[K, V]] = {}
         thread.run(inner._opened)  # noqa: SLF001 - the equivalent of awaiting it
 

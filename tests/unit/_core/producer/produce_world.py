@@ -189,7 +189,7 @@ class World:
         try:
             self._append(wire, log, attempt, partition, data)
         except MillpondError as error:
-            wire.back.append(Answer(attempt, 0, error))
+            wire.back.append((attempt, 0, error))
 
     def _append(self, wire: Wire, log: Log, attempt: int, partition: int, data: bytes) -> None:
         if log.leader != wire.broker:
@@ -233,7 +233,7 @@ class World:
         log = self.logs[partition]
         log.committed = len(log.batches)
         for _, wire, attempt, base_offset in sorted(log.waiting, key=lambda each: each[0]):
-            wire.back.append(Answer(attempt, base_offset, None))
+            wire.back.append((attempt, base_offset, None))
         log.waiting.clear()
 
     def move(self, partition: int, *, told: bool = True) -> None:
@@ -244,7 +244,7 @@ class World:
         log.committed = min(log.committed, len(log.batches))
         for _, wire, attempt, _ in log.waiting:
             error = NotLeader(topic=TOPIC, partition=partition, outcome=Outcome.UNKNOWN)
-            wire.back.append(Answer(attempt, 0, error))
+            wire.back.append((attempt, 0, error))
         log.waiting.clear()
         if told:
             self.tell()

@@ -124,6 +124,8 @@ def test_all_records_of_a_tick_share_one_timestamp() -> None:
 def test_leased_and_free_bytes_always_add_up_to_the_buffer() -> None:
     topic = intake(Clock())
     batch, _ = add(topic)
+    assert (topic.hot, books(topic)) == (None, 10_000)
+    add(topic)
     assert topic.hot is batch
     assert batch.left > 0
     assert books(topic) == 10_000

@@ -126,7 +126,8 @@ class Accumulator:
     def end_tick(self) -> None:
         """End the tick and return unused leases."""
         self._in_tick = False
-        self.cool()
+        if self._hot:
+            self.cool()
 
     def cool(self) -> None:
         """Return the unused leases of all hot batches. No batch is hot afterwards."""
@@ -190,7 +191,8 @@ class Accumulator:
         """Return bytes to the buffer and grant them to waiters, in order of arrival."""
         self.free_bytes += size_bytes
         assert self.free_bytes <= self.options.buffer_bytes, "nothing is given back twice"
-        self.grant()
+        if self._waiters:
+            self.grant()
 
     def wait_for_room(self, size_bytes: int | None, wake: Callable[[], None]) -> RoomWaiter:
         """Wait for that many bytes. None: until the last refused record would fit, without taking room."""
@@ -372,12 +374,13 @@ class TopicIntake:
     def measure(self, value: bytes | None, key: bytes | None, headers: Headers) -> int:
         """The size of a record in bytes, overhead included. Raises RecordTooLarge."""
         size = (0 if value is None else len(value)) + (0 if key is None else len(key))
-        pairs = () if headers is NO_HEADERS else headers.multi_items()
-        for name, content in pairs:
+        overhead = ROW_OVERHEAD_BYTES
+        for name, content in () if headers is NO_HEADERS else headers.multi_items():
             size += len(name.encode()) + len(content)
+            overhead += HEADER_OVERHEAD_BYTES
         if size > self.record_bytes_max:
             raise RecordTooLarge(size_bytes=size, limit_bytes=self.record_bytes_max)
-        size += ROW_OVERHEAD_BYTES + HEADER_OVERHEAD_BYTES * len(pairs)
+        size += overhead
         if size > self.accumulator.options.buffer_bytes:
             raise RecordTooLarge(size_bytes=size, limit_bytes=self.accumulator.options.buffer_bytes)
         return size
@@ -411,13 +414,19 @@ class TopicIntake:
         else:
             accumulator.discard_empty(batch)
             raise BufferFull(buffer_bytes=accumulator.options.buffer_bytes)
-        if key is None and timestamp is None and not headers and batch.rows is None:
+        if (
+            key is None
+            and timestamp is None
+            and (headers is NO_HEADERS or not headers)
+            and batch.rows is None
+        ):
             # A single append adds the record, so that an interrupt cannot leave it half added.
             values = batch.values
             batch.stamp(accumulator.now_ms)
             index = len(values)
             values.append(value)
-            if self._hot_allowed and batch.queue is self._sticky and self.hot is None:
+            # Only from the second record on: a record that is awaited stays alone.
+            if index and self._hot_allowed and batch.queue is self._sticky and self.hot is None:
                 accumulator.heat(self, batch)
         else:
             if self.hot is batch:
@@ -430,7 +439,7 @@ class TopicIntake:
     def _open_batch(self, number: int | None, size: int) -> PendingBatch:
         """An open batch with room for a record of this size, in a given partition or the sticky one."""
         queue = self.sticky() if number is None else self.accumulator.queue(self.view, number)
-        if not self._fits(queue.open, size):
+        if queue.open is not None and not self._fits(queue.open, size):
             self.close(queue)
             if number is None:
                 queue = self.sticky()
@@ -459,10 +468,10 @@ class TopicIntake:
         self, value: bytes | None, key: bytes | None, partition: int | Partitioner | None
     ) -> int | None:
         """The partition of a record, or None if any will do. Raises UnknownPartition."""
-        count = len(self.view.partitions)
         chosen = self.accumulator.options.partitioner if partition is None else partition
         if chosen is None:
-            return None if key is None else partition_for(key, count)
+            return None if key is None else partition_for(key, len(self.view.partitions))
+        count = len(self.view.partitions)
         number = chosen(key, value, count) if callable(chosen) else chosen
         if not isinstance(number, int) or isinstance(number, bool):
             raise TypeError(

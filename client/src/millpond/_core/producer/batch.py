@@ -221,7 +221,7 @@ class PendingBatch:
     def close(self) -> None:
         """Accept no more records."""
         assert self.state is BatchState.OPEN, "a batch is closed once"
-        self.count = len(self.columns.values) if self.columns is not None else len(self)
+        self.count = len(self.columns.values if self.columns is not None else self.rows or self.values)
         self.state = BatchState.READY
 
     # --- separating ---------------------------------------------------------------------------------------
@@ -241,12 +241,11 @@ class PendingBatch:
             root.places.update({index: (part, at) for at, index in enumerate(part.indexes)})
         self.values, self.rows, self.columns, self.encoded = [], None, None, None
 
-    def _take_claims(self) -> None:
+    def _take_claims(self, root: PendingBatch) -> None:
         """Copy the claims of its records from the original batch, where callers registered them."""
-        if self.root is not None:
-            claims = self.root.claims
-            self.claims = {at: claims[index] for at, index in enumerate(self.indexes) if index in claims}
-            self.reported = self.root.reported
+        claims = root.claims
+        self.claims = {at: claims[index] for at, index in enumerate(self.indexes) if index in claims}
+        self.reported = root.reported
 
     # --- encoding ---------------------------------------------------------------------------------------
 
@@ -317,14 +316,18 @@ class PendingBatch:
 
     def timestamp(self, index: int) -> int:
         """The timestamp of one record. Only after encoding."""
-        return self.stamps[bisect_right(self.stamps, index, key=_index_of) - 1][1]
+        start, last_ms = self.stamps[-1]
+        return (
+            last_ms if index >= start else self.stamps[bisect_right(self.stamps, index, key=_index_of) - 1][1]
+        )
 
     # --- the end ----------------------------------------------------------------------------------------
 
     def settle(self, base_offset: int, error: MillpondError | None) -> None:
         """Set the final result: acknowledged, or failed with `error`. Wakes all waiters."""
         assert not self.settled, "a batch is settled once"
-        self._take_claims()
+        if self.root is not None:
+            self._take_claims(self.root)
         self.acked_base_offset, self.error = base_offset, error
         self.settled = True
         self.values, self.rows, self.columns, self.encoded = [], None, None, None

@@ -106,7 +106,7 @@ class PartitionQueue:
     @property
     def idle(self) -> bool:
         """Whether the queue has no records."""
-        return not self.in_flight and not self.has_ready and not self.open
+        return not (self.in_flight or (self.ready and self.has_ready) or self.open)
 
     @property
     def has_ready(self) -> bool:
@@ -120,7 +120,7 @@ class PartitionQueue:
         batch = self.open
         if batch is None:
             return
-        if not batch:
+        if not (batch.rows or batch.values):
             self.discard(batch)
             return
         # In this order, `repair` can complete what an interrupt leaves unfinished.
@@ -156,7 +156,9 @@ class PartitionQueue:
 
     def takes_new(self, in_flight_max: int) -> bool:
         """Whether another batch may get a sequence number and be sent."""
-        if self.holed or any(batch.state is BatchState.WAITING for batch in self.in_flight):
+        if self.holed or not self.in_flight:
+            return not self.holed
+        if any(batch.state is BatchState.WAITING for batch in self.in_flight):
             return False
         return len(self.in_flight) < (in_flight_max if self.confirmed or self.identity is None else 1)
 
@@ -189,10 +191,9 @@ class PartitionQueue:
     def sent(self, batch: PendingBatch, attempt: int) -> None:
         """Record that an attempt was sent."""
         assert batch.state is BatchState.WAITING, "one attempt at a time"
-        earlier = self._before(batch)
-        assert all(other.state is not BatchState.WAITING for other in earlier), (
-            "attempts are in sequence order"
-        )
+        assert batch is self.in_flight[0] or all(
+            other.state is not BatchState.WAITING for other in self._before(batch)
+        ), "attempts are in sequence order"
         batch.state, batch.attempt = BatchState.SENT, attempt
 
     # --- results ----------------------------------------------------------------------------------------

@@ -18,7 +18,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 from millpond._core.cluster_view import ClusterView, Unreached
 from millpond._core.producer.accumulator import Accumulator
@@ -82,12 +82,8 @@ class SenderOptions:
         return min(STALL_SECONDS, self.delivery_timeout / 3)
 
 
-class Answer(NamedTuple):
-    """A broker's answer to one attempt."""
-
-    attempt: int
-    base_offset: int
-    error: MillpondError | None
+Answer: TypeAlias = tuple[int, int, MillpondError | None]
+"""A broker's answer: the id of the attempt, the batch's base offset, and the error if it was refused."""
 
 
 class Attempt(NamedTuple):
@@ -316,7 +312,7 @@ class Sender:
             served = False
             while (
                 size < MESSAGE_BYTES
-                and len(attempts) < MESSAGE_BATCHES_MAX
+                and message[0] < MESSAGE_BATCHES_MAX
                 and (batch := self._next(queue, session, now)) is not None
             ):
                 if (attempt := self._attempt(queue, batch)) is None:
@@ -332,7 +328,7 @@ class Sender:
             if served:
                 del peer.queues[queue]
                 peer.queues[queue] = None
-            if size >= MESSAGE_BYTES or len(attempts) >= MESSAGE_BATCHES_MAX:
+            if size >= MESSAGE_BYTES or message[0] >= MESSAGE_BATCHES_MAX:
                 break
         if attempts:
             session.messages += 1
@@ -343,33 +339,34 @@ class Sender:
         if now < queue.not_before:
             session.wake_at = min(session.wake_at, queue.not_before)
             return None
-        if (batch := queue.next_retry()) is not None:
+        if queue.in_flight and (batch := queue.next_retry()) is not None:
             return batch
-        if not queue.has_ready and not self._should_close_batch(queue, session, now):
+        has_ready = queue.ready and queue.has_ready
+        if not has_ready and (queue.open is None or not self._should_close_batch(queue.open, session, now)):
             return None
         if not queue.in_flight:
-            if self._is_void(queue):
+            if self.options.is_transactional and self._is_void(queue):
                 return None
-            self._assign_identity(queue)
+            if queue.identity is not self.identity or self.identity is None:
+                self._assign_identity(queue)
         if not queue.takes_new(self.options.max_in_flight):
             return None
-        if not queue.has_ready:
+        if not has_ready:
             queue.close_open()
-            if not queue.has_ready:
-                return None
         batch = queue.ready[0]
         queue.sequence(batch)
         return batch
 
-    def _should_close_batch(self, queue: PartitionQueue, session: Session, now: float) -> bool:
-        """Whether the open batch of a queue is to be sent without waiting for more records."""
-        batch = queue.open
-        if batch is None or not batch:
+    def _should_close_batch(self, batch: PendingBatch, session: Session, now: float) -> bool:
+        """Whether an open batch is to be sent without waiting for more records."""
+        if not (batch.rows or batch.values):
             return False
         if batch.number <= self.flush_up_to:
             return True
         linger = self.options.linger
         if linger is None:
+            if not session.messages:
+                return True
             enough = 1 if batch.size_bytes < SMALL_BYTES else NAGLE_MESSAGES
             linger = NAGLE_SECONDS if session.messages >= enough else 0.0
         due_at = batch.created_at + linger
@@ -382,8 +379,6 @@ class Sender:
         """Whether a transaction has lost a batch in this partition. A transaction has only one identity, so
         it cannot continue or commit: the queue's other batches are failed here.
         """
-        if not self.options.is_transactional:
-            return False
         has_name = self.identity is not None and self.identity is not queue.retired
         if self.transaction is not None and has_name:
             return False

@@ -31,7 +31,12 @@ class Delivery:
     def __await__(self) -> Generator[Any, None, Ack]:
         batch, index = self._batch, self._index
         if not batch.settled:
-            yield from _wait(batch, index).__await__()
+            batch.claim(index)
+            try:
+                yield from settled(batch).__await__()
+            except BaseException:  # cancelled: a failure would not reach this caller
+                batch.unclaim(index)
+                raise
         elif batch.error is not None:
             batch.claim(index)
         return batch.ack(index)
@@ -49,15 +54,6 @@ def claim(delivery: Delivery) -> PendingBatch:
     return batch
 
 
-async def _wait(batch: PendingBatch, index: int) -> None:
-    batch.claim(index)
-    try:
-        await settled(batch)
-    except BaseException:  # cancelled: a failure would not reach this caller
-        batch.unclaim(index)
-        raise
-
-
 async def settled(batch: PendingBatch) -> None:
     """Wait until a batch is settled."""
     if batch.settled:
@@ -70,7 +66,8 @@ async def settled(batch: PendingBatch) -> None:
     try:
         await future
     finally:
-        batch.waiters.pop(wake, None)
+        if not batch.settled:
+            batch.waiters.pop(wake, None)
 
 
 def resolve(future: asyncio.Future[None]) -> None:

@@ -1,8 +1,8 @@
 """The parts of a producer behind its public class: the accumulator, the sender, the streams, and their
 waiters.
 
-The accumulator and the sender are used only under `lock`. The asyncio client needs no real lock. The
-synchronous client sets one, since its threads add records themselves.
+The accumulator and the sender are used only under `lock`. Threads of the synchronous client add records
+themselves.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import secrets
 import threading
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, Final
 
@@ -26,6 +26,7 @@ from millpond._core.producer.sender import Sender, SenderOptions
 from millpond._core.producer.transaction import TransactionWrites
 from millpond._core.retry import Deadline
 from millpond._transport.connection import Connection
+from millpond._transport.own_loop import clock_of
 from millpond._transport.producer.delivery import resolve
 from millpond._transport.producer.stream import ProduceStreams
 from millpond.wire.errors import ClientClosed, DeliveryFailed, InvalidRequest, OperationTimeout, caused
@@ -70,7 +71,8 @@ class Pipeline:
         self.accumulator.on_settled = self._settled
         self.accumulator.check_waiter = connection.check_place
         self.sender = Sender(sending, self.accumulator, jitter=random.random, new_producer_id=new_producer_id)
-        self.lock: AbstractContextManager[Any] = nullcontext()
+        self.lock: AbstractContextManager[Any] = threading.RLock()
+        """Reentrant, since a signal handler may send while the thread that it interrupted holds it."""
         self.follow: Callable[[ClusterView], None] = _nothing
         """Called with each new view before the sender gets it. Set before `start`."""
         self.transactional_id = ""
@@ -80,6 +82,7 @@ class Pipeline:
         self._producing: ProduceStreams | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread = 0
+        self._now = clock_of(connection.loop)
         self._flushing: dict[Callable[[], None], int] = {}
         """Callbacks for when all batches up to a number are settled."""
 
@@ -133,17 +136,18 @@ class Pipeline:
             loop.call_soon(self._end_tick)
         else:
             loop.call_soon_threadsafe(self._end_tick)
-        return loop.time(), time.time_ns() // 1_000_000
+        return self._now(), time.time_ns() // 1_000_000
 
     def _end_tick(self) -> None:
-        with self.lock:
-            self.accumulator.end_tick()
         if self._producing is not None and not self.connection.closed:
             self._producing.wake()
+        else:
+            with self.lock:
+                self.accumulator.end_tick()
 
     def is_yield_due(self) -> bool:
         """Whether other tasks should run now: a send with room never waits, and nothing leaves meanwhile."""
-        return self._loop is not None and self._loop.time() >= self.accumulator.now + YIELD_SECONDS
+        return self._now() >= self.accumulator.now + YIELD_SECONDS
 
     # --- waiting ----------------------------------------------------------------------------------------
 
@@ -240,11 +244,10 @@ class Pipeline:
         return sum(map(len, self.accumulator.unsettled.values()))
 
     def _settled(self, batch: PendingBatch) -> None:
-        if self._loop is not None:
-            self.connection.telemetry.counters.settled(batch, self._loop.time())
+        self.connection.telemetry.counters.settled(batch, self._now())
         if self.sender.transaction is not None:
             self.sender.transaction.settled(batch)
-        for wake, number in list(self._flushing.items()):
+        for wake, number in list(self._flushing.items()) if self._flushing else ():
             if self.accumulator.settled_up_to(number):
                 wake()
 

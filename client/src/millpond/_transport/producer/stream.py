@@ -16,11 +16,12 @@ from functools import partial
 from typing import Any, Final
 
 from millpond._core.cluster_view import ClusterView
-from millpond._core.producer.sender import Answer, Attempt, Sender, Session
+from millpond._core.producer.sender import Attempt, Sender, Session
 from millpond._streams.outbox import Messages, Outbox
 from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
+from millpond._transport.own_loop import clock_of
 from millpond._transport.stream_pump import StreamPump, until_ended
 from millpond._transport.tasks import Tasks
 from millpond.v1 import produce_pb2
@@ -74,6 +75,7 @@ class ProduceStreams:
         self._follow = follow
         self._tasks = Tasks("producer")
         self._loop = asyncio.get_running_loop()
+        self._now = clock_of(self._loop)
         self._streams: dict[int, _Stream] = {}
         self._wake = asyncio.Event()
         """Wakes the supervisor."""
@@ -94,15 +96,16 @@ class ProduceStreams:
         self._tasks.keep(self._watch_view, "produce-view")
 
     def wake(self) -> None:
-        """Send new records, or what a flush has made due. Called in the loop's thread, without the lock."""
+        """End the tick, and send what is due. Called in the loop's thread, without the lock."""
         with self._lock:
+            self._sender.accumulator.end_tick()
             if self._defect is not None:
                 self._sender.fail(self._defect)
                 return
             unplaced = self._sender.place_new(self._connection.view)
         for stream in self._streams.values():
             stream.outbox.flush()
-        if unplaced or self._wake_at > self._loop.time() + self._look_seconds:
+        if unplaced or self._wake_at > self._now() + self._look_seconds:
             self._wake.set()
 
     async def close(self, seconds: float | None) -> None:
@@ -144,7 +147,7 @@ class ProduceStreams:
         while not self._closing:
             self._wake.clear()
             with self._lock:
-                view, now = self._connection.view, self._loop.time()
+                view, now = self._connection.view, self._now()
                 if view is not seen:
                     self._follow(view)
                     self._sender.follow(view)
@@ -182,10 +185,10 @@ class ProduceStreams:
         error = None if task.cancelled() or task.exception() is not None else task.result()
         del self._streams[session.number]
         with self._lock:
-            self._sender.lost(session, session.failed or error, self._loop.time())
+            self._sender.lost(session, session.failed or error, self._now())
             if isinstance(error, Unauthenticated):
                 self._sender.refused(error)
-            unreached = self._sender.unreached(self._loop.time())
+            unreached = self._sender.unreached(self._now())
         if unreached is not None:
             _log.warning("%s; trying again", unreached)
         self._ended.set()
@@ -200,16 +203,12 @@ class ProduceStreams:
 
     def _receive(self, stream: _Stream, response: produce_pb2.ProduceResponse) -> None:
         answers = [
-            Answer(
-                result.id,
-                result.base_offset,
-                error_of(result.error) if result.HasField("error") else None,
-            )
+            (result.id, result.base_offset, error_of(result.error) if result.HasField("error") else None)
             for result in response.results
         ]
         with self._lock:
             self._sender.throttled_ms += response.throttled_ms
-            self._sender.answered(stream.session, answers, self._loop.time())
+            self._sender.answered(stream.session, answers, self._now())
         if self._sender.accumulator.active:
             stream.outbox.flush()  # before tasks that waited for room go on
 
@@ -217,7 +216,7 @@ class ProduceStreams:
         """Yield the sender's messages until the producer closes."""
         while not self._closing:
             with self._lock:
-                attempts = self._sender.take(session, self._loop.time())
+                attempts = self._sender.take(session, self._now())
             if not attempts:
                 yield session.wake_at
                 continue

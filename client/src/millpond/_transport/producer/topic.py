@@ -8,7 +8,7 @@ from datetime import datetime
 from typing import Any, Final, Generic, Literal, TypeVar
 
 from millpond._core.cluster_view import ClusterView, TopicView
-from millpond._core.durations import Duration, in_seconds
+from millpond._core.durations import Duration
 from millpond._core.producer.accumulator import (
     VALUE_OVERHEAD_BYTES,
     Partitioner,
@@ -22,6 +22,7 @@ from millpond._core.retry import Deadline
 from millpond._core.serdes import Encode, SerdeContext
 from millpond._core.timestamps import milliseconds
 from millpond._transport.admin.topics import create_companion
+from millpond._transport.process import check_clock
 from millpond._transport.producer.delivery import Delivery, SendResult, claim
 from millpond._transport.producer.pipeline import Pipeline
 from millpond._transport.producer.send_many import SendMany, columns_of
@@ -193,11 +194,12 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         pipeline = self.pipeline
         writes = pipeline.check_writable()
         is_plain = key is None and headers is None and partition is None and timestamp is None
-        if is_plain and (delivery := self.put_plain(value)) is not None:
+        if is_plain and self.hot is not None and (delivery := self.put_plain(value)) is not None:
             if pipeline.is_yield_due():
                 await asyncio.sleep(0)
             return delivery
-        self.catch_up()
+        if pipeline.connection.view is not self._seen:
+            self.catch_up()
         deadline: Deadline | None = None
         if not self.view.topic_id:
             deadline = pipeline.deadline(timeout)
@@ -249,12 +251,13 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         Raises TypeError, RecordTooLarge, UnknownTopic, UnknownPartition, and DeliveryTimeout, whose `outcome`
         tells whether the record may be in the log.
         """
-        timeout = in_seconds(timeout)
-        deadline = self.pipeline.deadline(timeout)
+        deadline = None if timeout is None else self.pipeline.deadline(timeout)
+        if deadline is None:
+            check_clock(self.pipeline.connection.loop.time())
         delivery = await self.enqueue(
             value, key=key, headers=headers, partition=partition, timestamp=timestamp, timeout=timeout
         )
-        if timeout is None:
+        if deadline is None:
             return await delivery
         try:
             async with asyncio.timeout_at(deadline.at):
@@ -262,7 +265,7 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         except DeliveryTimeout:
             raise
         except TimeoutError:
-            raise claim(delivery).late(timeout)  # noqa: B904 - it has a cause already
+            raise claim(delivery).late(deadline.timeout)  # noqa: B904 - it has a cause already
 
     # --- many records -----------------------------------------------------------------------------------
 
