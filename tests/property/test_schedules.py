@@ -27,6 +27,10 @@ def test_each_message_is_posted_once_or_cancelled_and_never_early():
     assert sum(len(world.posted) for world in worlds) > 30 * len(SEEDS)
 
 
+def test_an_open_batch_whose_first_records_were_trimmed_away_is_posted_after_a_load():
+    run(1798347991240)
+
+
 def test_the_agenda_does_what_a_sorted_list_does(monkeypatch):
     """Rule S2."""
     monkeypatch.setattr(agendas, "LEAF_MAX", 8)

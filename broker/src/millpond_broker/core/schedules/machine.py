@@ -300,10 +300,11 @@ class ScheduleMachine:
     def _apply_scheduled(self, event: e.Scheduled) -> None:
         head, offset, size = decode_head(event.data), self.next_offset, len(event.data)
         number = offset if head.number == NEW else head.number
+        target = self._target(head)  # also for an open batch: its first records may have been trimmed away
         if (batch := self._posting.get(number)) is not None:
             batch.offsets[number] = offset
             return
-        when = instant(head.due_ms, self._target(head))
+        when = instant(head.due_ms, target)
         if head.number != NEW and (before := self.pending.find(when, number)) is not None:
             self.pending.move(when, number, offset)
             if before == number:
