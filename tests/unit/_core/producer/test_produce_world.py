@@ -10,7 +10,6 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from millpond._core.producer import sender
-from millpond._core.producer.sender import Answer
 from millpond.wire.errors import NotEnoughReplicas
 from tests.unit._core.producer.produce_world import World
 
@@ -102,12 +101,12 @@ def test_refused_batches_are_sent_again_as_soon_as_their_partition_changes() -> 
     refused = NotEnoughReplicas(topic="t", partition=0, in_sync=1, needed=2)
     for _ in range(12):
         (attempt,) = world.write(number)
-        world.sender.answered(wire.session, [Answer(attempt.id, 0, refused)], world.now)
+        world.sender.answered(wire.session, [(attempt.id, 0, refused)], world.now)
         assert world.write(number) == [], "it waits"
         world.now = wire.session.wake_at
     assert world.write(number)
     (waiting,) = wire.session.outstanding
-    world.sender.answered(wire.session, [Answer(waiting, 0, refused)], world.now)
+    world.sender.answered(wire.session, [(waiting, 0, refused)], world.now)
     world.sender.follow(world.view)
     assert world.write(number) == [], "the same metadata are no news"
     assert wire.session.wake_at - world.now > 0.4
@@ -130,7 +129,7 @@ def test_small_records_that_come_while_one_is_under_way_leave_together() -> None
         world.end_tick()
         assert world.write(number) == [], "they wait for the answer"
     assert wire.session.wake_at == pytest.approx(world.now + sender.NAGLE_SECONDS), "but not for long"
-    world.sender.answered(wire.session, [Answer(first.id, 0, None)], world.now)
+    world.sender.answered(wire.session, [(first.id, 0, None)], world.now)
     (second,) = world.write(number)
     assert len(second.batch) == 3
 
