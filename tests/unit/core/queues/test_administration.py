@@ -5,7 +5,7 @@ from __future__ import annotations
 from millpond.wire.ranges import Range
 from millpond_broker.core.queues.administration import State, change, describe, list_records
 from millpond_broker.core.queues.lease_table import LeaseTable
-from millpond_broker.core.queues.leases import Changed, Verdict
+from millpond_broker.core.queues.leases import Changed, Settlement, Verdict
 from millpond_broker.core.queues.progress import Progress
 from tests.unit.core.queues.test_lease_table import MS, Queue
 
@@ -42,6 +42,14 @@ def test_each_message_counts_where_it_is():
         [2],
     ]
     assert offsets(queue, State.READY, start=8, limit=3) == [8, 9, 10]
+
+
+def test_a_message_whose_settlement_is_not_stored_yet_is_not_listed_as_ready():
+    queue = Queue(messages=3)
+    queue.connect()
+    (lease,) = queue.take(messages=2)
+    queue.table.settle("a", Settlement(None, lease.ticket, lease.records, Verdict.ACK), MS)
+    assert offsets(queue, State.READY) == [2]
 
 
 def test_after_a_restart_a_retry_waits_and_only_what_workers_name_is_leased():

@@ -100,7 +100,7 @@ def describe(
         dead += sum(step.dead.values())
         for part in step.settled:
             is_open.discard(*part)
-    busy = _offsets(held, waiting, letters)
+    busy = _not_ready(table, held, waiting, letters)
     leased = sum(offset in counted for offset in held)
     free = (part for open_ in is_open for part in busy.missing(*open_))
     return Description(
@@ -288,8 +288,13 @@ def _awaiting_retry(table: LeaseTable, now_ms: int) -> list[int]:
     )
 
 
-def _offsets(*parts: Iterable[int]) -> OffsetSet:
-    return OffsetSet((offset, offset + 1) for part in parts for offset in sorted(part))
+def _not_ready(table: LeaseTable, *parts: Iterable[int]) -> OffsetSet:
+    """Return these offsets, and those that are settled by a step that is not stored yet."""
+    found = OffsetSet((offset, offset + 1) for part in parts for offset in sorted(part))
+    for step in table.changes.unstored():
+        for records in step.settled:
+            found.add(*records)
+    return found
 
 
 def _count_reasons(dead: Mapping[str, int], again: Iterable[Redelivery]) -> dict[str, int]:
@@ -323,10 +328,10 @@ def _list_in_state(
                 Range(max(start, table.log_start), table.high_watermark), progress.finished, is_open
             )
         case State.READY if has_failed:  # failed records are a few among millions
-            busy = _offsets(held, waiting, letters)
+            busy = _not_ready(table, held, waiting, letters)
             offsets = (at for at in sorted(progress.again) if at not in busy and progress.is_open(at))
         case State.READY:
-            busy = _offsets(held, waiting, letters)
+            busy = _not_ready(table, held, waiting, letters)
             offsets = _offsets_in_neither(
                 Range(max(start, progress.head), _unsettled_end(table)), progress.settled, busy
             )
