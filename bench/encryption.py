@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import statistics
+import time
 from collections.abc import Callable, Iterator
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -15,12 +16,16 @@ from millpond.client import Client
 from millpond.testing import LocalCluster
 
 KINDS = {"without TLS": False, "with TLS": True}
+SENDS = 300
 TICKS = os.sysconf("SC_CLK_TCK")
 
 
 def encryption() -> Iterator[Row]:
-    """Records of 100 B through one broker with TLS, as a ratio to one without: throughput, and CPU time."""
+    """Records of 100 B with TLS, as a ratio to without: throughput and CPU time of one broker, and the time
+    of an awaited send to three.
+    """
     yield from asyncio.run(_encryption())
+    yield from asyncio.run(_replicated_sends())
 
 
 def cpu_seconds(cluster: LocalCluster) -> float:
@@ -79,4 +84,30 @@ async def _encryption() -> list[Row]:
             broker_cpu_us_per_record=used[name, kind] / ROUNDS / RECORDS * 1e6,
         )
         for (name, kind), found in rates.items()
+    ]
+
+
+async def _replicated_sends() -> list[Row]:
+    (value,) = values(1)
+    medians: dict[str, list[float]] = {kind: [] for kind in KINDS}
+    async with AsyncExitStack() as stack:
+        producers = {}
+        for kind, secure in KINDS.items():
+            cluster = await stack.enter_async_context(LocalCluster(brokers=3, secure=secure))
+            client = await stack.enter_async_context(cluster.client())
+            await client.admin.create_topic("sends", partitions=1)
+            producers[kind] = await stack.enter_async_context(client.producer())
+        for turn in range(ROUNDS + 1):
+            for kind, producer in producers.items():
+                took = []
+                for _ in range(SENDS):
+                    began = time.perf_counter()
+                    await producer.send("sends", value)
+                    took.append(1e3 * (time.perf_counter() - began))
+                if turn:  # the first one warms up
+                    medians[kind].append(statistics.median(took))
+    plain = statistics.median(medians["without TLS"])
+    return [
+        row(f"replicated send {kind}", "ms", found, ratio=statistics.median(found) / plain)
+        for kind, found in medians.items()
     ]

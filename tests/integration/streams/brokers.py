@@ -7,6 +7,7 @@ import os
 import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from typing import Any
 
 from millpond_broker.core.replication.messages import Acknowledgement, Push
 from millpond_broker.peers.control_messages import Asked, Ping, Pong, Replied
@@ -30,11 +31,11 @@ class Broker:
         *,
         secret: bytes = SECRET,
         listen: str = "127.0.0.1:0",
-        direct_port: int = 0,
+        **options: Any,
     ) -> None:
         self.id = broker_id
         self.me = Peer(broker_id, f"directory-{broker_id}", os.urandom(16), b"c" * 16)
-        self.port = PeerPort(secret, PeerPortOptions(listen=listen, direct_port=direct_port))
+        self.port = PeerPort(secret, PeerPortOptions(listen=listen, **options))
         self.streams = self.port.streams
         self.refused: dict[int, str] = {}
         """Why a peer is not let in."""

@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import ssl
+from pathlib import Path
 
 import pytest
 
+from millpond._local.certificates import Authority
+from millpond_broker.access.certificates import CertificateFiles, TlsFiles
 from millpond_broker.peers.port import Purpose, StreamClosed, deliver
-from millpond_broker.rpc.peers.direct_port import GREETINGS_MAX, SERVED_PER_PEER_MAX, TICKET_BYTES
+from millpond_broker.rpc.encryption import Encryption, try_handshake
+from millpond_broker.rpc.peers.direct_port import SERVED_PER_PEER_MAX, TICKET_BYTES
 from millpond_broker.rpc.peers.direct_stream import DirectStream
 from millpond_broker.rpc.peers.stream import QUEUED_BYTES_MAX, RECEIVED_BYTES_MAX, GrpcPeerStream
+from millpond_broker.rpc.ticket_port import GREETINGS_MAX
 from tests.integration.streams.brokers import Broker, acknowledged, push, question, receive
 from tests.integration.streams.conftest import MakeBroker
 from tests.integration.streams.test_streams import taken_until_the_end
@@ -48,6 +54,54 @@ async def test_where_no_direct_connection_is_possible_grpc_is_used(broker: MakeB
         assert (await receive(far, 1), await receive(near, 1)) == ([acknowledged(1)], [push(1, b"data")])
 
 
+def encryption(directory, *, trusts=None, is_optional=False):
+    issued = Authority(directory).broker(["broker"])
+    authority = Authority(trusts or directory).certificate
+    files = TlsFiles(certificate=issued.certificate, key=issued.key, authority=authority, authority_key="ca")
+    return Encryption(CertificateFiles(files, try_handshake), is_optional=is_optional)
+
+
+async def test_with_tls_the_direct_connection_has_it_too(broker: MakeBroker, tmp_path: Path) -> None:
+    one, two = [await broker(number, encryption=encryption(tmp_path)) for number in (1, 2)]
+    near, far = await one.pair(two, Purpose.REPLICATION)
+    for end in (near, far):
+        assert isinstance(end, DirectStream)
+        assert isinstance(end._connection.connection, ssl.SSLSocket)
+        assert end._connection.connection.getpeercert()
+    sent = [push(number, bytes([number]) * size) for number, size in enumerate((0, 100, 5 << 20, 20_000, 1))]
+    for message in sent:
+        far.send(message)
+    near.send(acknowledged(1))
+    assert (await receive(near, len(sent)), await receive(far, 1)) == (sent, [acknowledged(1)])
+
+
+@pytest.mark.parametrize("who", ["opener", "server"])
+@pytest.mark.parametrize("why", ["another authority", "no tls", "optional"])
+async def test_an_end_without_a_trusted_certificate_gets_no_direct_connection(
+    broker: MakeBroker, tmp_path: Path, who: str, why: str
+) -> None:
+    one = await broker(1, encryption=encryption(tmp_path, is_optional=(who, why) == ("opener", "optional")))
+    two = await broker(2, encryption=encryption(tmp_path, is_optional=(who, why) == ("server", "optional")))
+    direct = (one if who == "opener" else two).streams._direct
+    if why != "optional":
+        direct._encryption = Encryption() if why == "no tls" else encryption(tmp_path / "x", trusts=tmp_path)
+    near = await one.open(two, Purpose.REPLICATION)
+    assert isinstance(near, GrpcPeerStream)
+    near.send(acknowledged(1))
+    async with asyncio.timeout(5):
+        assert await receive(await two.came.get(), 1) == [acknowledged(1)]
+
+
+async def test_the_certificate_of_a_direct_port_must_have_its_host(
+    broker: MakeBroker, tmp_path: Path
+) -> None:
+    one = await broker(1, encryption=encryption(tmp_path))
+    two = await broker(2, encryption=encryption(tmp_path), listen="127.0.0.2:0")
+    tls = one.streams._direct._encryption.peer_context(is_server=False)
+    with pytest.raises(ssl.SSLCertVerificationError, match="mismatch"):
+        await asyncio.open_connection("127.0.0.2", two.streams._direct.port, ssl=tls)
+
+
 async def test_strangers_at_the_port_learn_nothing_and_keep_nobody_out_for_long(broker: MakeBroker) -> None:
     one, two = await broker(1), await broker(2)
     near, far = await one.pair(two, Purpose.REPLICATION)
@@ -82,7 +136,7 @@ async def test_bytes_that_are_no_frame_end_only_their_stream(broker: MakeBroker)
     assert isinstance(bad, DirectStream)
     bad.send(question(1))
     assert await receive(far, 1) == [question(1)]
-    bad._transport.write(b"noise" * 100)
+    bad._connection.connection.send(b"noise" * 100)
     for end in (far, bad):
         with pytest.raises(StreamClosed):
             await end.receive()

@@ -34,7 +34,7 @@ class Encryption:
     def __init__(self, certificates: CertificateFiles | None = None, *, is_optional: bool = False) -> None:
         self._certificates = certificates
         self._mixed = MixedPort() if certificates is not None and is_optional else None
-        self._context: tuple[Certificate, ssl.SSLContext] | None = None
+        self._contexts: dict[tuple[int, bool], tuple[Certificate, ssl.SSLContext]] = {}
 
     @property
     def is_used(self) -> bool:
@@ -47,21 +47,40 @@ class Encryption:
         return self._mixed is not None
 
     def server_context(self) -> ssl.SSLContext | None:
-        """Return the TLS for a direct connection, with the current certificate; None without one. It asks
-        for no certificate, because the client was identified on gRPC. Raises OSError.
+        """Return the TLS for a client's direct connection; None without a certificate. It asks for no
+        certificate, because the client was identified on gRPC. Raises OSError.
         """
+        return self._context(ssl.PROTOCOL_TLS_SERVER, verifies=False)
+
+    def peer_context(self, *, is_server: bool) -> ssl.SSLContext | None:
+        """Return the TLS for one end of a direct connection between brokers; None without a certificate. As
+        on gRPC, the authority must have signed both certificates, and the server's must have its host.
+        Raises OSError.
+        """
+        return self._context(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT, verifies=True)
+
+    def _context(self, protocol: int, *, verifies: bool) -> ssl.SSLContext | None:
+        """Return a context with the current certificate."""
         if self._certificates is None:
             return None
-        now = self._certificates.current
-        if self._context is None or self._context[0] is not now:
-            context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-            context.minimum_version, context.num_tickets = ssl.TLSVersion.TLSv1_3, 0
-            # OpenSSL reads only files. This one is in memory, and has what was checked.
-            with open(os.memfd_create("certificate"), "wb", buffering=0) as file:  # noqa: PTH123 - a descriptor
-                file.write(now.chain + b"\n" + now.key)
-                context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
-            self._context = now, context
-        return self._context[1]
+        now, known = self._certificates.current, self._contexts.get((protocol, verifies))
+        if known is not None and known[0] is now:
+            return known[1]
+        context = ssl.SSLContext(protocol)
+        context.minimum_version = ssl.TLSVersion.TLSv1_3
+        if protocol == ssl.PROTOCOL_TLS_SERVER:
+            context.num_tickets = 0
+        if verifies:
+            assert now.authority is not None, "brokers use TLS among themselves only with tls.peer_ca"
+            context.verify_mode = ssl.CERT_REQUIRED
+            context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # the authority need not be a root
+            context.load_verify_locations(cadata=now.authority.decode("ascii", "ignore"))
+        # OpenSSL reads only files. This one is in memory, and has what was checked.
+        with open(os.memfd_create("certificate"), "wb", buffering=0) as file:  # noqa: PTH123 - a descriptor
+            file.write(now.chain + b"\n" + now.key)
+            context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
+        self._contexts[protocol, verifies] = now, context
+        return context
 
     def add_port(self, server: grpc.Server | grpc.aio.Server) -> Callable[[str], int]:
         """Return the function that makes the server listen on an address, and returns the port."""

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from millpond.wire.frame_buffer import BUFFER_BYTES_MIN, BUFFER_KEPT_BYTES_MAX
-from millpond_broker.rpc.peers.direct_frames import SMALL_BYTES_MAX, Packer, Unpacker
+from millpond.wire.frame_buffer import BUFFER_BYTES_MIN, BUFFER_KEPT_BYTES_MAX, FrameBuffer
+from millpond_broker.rpc.peers.direct_frames import FRAME_BYTES_MAX, SMALL_BYTES_MAX, Direction
 from millpond_broker.rpc.peers.frames import Parcel
 from millpond_broker.rpc.peers.handshake import LinkRefused, Reason
 
@@ -19,8 +19,13 @@ KEY = b"k" * 32
 
 def packed(*messages: Sequence[Parcel]) -> list[bytes]:
     """The bytes of each call."""
-    packer = Packer(KEY)
-    return [b"".join(packer.pack(parcels)) for parcels in messages]
+    return [len(frame).to_bytes(4, "big") + frame for frame in map(Direction(KEY).pack, messages)]
+
+
+class Unpacker(FrameBuffer):
+    def __init__(self, key: bytes) -> None:
+        super().__init__(FRAME_BYTES_MAX)
+        self.unpack = Direction(key).unpack
 
 
 def taken(unpacker: Unpacker, data: bytes, at_once: int = 1 << 30) -> list[Parcel]:
@@ -30,7 +35,8 @@ def taken(unpacker: Unpacker, data: bytes, at_once: int = 1 << 30) -> list[Parce
         room = unpacker.room()
         count = min(len(room), len(data), at_once)
         room[:count] = data[:count]
-        parcels += unpacker.received(count)
+        for frame in unpacker.received(count):
+            parcels += unpacker.unpack(frame)
         data = data[count:]
     return parcels
 
@@ -41,7 +47,9 @@ def refused(data: bytes) -> Reason:
     return caught.value.reason
 
 
-_PARCELS = st.lists(st.tuples(st.binary(min_size=1, max_size=50), st.binary(max_size=200)), max_size=20)
+_PARCELS = st.lists(
+    st.tuples(st.binary(min_size=1, max_size=50), st.binary(max_size=200)), min_size=1, max_size=20
+)
 
 
 @given(st.lists(_PARCELS, max_size=4), st.integers(1, 300))
@@ -69,6 +77,8 @@ def test_frames_that_were_altered_repeated_dropped_or_mirrored_are_refused() -> 
         assert refused(one[:at] + bytes([one[at] ^ 1]) + one[at + 1 :]) is Reason.ALTERED
     assert refused(one + one) is Reason.ALTERED
     assert refused(two) is Reason.ALTERED
-    assert refused(b"\xff" * 100) is Reason.MALFORMED
+    assert refused(b"\0\0\0\1x") is Reason.MALFORMED
+    with pytest.raises(ValueError, match="a frame of"):
+        taken(Unpacker(KEY), b"\xff" * 100)
     with pytest.raises(LinkRefused):
         taken(Unpacker(b"of the other direction"), one)

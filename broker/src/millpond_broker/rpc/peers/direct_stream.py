@@ -8,12 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+import time
+from collections import deque
+from collections.abc import Callable
 from typing import Any, Final, NoReturn
 
+from millpond._streams.frame_socket import FrameSocket
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.port import Peer, StreamClosed
-from millpond_broker.rpc.peers.direct_frames import Packer, Unpacker
+from millpond_broker.rpc.peers.direct_frames import FRAME_BYTES_MAX, SMALL_BYTES_MAX, Direction
 from millpond_broker.rpc.peers.frames import Parcel
 from millpond_broker.rpc.peers.handshake import LinkRefused, Reason
 from millpond_broker.rpc.peers.stream import (
@@ -30,7 +33,7 @@ TURN_SECONDS: Final = 0.0002
 """A message sent this soon after another probably belongs to the same event loop iteration."""
 
 
-class DirectStream(asyncio.BufferedProtocol):
+class DirectStream:
     """Implements `PeerStream` for an authenticated peer. `over` is called when the connection is closed."""
 
     def __init__(
@@ -38,20 +41,20 @@ class DirectStream(asyncio.BufferedProtocol):
         peer: Peer,
         kind: StreamKind,
         keys: Keys,
-        transport: asyncio.Transport,
+        connection: FrameSocket,
         over: Callable[[DirectStream], None],
     ) -> None:
         self._peer = peer
         self._kind = kind
-        self._transport = transport
+        self._connection = connection
         self._over = over
         self._loop = asyncio.get_running_loop()
-        self._packer = Packer(keys.sent)
-        self._unpacker = Unpacker(keys.received)
+        self._outgoing = Direction(keys.sent)
+        self._incoming = Direction(keys.received)
         self._end: LinkRefused | None = None
         """The reason why the stream has ended, or None."""
-        # The parcels queued in this event loop iteration, and their size.
-        self._outbox: list[Parcel] = []
+        # The parcels that wait for the end of this event loop iteration or for the kernel, with their sizes.
+        self._outbox: deque[tuple[Parcel, int]] = deque()
         self._outbox_bytes = 0
         self._sent_at = float("-inf")
         """When a message was last sent without queueing."""
@@ -63,6 +66,10 @@ class DirectStream(asyncio.BufferedProtocol):
         # raised.
         self._take: Callable[[list[Any]], None] | None = None
         self._failure: Exception | None = None
+        connection.buffer.frame_bytes_max = FRAME_BYTES_MAX
+        connection.on_frame, connection.on_closed = self._receive, self._lost
+        connection.on_writable = self._flush
+        connection.resume()
 
     # --- the port -------------------------------------------------------------------------------------
 
@@ -81,19 +88,18 @@ class DirectStream(asyncio.BufferedProtocol):
         if self._end is not None:
             return
         parcel = self._kind.encode(message)
-        size = len(parcel[0]) + len(parcel[1]) + MESSAGE_OVERHEAD_BYTES
-        queued = self._outbox_bytes + self._transport.get_write_buffer_size()
-        if queued + size > QUEUED_BYTES_MAX:
-            self.end(LinkRefused(Reason.NO_ROOM, f"{queued} bytes are waiting to be sent"))
-            return
-        if not self._outbox:
-            now = self._loop.time()
+        if not self._outbox and self._connection.is_writable:
+            now = time.monotonic()
             if now - self._sent_at >= TURN_SECONDS:  # deferring it would cost as much as sending it
                 self._sent_at = now
-                self._write((parcel,))
+                self._connection.send(self._outgoing.pack((parcel,)))
                 return
             self._loop.call_soon(self._flush)
-        self._outbox.append(parcel)
+        size = len(parcel[0]) + len(parcel[1]) + MESSAGE_OVERHEAD_BYTES
+        if self._outbox_bytes + size > QUEUED_BYTES_MAX:
+            self.end(LinkRefused(Reason.NO_ROOM, f"{self._outbox_bytes} bytes are waiting to be sent"))
+            return
+        self._outbox.append((parcel, size))
         self._outbox_bytes += size
 
     async def receive(self) -> list[Any]:
@@ -113,7 +119,7 @@ class DirectStream(asyncio.BufferedProtocol):
         self._take, self._failure = take, None
         try:
             if self._inbox:
-                self._hand_over()
+                take(self._taken())
             while self._end is None and self._failure is None:
                 await self._wait()
         finally:
@@ -133,93 +139,68 @@ class DirectStream(asyncio.BufferedProtocol):
     def _taken(self) -> list[Any]:
         """Return all messages that have been received."""
         messages, self._inbox = self._inbox, []
-        if self._inbox_bytes >= RECEIVED_BYTES_MAX and self._end is None:
-            self._transport.resume_reading()
+        if self._inbox_bytes >= RECEIVED_BYTES_MAX:
+            self._connection.resume()
         self._inbox_bytes = 0
         return messages
-
-    def _hand_over(self) -> None:
-        """Pass received messages to the callback that takes them as they arrive."""
-        assert self._take is not None, "there is one"
-        try:
-            self._take(self._taken())
-        except Exception as error:  # a callback of the event loop: raised by `deliver`, in the owner's task
-            self._failure, self._take = error, None
-            self._wake()
 
     def close(self) -> None:
         """Implements `PeerStream`."""
         self._inbox.clear()
-        if self._end is None:
-            self._flush()
-            is_sent = not self._transport.get_write_buffer_size()
-            self._ended(LinkRefused(Reason.CLOSED, "closed by this broker"))
-            if is_sent:
-                self._transport.close()
-                return
-        self._transport.abort()
+        self._flush()
+        self.end(LinkRefused(Reason.CLOSED, "closed by this broker"))
 
     def end(self, reason: LinkRefused) -> None:
         """End the stream at once. Only the first reason counts."""
-        self._ended(reason)
-        self._transport.abort()
-
-    def _ended(self, reason: LinkRefused) -> None:
         if self._end is None:
             self._end = reason
             self._outbox.clear()
+            self._connection.close()
             self._wake()
+            self._over(self)
 
     def _wake(self) -> None:
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 
-    def _flush(self) -> None:
-        parcels, self._outbox, self._outbox_bytes = self._outbox, [], 0
-        self._write(parcels)
-
-    def _write(self, parcels: Sequence[Parcel]) -> None:
-        for data in self._packer.pack(parcels):
-            self._transport.write(data)
-
     # --- the connection -------------------------------------------------------------------------------
 
-    def feed(self, data: bytes) -> None:
-        """Process the bytes that arrived together with the end of the greeting."""
-        while data:
-            room = self.get_buffer(len(data))
-            count = min(len(room), len(data))
-            room[:count] = data[:count]
-            self.buffer_updated(count)
-            data = data[count:]
+    def _flush(self) -> None:
+        outbox = self._outbox
+        while outbox and self._connection.is_writable:
+            parcels: list[Parcel] = []
+            frame_bytes = 0
+            while outbox and frame_bytes <= SMALL_BYTES_MAX:
+                parcel, size = outbox.popleft()
+                parcels.append(parcel)
+                frame_bytes += size
+            self._outbox_bytes -= frame_bytes
+            self._connection.send(self._outgoing.pack(parcels))
 
-    def get_buffer(self, _sizehint: int) -> memoryview:
-        """Implements `asyncio.BufferedProtocol`."""
-        return self._unpacker.room()
-
-    def buffer_updated(self, nbytes: int) -> None:
-        """Implements `asyncio.BufferedProtocol`."""
-        if self._end is not None:
-            return
-        before = self._inbox_bytes
+    def _receive(self, frame: memoryview) -> None:
+        messages: list[Any] = []
         try:
-            for message, body in self._unpacker.received(nbytes):
-                self._inbox.append(self._kind.decode(message, body))
-                self._inbox_bytes += len(message) + len(body) + MESSAGE_OVERHEAD_BYTES
+            for message, body in self._incoming.unpack(frame):
+                messages += (self._kind.decode(message, body),)
         except LinkRefused as refused:
             self.end(refused)
         except Exception as error:  # a callback of the event loop: a bug must end only this stream
             event(_log, logging.ERROR, "peer_stream_failed", peer=self._peer.broker_id, trace=error)
             self.end(LinkRefused(Reason.FAILED, f"{type(error).__name__} in a stream"))
-        if before < RECEIVED_BYTES_MAX <= self._inbox_bytes and self._end is None:
-            self._transport.pause_reading()
-        if self._inbox and self._take is not None:
-            self._hand_over()
-        elif self._inbox:
+        if not messages:
+            return
+        if self._take is None:
+            self._inbox += messages
+            self._inbox_bytes += len(frame) + len(messages) * MESSAGE_OVERHEAD_BYTES
+            if self._inbox_bytes >= RECEIVED_BYTES_MAX:
+                self._connection.pause()
+            self._wake()
+            return
+        try:
+            self._take(messages)
+        except Exception as error:  # a callback of the event loop: raised by `deliver`, in the owner's task
+            self._failure, self._take = error, None
             self._wake()
 
-    def connection_lost(self, exc: Exception | None) -> None:
-        """Implements `asyncio.BaseProtocol`."""
-        detail = "closed by the peer" if exc is None else str(exc)
-        self._ended(LinkRefused(Reason.CLOSED if exc is None else Reason.UNREACHABLE, detail))
-        self._over(self)
+    def _lost(self) -> None:
+        self.end(LinkRefused(Reason.CLOSED, "closed by the peer, or broken"))

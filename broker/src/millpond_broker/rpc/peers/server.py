@@ -99,8 +99,10 @@ class PeerPortOptions:
 
     @property
     def is_direct(self) -> bool:
-        """Whether there may be direct connections: they are not encrypted, and use no other name server."""
-        return self.direct_port >= 0 and not self.encryption.is_used and self.resolver == RESOLVER
+        """Whether there may be direct connections. They use no other name server, and have TLS if gRPC has,
+        which differs from peer to peer while it is optional.
+        """
+        return self.direct_port >= 0 and not self.encryption.is_optional and self.resolver == RESOLVER
 
 
 class PeerServer:

@@ -63,7 +63,7 @@ class GrpcPeerStreams:
     def __init__(self, secret: bytes, port: PeerServer) -> None:
         self._secret = secret
         self._port = port
-        self._direct = DirectPort()
+        self._direct = DirectPort(port.options.encryption)
         self._handlers: dict[Purpose, Handler] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         """One task for each stream that is served."""
@@ -99,7 +99,7 @@ class GrpcPeerStreams:
         options = self._port.options
         host = options.listen.rpartition(":")[0]
         if options.is_direct:
-            await self._direct.listen(f"{host}:{options.direct_port}")
+            self._direct.listen(f"{host}:{options.direct_port}")
         return options.advertise or f"{host}:{port}"
 
     async def open(self, broker_id: int, address: str, purpose: Purpose, seconds: float) -> PeerStream:
@@ -343,6 +343,7 @@ class GrpcPeerStreams:
         def frames() -> Iterator[bytes]:
             for number, data in enumerate(requests):
                 if not number:
+                    self._direct.withdraw(stream)  # its ticket may still wait in the port's backlog
                     hand_over()
                 yield data
 
