@@ -37,7 +37,7 @@ def loaded(file: File, code: str = OFFSET_KEY, base: int = 7) -> SparseIndex:
 
 
 def entries_of(index: SparseIndex) -> list[tuple[int, int]]:
-    return list(zip(index._keys, index._values, strict=True))
+    return list(zip(index._keys, index.values, strict=True))
 
 
 @given(

@@ -218,24 +218,12 @@ class FailStopFile:
         self._file = file
         self._turn = threading.Lock()
         self._failure: OSError | None = None
-
-    def write_at(self, position: int, buffers: Sequence[Buffer]) -> int:
-        return self._file.write_at(position, buffers)
-
-    def read_at(self, position: int, size: int) -> bytes:
-        return self._file.read_at(position, size)
-
-    def size(self) -> int:
-        return self._file.size()
-
-    def device(self) -> int:
-        return self._file.device()
-
-    def is_at(self, path: Path) -> bool:
-        return self._file.is_at(path)
-
-    def truncate(self, size: int) -> None:
-        self._file.truncate(size)
+        self.write_at = file.write_at
+        self.read_at = file.read_at
+        self.size = file.size
+        self.device = file.device
+        self.is_at = file.is_at
+        self.truncate = file.truncate
 
     def sync(self) -> None:
         with self._turn:

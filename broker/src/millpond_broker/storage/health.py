@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from copy import copy
 from pathlib import Path
+from typing import NoReturn
 
 from millpond.wire.errors import CorruptBatch, Outcome, StorageFailed, StorageFull
 from millpond.wire.record import TopicPartition
@@ -17,25 +18,24 @@ from millpond_broker.storage.scan import LogDamaged
 
 
 class Health:
-    """The health of one log. Both fields are None while it has no problem.
+    """The base class of `Log`, which is all that its reader needs to know of it.
 
-    `failure` is set by a failed sync, write or truncation, and cleared when the log is reopened. `corruption`
-    is the offset from which the log is known to be damaged; only `Log.restart_at` clears it.
+    `failure` is set by a failed sync, write or truncation, and cleared when the log is reopened. Meanwhile,
+    nothing beyond the durable end can be read. `corruption` is the point from which the log is known to be
+    damaged. It persists over restarts; only mending and `Log.restart_at` end it. Nothing at or after it can
+    be read (rule 15). While either is set, no appends are accepted.
     """
 
     def __init__(
-        self,
-        partition: TopicPartition,
-        directory: Path,
-        checkpoint: CheckpointFile,
-        durable_end: Callable[[], int],
+        self, partition: TopicPartition, directory: Path, checkpoint: CheckpointFile, durable_end: int
     ) -> None:
         self.failure: StorageFailed | None = None
         self.corruption: Corruption | None = None
         self.partition = partition
         self.directory = directory
+        # The exclusive end of what a sync has confirmed. Only a truncation lowers it.
+        self.durable_end = durable_end
         self._checkpoint = checkpoint
-        self._durable_end = durable_end
 
     def check_writable(self) -> None:
         """Raise CorruptBatch or StorageFailed (not written) if the log does not accept changes."""
@@ -72,7 +72,7 @@ class Health:
         is stored so that the next start begins its verification there (rule 15). Above it, unsynced bytes are
         missing because a write failed in the background; StorageFailed is raised.
         """
-        if found.offset >= self._durable_end():
+        if found.offset >= self.durable_end:
             raise self.fail(OSError(errno.EIO, f"unsynced bytes are missing {found}"))
         if self.corruption is None or found.offset < self.corruption.offset:
             self.corruption = Corruption(found.offset, found.reason, found.resumes_at)
@@ -81,20 +81,24 @@ class Health:
 
     @contextmanager
     def safely(self) -> Iterator[None]:
-        """Translate errors. After a full disk or a lack of descriptors, the caller can retry; other errors
-        make the log refuse changes.
-        """
+        """Raise errors of the disk as `raise_translated` does."""
         try:
             yield
-        except LogDamaged as found:
-            self.note_damage(found)
-            raise self.corrupt(Corruption(found.offset, found.reason, found.resumes_at)) from None
-        except OSError as error:
-            if error.errno in DISK_FULL:
-                raise StorageFull(path=str(self.directory)) from error
-            if error.errno in NO_DESCRIPTORS:
-                reason = f"{error.strerror}; raise the limit of open files (ulimit -n)"
-                raise StorageFailed(
-                    path=str(self.directory), reason=reason, outcome=Outcome.NOT_WRITTEN
-                ) from error
-            raise self.fail(error) from error
+        except (LogDamaged, OSError) as error:
+            self.raise_translated(error)
+
+    def raise_translated(self, error: LogDamaged | OSError) -> NoReturn:
+        """After a full disk or a lack of descriptors, the caller can retry; other errors make the log refuse
+        changes.
+        """
+        if isinstance(error, LogDamaged):
+            self.note_damage(error)
+            raise self.corrupt(Corruption(error.offset, error.reason, error.resumes_at)) from None
+        if error.errno in DISK_FULL:
+            raise StorageFull(path=str(self.directory)) from error
+        if error.errno in NO_DESCRIPTORS:
+            reason = f"{error.strerror}; raise the limit of open files (ulimit -n)"
+            raise StorageFailed(
+                path=str(self.directory), reason=reason, outcome=Outcome.NOT_WRITTEN
+            ) from error
+        raise self.fail(error) from error

@@ -36,7 +36,7 @@ class SparseIndex:
 
     def __init__(self, key_code: str, base_offset: int) -> None:
         self._keys = array(key_code)
-        self._values = array(_VALUE)
+        self.values = array(_VALUE)
         self._seed = crc32c(b"%s%d" % (key_code.encode(), base_offset))
         self._flushed = 0
         self._file_size = 0
@@ -50,17 +50,17 @@ class SparseIndex:
         """Append an entry, unless its key is not greater than the last one."""
         if not self._keys or key > self._keys[-1]:
             self._keys.append(key)
-            self._values.append(value)
+            self.values.append(value)
 
     def floor(self, key: int) -> tuple[int, int]:
         """Return the last entry whose key is at most `key`, as (key, value), or (0, 0)."""
         at = bisect_right(self._keys, key)
-        return (self._keys[at - 1], self._values[at - 1]) if at else (0, 0)
+        return (self._keys[at - 1], self.values[at - 1]) if at else (0, 0)
 
     def below(self, key: int) -> int:
         """Return the value of the last entry whose key is less than `key`, or 0."""
         at = bisect_left(self._keys, key)
-        return self._values[at - 1] if at else 0
+        return self.values[at - 1] if at else 0
 
     def last_key(self) -> int | None:
         """Return the greatest key, or None."""
@@ -68,7 +68,7 @@ class SparseIndex:
 
     def last_value(self) -> int:
         """Return the value of the greatest key, or 0."""
-        return self._values[-1] if self._values else 0
+        return self.values[-1] if self.values else 0
 
     def forget_file(self) -> None:
         """The index file was deleted, so the next flush writes all entries."""
@@ -78,8 +78,8 @@ class SparseIndex:
         """Remove entries whose value is above `value`. The next batch is at position `covered`. The next
         flush replaces the file.
         """
-        kept = bisect_right(self._values, value)
-        del self._keys[kept:], self._values[kept:]
+        kept = bisect_right(self.values, value)
+        del self._keys[kept:], self.values[kept:]
         self.covered = covered
         self.forget_file()
 
@@ -89,7 +89,7 @@ class SparseIndex:
         """
         if self._flushed == len(self._keys) and self._file_covered == self.covered:
             return
-        keys, values = self._keys[self._flushed :], self._values[self._flushed :]
+        keys, values = self._keys[self._flushed :], self.values[self._flushed :]
         if _SWAP:
             keys.byteswap()
             values.byteswap()
@@ -121,7 +121,7 @@ class SparseIndex:
         count, covered = _BLOCK.unpack_from(data, at)
         keys_at = at + _BLOCK.size
         values_at = keys_at + count * self._keys.itemsize
-        end: int = values_at + count * self._values.itemsize
+        end: int = values_at + count * self.values.itemsize
         if end + _CHECKSUM.size > len(data):
             return None
         if _CHECKSUM.unpack_from(data, end)[0] != crc32c(data[at:end], self._seed):
@@ -135,6 +135,6 @@ class SparseIndex:
         if keys and self._keys and keys[0] <= self._keys[-1]:
             return None  # a block from an earlier state of this segment
         self._keys.extend(keys)
-        self._values.extend(values)
+        self.values.extend(values)
         self.covered = covered
         return end + _CHECKSUM.size

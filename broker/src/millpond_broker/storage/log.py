@@ -26,7 +26,7 @@ from millpond.wire.errors import (
     StorageFull,
     UnsupportedFormat,
 )
-from millpond.wire.frame import FRAME_BYTES, check_frame, pack_frame
+from millpond.wire.frame import FRAME_BYTES, pack_frame
 from millpond.wire.header import CRC_START, BatchHeader
 from millpond.wire.record import TopicPartition
 from millpond_broker.core.replication.messages import Position
@@ -41,11 +41,11 @@ from millpond_broker.storage.group_commit import PendingSync
 from millpond_broker.storage.health import Health
 from millpond_broker.storage.options import LogOptions
 from millpond_broker.storage.reading import Framed, LogReader, Readable
-from millpond_broker.storage.recovery import Corruption, Recovery, recover
+from millpond_broker.storage.recovery import Recovery, recover
 from millpond_broker.storage.replacing import output_directory
 from millpond_broker.storage.replica import PushedBatches
 from millpond_broker.storage.salvage import IndexEntry, aside_paths, drop_asides, has_asides
-from millpond_broker.storage.scan import BadBatch, StoredBatch
+from millpond_broker.storage.scan import UNCOUNTED_BYTES, BadBatch, LogDamaged, StoredBatch
 from millpond_broker.storage.segment import APPEND_BYTES_MAX, RELATIVE_OFFSET_MAX, Segment, segment_path
 from millpond_broker.storage.segments import Appended, SegmentInfo, Segments
 from millpond_broker.storage.sidecars import (
@@ -62,7 +62,7 @@ LAST_APPEND_BYTES_MAX: Final = 16 << 10
 """Above this, a copy would cost more than a read."""
 
 
-class Log:
+class Log(Health):
     """A partition's log in one directory: its segments, its checkpoint, and how much of it is durable."""
 
     last_append: StoredBatch | None = None
@@ -77,13 +77,15 @@ class Log:
         # Whether segments of a damaged copy wait until this one has passed them (rule 48).
         self.has_asides = has_asides(files, directory)
         found = recover(files, directory, options.index_interval_bytes)
-        self.directory = directory
-        self.partition = partition
+        checkpoint = CheckpointFile(files, directory, found.checkpoint)
+        super().__init__(partition, directory, checkpoint, found.durable_end)
+        self.corruption = found.report.corruption
         self.options = options
         self.recovery: Recovery = found.report
-        # The exclusive end of what a sync has confirmed. `confirm` and `_sync` advance it, only a truncation
-        # lowers it.
-        self.durable_end = found.durable_end
+        # The first offset that may be read, as in the checkpoint.
+        self.log_start = found.checkpoint.log_start
+        # The offset of the next record, where the last segment ends.
+        self.log_end = found.segments[-1].next_offset
         # The leader epoch of the last batch, or None. It is taken from the log, not from the cache of epochs
         # (rule 4).
         self.last_epoch = found.report.last_epoch
@@ -106,10 +108,7 @@ class Log:
             open_max=options.sealed_segments_open_max,
             may_have_gaps=found.checkpoint.may_have_gaps,
         )
-        self._checkpoint = CheckpointFile(files, directory, found.checkpoint)
-        self._health = Health(partition, directory, self._checkpoint, lambda: self.durable_end)
-        self._health.corruption = found.report.corruption
-        self._reader = LogReader(self._segments, self._health, self._readable)
+        self._reader = LogReader(self._segments, self, self._readable)
         # The latest `note_high_watermark`, limited to the durable end at that time and lowered by
         # truncations.
         self._noted_high_watermark = found.checkpoint.high_watermark
@@ -136,43 +135,22 @@ class Log:
 
     def call(self, partition: TopicPartition) -> None:
         """Set the name that errors use, since the name of the directory may be shortened."""
-        self.partition = self._health.partition = partition
+        self.partition = partition
 
     # --- state ----------------------------------------------------------------------------------------
 
     @property
-    def log_start(self) -> int:
-        """The first offset that may be read."""
-        return self._checkpoint.current.log_start
-
-    @property
     def first_offset(self) -> int:
         """The offset of the first existing batch, which is at or before the log start."""
-        return min(self._segments.first_offset, self.log_start)
-
-    @property
-    def log_end(self) -> int:
-        """The offset of the next record."""
-        return self._segments.last.next_offset
-
-    @property
-    def failure(self) -> StorageFailed | None:
-        """The reason why no appends are accepted, set by a failed sync, write or truncation until `reopen`.
-        Meanwhile, nothing beyond durable_end can be read.
-        """
-        return self._health.failure
-
-    @property
-    def corruption(self) -> Corruption | None:
-        """The point from which the log is damaged, if any. It persists over restarts; only mending and
-        `restart_at` end it. Nothing at or after it can be read, and no appends are accepted (rule 15).
-        """
-        return self._health.corruption
+        first, start = self._segments.first_offset, self.log_start
+        return first if first < start else start
 
     def position(self) -> Position:
         """Return the position for replication. A log that is corrupt before its start ends at its start."""
         start = self.log_start
-        return Position(start, max(start, self.log_end), max(start, self.durable_end), self.last_epoch)
+        if self.durable_end < start:
+            return Position(start, max(start, self.log_end), start, self.last_epoch)
+        return Position(start, self.log_end, self.durable_end, self.last_epoch)
 
     @property
     def high_watermark(self) -> int:
@@ -205,6 +183,7 @@ class Log:
         return self._segments.infos()
 
     def _check(self) -> None:
+        assert self.log_end == self._segments.last.next_offset, "a log ends with its last segment"
         assert self.durable_end <= self.log_end, "only appended records are durable"
         if self.corruption is None:
             assert self.log_start <= self.durable_end, "only durable records are trimmed"
@@ -217,7 +196,7 @@ class Log:
         """A loss was reported (rule 15); `is_copied`: a leader has the records. Raises as `checkpoint`."""
         now = self._checkpoint.current
         if now.has_lost or (is_copied and now.next_offset_min):
-            with self._health.safely():
+            with self.safely():
                 self._checkpoint.save(has_lost=False, next_offset_min=0 if is_copied else None)
 
     def checkpoint(self) -> None:
@@ -225,7 +204,7 @@ class Log:
         if self.failure is not None or self.corruption is not None:
             return
         if self.high_watermark != self._checkpoint.current.high_watermark:
-            with self._health.safely():
+            with self.safely():
                 self._segments.last.check_there()
                 self._save_checkpoint()
 
@@ -239,6 +218,7 @@ class Log:
             clean=clean,
             last_base=last_base,
         )
+        self.log_start = self._checkpoint.current.log_start
 
     def _readable(self) -> Readable:
         # After a failure, the content beyond the durable end is unknown.
@@ -248,16 +228,12 @@ class Log:
 
     # --- errors ---------------------------------------------------------------------------------------
 
-    def check_writable(self) -> None:
-        """Raise CorruptBatch or StorageFailed (not written) if the log does not accept changes."""
-        self._health.check_writable()
-
     def _sync(self, segment: Segment) -> None:
         """Sync as the owner of the log: everything appended is durable when this returns."""
         try:
             segment.sync()
         except OSError as error:  # of any kind: even a full disk has lost pages if a sync reports it
-            raise self._health.fail(error) from error
+            raise self.fail(error) from error
         self.durable_end = self.log_end
 
     def _roll(self) -> None:
@@ -282,25 +258,28 @@ class Log:
         StorageFailed or CorruptBatch if the log does not accept appends. The batches are durable once a sync
         has confirmed `next_offset`.
         """
-        self.check_writable()
-        added_bytes = sum(FRAME_BYTES + batch.header.size_bytes for batch in batches)
-        offset = base_offset = max(self.log_end, self._checkpoint.current.next_offset_min)
+        if self.failure or self.corruption:
+            self.check_writable()
+        offset = self._checkpoint.current.next_offset_min
+        base_offset = offset = self.log_end if offset < self.log_end else offset
         headers: list[BatchHeader] = []
-        for batch in batches:
-            header = batch.header._replace(base_offset=offset, leader_epoch=leader_epoch)
-            headers.append(header)
-            offset = header.next_offset
-        self._prepare(headers, added_bytes, has_gaps=base_offset > self.log_end)
+        added_bytes = 0
+        for given, _ in batches:
+            headers.append(BatchHeader(offset, given.batch_length, leader_epoch, *given[3:]))
+            offset += given.last_offset_delta + 1
+            added_bytes += UNCOUNTED_BYTES + given.batch_length
+        self._prepare(headers, offset, added_bytes, has_gaps=base_offset > self.log_end)
         buffers: list[Buffer] = []
-        for header, batch in zip(headers, batches, strict=True):
-            packed = header.pack()
-            frame = pack_frame(packed, self.durable_end, header.base_offset)
-            buffers += (frame + packed[:CRC_START], memoryview(batch.data)[CRC_START:])
+        for header, (_, data) in zip(headers, batches, strict=True):
+            front = header.pack()[:CRC_START]
+            frame = pack_frame(front, self.durable_end, header.base_offset)
+            buffers += (frame + front, memoryview(data)[CRC_START:])
         last = None
-        if len(batches) == 1 and added_bytes <= LAST_APPEND_BYTES_MAX:
+        if added_bytes <= LAST_APPEND_BYTES_MAX and headers[0] is headers[-1]:
             framed = memoryview(b"".join(buffers))
-            batch = Batch(headers[0], framed[FRAME_BYTES:])
-            last = StoredBatch(self._segments.last.size_bytes, check_frame(framed, 0), batch, framed)
+            last = StoredBatch(
+                self._segments.last.size_bytes, Batch(headers[0], framed[FRAME_BYTES:]), framed
+            )
             buffers = [framed]
         self._put(headers, buffers, added_bytes)
         self.last_append = last
@@ -314,31 +293,39 @@ class Log:
         Either all or none are appended. Raises as `append`, and UnsupportedFormat if a gap is too large for a
         segment.
         """
-        self.check_writable()
+        if self.failure or self.corruption:
+            self.check_writable()
         base_offset, next_offset, first_epoch, _ = pushed.bounds
         assert base_offset >= self.log_end, "existing batches are not overwritten"
         assert self.last_epoch is None or first_epoch >= self.last_epoch, "epochs never decrease in a log"
         if next_offset - self.log_end > RELATIVE_OFFSET_MAX:
             raise UnsupportedFormat(what=f"offsets from {self.log_end} to {next_offset} in one segment")
         has_gaps = pushed.has_gaps or base_offset > self.log_end
-        self._prepare(pushed.headers, pushed.size_bytes, has_gaps=has_gaps)
+        self._prepare(pushed.headers, next_offset, pushed.size_bytes, has_gaps=has_gaps)
         self._put(pushed.headers, pushed.framed(self.durable_end), pushed.size_bytes)
         return Appended(base_offset, next_offset)
 
-    def _prepare(self, headers: Sequence[BatchHeader], added_bytes: int, *, has_gaps: bool = False) -> None:
+    def _prepare(
+        self, headers: Sequence[BatchHeader], next_offset: int, added_bytes: int, *, has_gaps: bool
+    ) -> None:
         """Write what must be on disk before an append. After an error, its batches are not written."""
         if added_bytes > APPEND_BYTES_MAX:
             raise RecordTooLarge(size_bytes=added_bytes, limit_bytes=APPEND_BYTES_MAX)
         try:
-            with self._health.safely():
-                self._segments.last.open()
-                self._checkpoint.mark_in_use()
-                if self._segments.is_due(headers, added_bytes, self.options):
+            try:
+                if self._segments.last.open_file is None:
+                    self._segments.last.open()
+                if self._checkpoint.current.clean is not None:
+                    self._checkpoint.mark_in_use()
+                if self._segments.last.is_full(headers, next_offset, added_bytes, self.options):
                     self._roll()
-                self._begin_epochs(headers)
+                if not headers[-1].leader_epoch == self.last_epoch == self.epochs.latest:
+                    self._begin_epochs(headers)
                 if has_gaps and not self._segments.may_have_gaps:
                     self._checkpoint.save(may_have_gaps=True)
                     self._segments.may_have_gaps = True
+            except (LogDamaged, OSError) as error:
+                self.raise_translated(error)
         except StorageFailed as error:
             raise StorageFailed(path=error.path, reason=error.reason, outcome=Outcome.NOT_WRITTEN) from error
 
@@ -346,8 +333,6 @@ class Log:
         """Record a new leader epoch before its first batch is written (rule 1). If the batch is not written
         after all, the next start or the next append of another epoch removes the entry.
         """
-        if headers[-1].leader_epoch == self.last_epoch == self.epochs.latest:
-            return
         epochs = with_epochs(self.epochs, self.log_end, headers)
         if epochs.entries() != self.epochs.entries():
             save_epochs(self._files, self.directory, epochs)
@@ -355,42 +340,42 @@ class Log:
 
     def _put(self, headers: Sequence[BatchHeader], buffers: Sequence[Buffer], added_bytes: int) -> None:
         """Write all batches or none, and update the state."""
-        self._write(buffers, added_bytes)
         last = self._segments.last
+        try:
+            written = last.write(buffers)
+        except OSError as error:
+            if error.errno not in DISK_FULL:
+                raise self.fail(error) from error
+            written = 0
+        if written < added_bytes:
+            self._take_back()
+            raise StorageFull(path=str(self.directory))
         try:
             for header in headers:
                 last.note(header)
                 self.producers.observe(header)
             self.last_epoch = headers[-1].leader_epoch
         except BaseException as error:  # inconsistent until `reopen` truncates the log; re-raised
-            self._health.fail(OSError(errno.EINTR, f"interrupted in an append: {error!r}"))
+            self.fail(OSError(errno.EINTR, f"interrupted in an append: {error!r}"))
             raise
-        self._check()
+        finally:
+            self.log_end = last.next_offset
+        assert self.log_start <= self.durable_end < self.log_end, "appended records are not durable yet"
 
-    def _write(self, buffers: Sequence[Buffer], added_bytes: int) -> None:
-        """Write everything at the end of the last segment, or nothing."""
-        segment = self._segments.last
-        written = 0
+    def _take_back(self) -> None:
+        """Remove an incomplete write durably: it is reported as not written, and must not reappear."""
+        last = self._segments.last
         try:
-            written = segment.write(buffers)
+            last.file.truncate(last.size_bytes)
         except OSError as error:
-            if error.errno not in DISK_FULL:
-                raise self._health.fail(error) from error
-        if written < added_bytes:
-            # The error will say "not written", so the bytes must not reappear after a crash: truncate and
-            # sync.
-            try:
-                segment.file.truncate(segment.size_bytes)
-            except OSError as error:
-                raise self._health.fail(error) from error
-            self._sync(segment)
-            raise StorageFull(path=str(self.directory))
+            raise self.fail(error) from error
+        self._sync(last)
 
     # --- durability -----------------------------------------------------------------------------------
 
     def begin_sync(self) -> PendingSync | None:
         """Return what a sync would confirm, or None. Answer each by `confirm` or `sync_failed`, in order."""
-        if not self.is_dirty:
+        if self.durable_end == self.log_end or self.failure is not None:
             return None
         path = self._segments.last.path
         return PendingSync(self, self._segments.lend_last(), path, self.generation, self.log_end)
@@ -403,23 +388,23 @@ class Log:
         self._segments.give_back()
         if pending.generation == self.generation and self.failure is None:
             if is_removed:
-                self._health.fail(removed(pending.path))
-            else:
-                self.durable_end = max(self.durable_end, pending.next_offset)
-        self._check()
+                self.fail(removed(pending.path))
+            elif pending.next_offset > self.durable_end:
+                self.durable_end = pending.next_offset
+        assert self.durable_end <= self.log_end, "only appended records are durable"
 
     def sync_failed(self, pending: PendingSync, error: OSError) -> None:
         """`pending.file.sync()` has raised: nothing that it covered may ever be reported as durable (rule
         40). This includes syncs of earlier generations, since the lost pages may lie below a later
         truncation.
         """
-        self._health.fail(error)
+        self.fail(error)
         self._segments.give_back()
 
     def abandon_syncs(self, error: OSError) -> None:
         """The syncs were interrupted and will not be answered: handle each as in `sync_failed`."""
         if self._segments.give_back_all():
-            self._health.fail(error)
+            self.fail(error)
 
     def reopen(self) -> None:
         """Truncate to the last confirmed end after a failed sync, and continue (rule 40).
@@ -430,7 +415,7 @@ class Log:
         """
         assert self.failure is not None, "only a failed log is reopened"
         self._segments.retire_all()
-        self._health.failure = None
+        self.failure = None
         if self._restarting_at is not None:
             self.restart_at(self._restarting_at)
         else:
@@ -445,6 +430,8 @@ class Log:
         Every batch is verified. Raises OffsetOutOfRange, CorruptBatch if the batch at `offset` is damaged (a
         later one ends the result), StorageFailed if the disk cannot be read.
         """
+        if offset == self.log_end and self.corruption is None:
+            return []
         return self._reader.read(offset, bytes_max, below)
 
     def read_framed(self, offset: int, bytes_max: int, below: int) -> Framed:
@@ -490,7 +477,7 @@ class Log:
         assert offset >= self.log_start, "a log is not truncated below its start"
         self.check_writable()
         if offset < self.log_end:
-            with self._health.safely():
+            with self.safely():
                 end = self._segments.end_of_cut(offset)
             self._cut_to(end)
         return self.log_end
@@ -503,12 +490,12 @@ class Log:
             self._cut_or_fail(end)
         except BaseException as error:  # of any kind; re-raised
             if self.failure is None:
-                self._health.fail(OSError(errno.EIO, f"the truncation at {end} is unfinished: {error}"))
+                self.fail(OSError(errno.EIO, f"the truncation at {end} is unfinished: {error}"))
             raise
         self._check()
 
     def _cut_or_fail(self, end: int) -> None:
-        with self._health.safely():
+        with self.safely():
             self._segments.complete()
             self.generation += 1
             # Nothing is kept if the end is at the log start, not even a batch that spans both.
@@ -523,7 +510,10 @@ class Log:
             self._checkpoint.save(
                 durable_end=durable_end, high_watermark=committed, compacted=compacted, is_cut=True
             )
-            self._segments.cut(end, keep_none=keep_none)
+            try:
+                self._segments.cut(end, keep_none=keep_none)
+            finally:
+                self.log_end = self._segments.last.next_offset
             self.epochs.cut_from(self.log_end)
             save_epochs(self._files, self.directory, self.epochs)
             self.producers = load_producers(
@@ -546,14 +536,17 @@ class Log:
             self._restart_or_fail(offset)
         except BaseException as error:  # of any kind; re-raised
             if self.failure is None:
-                self._health.fail(OSError(errno.EIO, f"the restart at {offset} is unfinished: {error}"))
+                self.fail(OSError(errno.EIO, f"the restart at {offset} is unfinished: {error}"))
             raise
+        finally:
+            self.log_start = self._checkpoint.current.log_start
+            self.log_end = self._segments.last.next_offset
         self._restarting_at = None
-        self._health.failure = self._health.corruption = None
+        self.failure = self.corruption = None
         self._check()
 
     def _restart_or_fail(self, offset: int) -> None:
-        with self._health.safely():
+        with self.safely():
             self._segments.complete()
             self.generation += 1
             start, asides = self.log_start, {}
@@ -592,7 +585,7 @@ class Log:
         if log_start == self.log_start and not is_all and not self._segments.has_dead(log_start):
             return
         self.check_writable()
-        with self._health.safely():
+        with self.safely():
             if log_start > self.log_start:
                 self._save_checkpoint(log_start=log_start)
             self._segments.drop_dead(log_start)
@@ -627,7 +620,7 @@ class Log:
                 self.trim(self.log_start)  # completes what was impossible on a full disk
             return
         self.check_writable()
-        with self._health.safely():
+        with self.safely():
             start = self._segments.retained_from(self.log_start, options, now_ms, below, is_needed)
         self.trim(start)
 
@@ -649,7 +642,7 @@ class Log:
                 and self.corruption is None
                 and not (is_said and stored.high_watermark == self.high_watermark)
             ):
-                with self._health.safely():
+                with self.safely():
                     last = self._segments.last
                     self._sync(last)
                     last.flush_indexes()
@@ -754,7 +747,7 @@ class Log:
         """
         if self.options.compaction is None or not self.options.compaction.lag_ms_min:
             return end
-        with self._health.safely():
+        with self.safely():
             for segment in self._segments.as_list():
                 if segment.next_offset <= self.compacted.cleaned_to:
                     continue
@@ -767,7 +760,7 @@ class Log:
 
     def _seal(self) -> None:
         """Seal the last segment, so that it can be cleaned. On a full disk it stays as it is."""
-        with self._health.safely():
+        with self.safely():
             try:
                 self._checkpoint.mark_in_use()
                 self._roll()
@@ -796,7 +789,7 @@ class Log:
         settled_below = max(compacted.settled_below, job.rules.settled_below)
         self._noted_high_watermark = max(self._noted_high_watermark, clean_end)
         self.compacted_to = max(self.compacted_to, clean_end)
-        with self._health.safely():
+        with self.safely():
             if (
                 settled_below != compacted.settled_below
                 or not self._segments.may_have_gaps
@@ -813,12 +806,12 @@ class Log:
                 )
                 self._segments.may_have_gaps = True
         try:
-            with self._health.safely():
+            with self.safely():
                 new = segment_path(job.output, cleaned.base_offset)
                 return self._segments.replace(new, cleaned.next_offset, cleaned.size_bytes)
         except BaseException as error:  # of any kind; re-raised
             if self.failure is None:
-                self._health.fail(OSError(errno.EIO, f"the replacement of a segment is unfinished: {error}"))
+                self.fail(OSError(errno.EIO, f"the replacement of a segment is unfinished: {error}"))
             raise
 
     def note_cleaned(self, report: CleaningReport) -> None:
@@ -826,7 +819,7 @@ class Log:
         compacted = self.compacted._replace(
             cleaned_to=report.cleaned_to, next_deletion_ms=report.next_deletion_ms
         )
-        with self._health.safely():
+        with self.safely():
             self._checkpoint.save(compacted=compacted)
         self.producers.transactions.forget_before(report.cleaned_to)
 
@@ -835,5 +828,5 @@ class Log:
         one from now on (rule 43). Durable when it returns. Raises StorageFailed, StorageFull.
         """
         if self.log_end < settled_below > self.compacted.settled_below:
-            with self._health.safely():
+            with self.safely():
                 self._checkpoint.save(compacted=self.compacted._replace(settled_below=settled_below))

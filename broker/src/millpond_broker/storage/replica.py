@@ -14,9 +14,10 @@ from crc32c import crc32c
 
 from millpond.wire.errors import CorruptBatch
 from millpond.wire.frame import FRAME_BYTES, check_frame, pack_frame
-from millpond.wire.header import CRC_START, HEADER_BYTES, BatchHeader, check_header, parse_header
+from millpond.wire.header import CRC_START, HEADER_BYTES, LENGTH_END, BatchHeader, check_header, parse_header
 from millpond_broker.core.replication.messages import Batches
 from millpond_broker.storage.files import Buffer
+from millpond_broker.storage.scan import UNCOUNTED_BYTES
 
 
 class PushedBatches(NamedTuple):
@@ -47,25 +48,31 @@ def parse_push(data: bytes | memoryview) -> PushedBatches:
     Raises CorruptBatch unless the data consist of whole, valid batches in order; UnsupportedFormat for a
     valid batch of a later version.
     """
-    whole = memoryview(data)
+    rest = memoryview(data)
     headers: list[BatchHeader] = []
     views: list[memoryview] = []
-    position = next_offset = epoch = 0
+    size_bytes = next_offset = epoch = 0
     has_gaps = False
-    while position < len(whole):
-        header, view = _batch_at(whole, position)
+    while rest:
+        # The frame protects the first bytes of the header, including the length; the checksum of the batch
+        # protects the others.
+        check_frame(rest, 0)
+        header = parse_header(rest, FRAME_BYTES)
+        stored_bytes = UNCOUNTED_BYTES + header.batch_length
+        view, rest = rest[FRAME_BYTES:stored_bytes], rest[stored_bytes:]
+        _check(header, view)
         if header.base_offset < next_offset or header.leader_epoch < epoch:
             where = f"{header.base_offset} of epoch {header.leader_epoch}"
             raise CorruptBatch(reason=f"offset {where} after {next_offset} of epoch {epoch} in a push")
         has_gaps |= bool(headers) and header.base_offset > next_offset
         headers.append(header)
         views.append(view)
-        next_offset, epoch = header.next_offset, header.leader_epoch
-        position += FRAME_BYTES + header.size_bytes
+        next_offset, epoch = header.base_offset + header.last_offset_delta + 1, header.leader_epoch
+        size_bytes += stored_bytes
     if not headers:
         raise CorruptBatch(reason="a push without a batch")
     bounds = Batches(headers[0].base_offset, next_offset, headers[0].leader_epoch, epoch)
-    return PushedBatches(bounds, tuple(headers), tuple(views), position, has_gaps)
+    return PushedBatches(bounds, tuple(headers), tuple(views), size_bytes, has_gaps)
 
 
 def parse_restored(data: bytes, leader_epoch: int) -> PushedBatches:
@@ -96,19 +103,8 @@ def parse_restored(data: bytes, leader_epoch: int) -> PushedBatches:
     return PushedBatches(bounds, tuple(headers), tuple(views), size_bytes, has_gaps)
 
 
-def _batch_at(whole: memoryview, position: int) -> tuple[BatchHeader, memoryview]:
-    """Return the batch whose frame begins at `position`. The frame protects the first bytes of the header,
-    including the length; the checksum of the batch protects the rest.
-    """
-    check_frame(whole, position)
-    header = parse_header(whole, position + FRAME_BYTES)
-    view = whole[position + FRAME_BYTES : position + FRAME_BYTES + header.size_bytes]
-    _check(header, view)
-    return header, view
-
-
 def _check(header: BatchHeader, view: memoryview) -> None:
-    if not HEADER_BYTES <= header.size_bytes == len(view):
+    if not HEADER_BYTES <= LENGTH_END + header.batch_length == view.nbytes:
         raise CorruptBatch(reason=f"a push has {len(view)} bytes left for a batch of {header.size_bytes}")
     if crc32c(view[CRC_START:]) != header.crc:
         raise CorruptBatch(reason="a batch in a push has a wrong checksum")

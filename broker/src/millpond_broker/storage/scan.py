@@ -28,6 +28,8 @@ from millpond_broker.storage.files import File
 
 CHUNK_BYTES: Final = 1 << 20
 """How much is read at a time: enough to make system calls cheap, and little enough for memory."""
+UNCOUNTED_BYTES: Final = FRAME_BYTES + LENGTH_END
+"""What a stored batch takes besides the `batch_length` in its header."""
 _STORED_MIN: Final = FRAME_BYTES + HEADER_BYTES
 
 
@@ -37,9 +39,13 @@ class StoredBatch(NamedTuple):
     """
 
     position: int
-    frame: Frame
     batch: Batch
     framed: memoryview
+
+    @property
+    def frame(self) -> Frame:
+        """The frame before this batch."""
+        return check_frame(self.framed, 0)
 
     @property
     def end_position(self) -> int:
@@ -82,13 +88,13 @@ def scan(file: File, position: int, end: int, chunk_bytes: int = CHUNK_BYTES) ->
             wanted = min(max(chunk_bytes, _STORED_MIN), end - position)
             chunk, origin, at = file.read_at(position, wanted), position, 0
         try:
-            frame = check_frame(chunk, at)
+            check_frame(chunk, at)
             header = parse_header(chunk, at + FRAME_BYTES)
         except CorruptBatch as error:
             raise BadBatch(position, error.reason) from None
         if header.magic == MAGIC_COLUMNS and header.batch_length < HEADER_BYTES - LENGTH_END:
             raise BadBatch(position, f"length {header.batch_length}")
-        stored_bytes = FRAME_BYTES + header.size_bytes
+        stored_bytes = UNCOUNTED_BYTES + header.batch_length
         if position + stored_bytes > end:
             raise BadBatch(position, f"{stored_bytes} bytes run past the end")
         if at + stored_bytes > len(chunk):
@@ -102,7 +108,7 @@ def scan(file: File, position: int, end: int, chunk_bytes: int = CHUNK_BYTES) ->
             check_header(header)
         except CorruptBatch as error:
             raise BadBatch(position, error.reason) from None
-        yield StoredBatch(position, frame, Batch(header, data), framed)
+        yield StoredBatch(position, Batch(header, data), framed)
         position += stored_bytes
 
 

@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Final
 
 from millpond.wire.compacted import NO_TIME_MS
-from millpond.wire.frame import FRAME_BYTES
 from millpond.wire.header import BatchHeader
 from millpond_broker.storage.files import (
     BUFFERS_PER_WRITE_MAX,
@@ -25,7 +24,8 @@ from millpond_broker.storage.files import (
     removed,
 )
 from millpond_broker.storage.index import OFFSET_KEY, TIME_KEY, SparseIndex
-from millpond_broker.storage.scan import CHUNK_BYTES, BadBatch, LogDamaged, StoredBatch, scan
+from millpond_broker.storage.options import LogOptions
+from millpond_broker.storage.scan import CHUNK_BYTES, UNCOUNTED_BYTES, BadBatch, LogDamaged, StoredBatch, scan
 
 LOG_SUFFIX: Final = ".log"
 INDEX_SUFFIX: Final = ".index"
@@ -98,7 +98,7 @@ class Segment:
         self.path = segment_path(directory, base_offset)
         self._files = files
         self._index_interval_bytes = index_interval_bytes
-        self._file: File | None = None
+        self.open_file: File | None = None
         self._has_rested = False
         self._first_timestamp: int | None = None
         self._set_indexes()
@@ -120,7 +120,7 @@ class Segment:
         self.remove_indexes()
         if self._files.exists(self.path):  # left by a failed attempt
             self._files.unlink(self.path)
-        self._file = FailStopFile(self._files.open(self.path, create=True))
+        self.open_file = FailStopFile(self._files.open(self.path, create=True))
         try:
             self._files.sync_directory(self.path.parent)
         except OSError:
@@ -140,23 +140,23 @@ class Segment:
     @property
     def file(self) -> File:
         """The open file of the segment."""
-        return self._file or self.open()
+        return self.open_file or self.open()
 
     def open(self) -> File:
         """Open the file unless it is open. Raises OSError; FileNotFoundError also if another file has taken
         its place while `rest` had it closed.
         """
-        if self._file is None:
+        if self.open_file is None:
             file = self._files.open(self.path)
             if self._has_rested and file.size() != self.size_bytes:
                 file.close()
                 raise removed(self.path)
-            self._file, self._has_rested = FailStopFile(file), False
-        return self._file
+            self.open_file, self._has_rested = FailStopFile(file), False
+        return self.open_file
 
     def rest(self) -> None:
         """Close the file until its next use. All its content must be durable."""
-        if self._file is not None:
+        if self.open_file is not None:
             self.close()
             self._has_rested = True
 
@@ -181,11 +181,36 @@ class Segment:
 
     def first_timestamp(self) -> int | None:
         """Return the timestamp of the first batch, from which the age of a segment counts, or None. Batches
-        without records have no time.
+        without records have no time. Raises LogDamaged, OSError.
         """
         if self._first_timestamp is None and self.size_bytes:
-            self._first_timestamp = _time_of(next(self.batches(chunk_bytes=1)).batch.header)
+            try:
+                self._first_timestamp = _time_of(next(self.batches(chunk_bytes=1)).batch.header)
+            except BadBatch as bad:
+                raise LogDamaged(self.base_offset, str(bad)) from None
         return None if self._first_timestamp == NO_TIME_MS else self._first_timestamp
+
+    def is_full(
+        self, headers: Sequence[BatchHeader], next_offset: int, added_bytes: int, options: LogOptions
+    ) -> bool:
+        """Whether the segment must be sealed before these batches. Raises LogDamaged, OSError."""
+        if not self.size_bytes:
+            return False
+        if (
+            self.size_bytes + added_bytes > options.segment_bytes
+            or next_offset - self.base_offset > RELATIVE_OFFSET_MAX
+        ):
+            return True
+        if options.segment_ms is None:
+            return False
+        if self._first_timestamp is None:
+            self.first_timestamp()
+            assert self._first_timestamp is not None, "the segment has a batch"
+        if self._first_timestamp != NO_TIME_MS:
+            for header in headers:
+                if header.max_timestamp - self._first_timestamp > options.segment_ms:
+                    return True
+        return False
 
     def release(self) -> None:
         """Close the file and drop the indexes until the next use. Only for sealed segments, which are on
@@ -198,7 +223,7 @@ class Segment:
 
     def detach(self) -> File | None:
         """Return the open file, if any, for the caller to close. The next use opens another."""
-        file, self._file = self._file, None
+        file, self.open_file = self.open_file, None
         return file
 
     def close(self) -> None:
@@ -216,8 +241,8 @@ class Segment:
         relative = header.base_offset - self.base_offset
         assert self.next_offset <= header.base_offset, "offsets only increase"
         assert relative <= RELATIVE_OFFSET_MAX, "the next segment begins before"
-        unindexed_bytes = self.size_bytes - self._offsets.last_value()
-        if not len(self._offsets) or unindexed_bytes >= self._index_interval_bytes:
+        indexed_at = self._offsets.values
+        if not indexed_at or self.size_bytes - indexed_at[-1] >= self._index_interval_bytes:
             self._offsets.add(relative, self.size_bytes)
             if self._max_timestamp is not None:
                 self._times.add(self._max_timestamp, relative)
@@ -225,22 +250,21 @@ class Segment:
             self._first_timestamp = _time_of(header)
         if self._max_timestamp is None or header.max_timestamp > self._max_timestamp:
             self._max_timestamp = header.max_timestamp
-        self.size_bytes += FRAME_BYTES + header.size_bytes
-        self.next_offset = header.next_offset
+        self.size_bytes += UNCOUNTED_BYTES + header.batch_length
+        self.next_offset = header.base_offset + header.last_offset_delta + 1
         self._offsets.covered = self._times.covered = self.size_bytes
 
     def write(self, buffers: Sequence[Buffer]) -> int:
         """Write after the last batch. Return the number of bytes, which is less on a full disk. Raises
         OSError.
         """
-        written = 0
-        for at in range(0, len(buffers), BUFFERS_PER_WRITE_MAX):
-            chunk = buffers[at : at + BUFFERS_PER_WRITE_MAX]
-            done = self.file.write_at(self.size_bytes + written, chunk)
+        file, written = self.open_file or self.open(), 0
+        while True:
+            chunk, buffers = buffers[:BUFFERS_PER_WRITE_MAX], buffers[BUFFERS_PER_WRITE_MAX:]
+            done = file.write_at(self.size_bytes + written, chunk)
             written += done
-            if done < sum(map(len, chunk)):
-                break
-        return written
+            if not buffers or done < sum(map(len, chunk)):
+                return written
 
     def flush_indexes(self) -> None:
         """Write and sync the missing entries of the index files, which saves the next start a scan. Raises

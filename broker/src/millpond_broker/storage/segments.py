@@ -14,13 +14,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from millpond.wire.header import BatchHeader
 from millpond_broker.core.storage.retention import IsNeeded, Retained, retained_from
 from millpond_broker.storage import replacing
 from millpond_broker.storage.files import File, Files
 from millpond_broker.storage.options import LogOptions
 from millpond_broker.storage.scan import CHUNK_BYTES, BadBatch, LogDamaged, StoredBatch
-from millpond_broker.storage.segment import RELATIVE_OFFSET_MAX, Segment, follows, segment_bases
+from millpond_broker.storage.segment import Segment, follows, segment_bases
 
 
 class Appended(NamedTuple):
@@ -62,7 +61,7 @@ class Segments:
         self.may_have_gaps = may_have_gaps
         self._files = files
         self._directory = directory
-        self._list = list(segments)
+        self._set_list(list(segments))
         self._index_interval_bytes = index_interval_bytes
         self._open_max = open_max
         self._recently_read: list[Segment] = []
@@ -71,20 +70,16 @@ class Segments:
         # A replacement that has begun, but was interrupted by an error: the old segments and the new one.
         self._unfinished: tuple[list[Segment], Segment] | None = None
 
-    @property
-    def last(self) -> Segment:
-        """The segment that takes appends."""
-        return self._list[-1]
+    def _set_list(self, segments: list[Segment]) -> None:
+        self._list = segments
+        # The segment that takes appends, and the base offset of the oldest one.
+        self.last = segments[-1]
+        self.first_offset = segments[0].base_offset
 
     @property
     def sealed(self) -> list[Segment]:
         """All segments but the last, oldest first."""
         return self._list[:-1]
-
-    @property
-    def first_offset(self) -> int:
-        """The base offset of the oldest segment."""
-        return self._list[0].base_offset
 
     def as_list(self) -> list[Segment]:
         """Return all segments, oldest first."""
@@ -182,21 +177,6 @@ class Segments:
         finally:
             self._note_read(segment)
 
-    def is_due(self, headers: Sequence[BatchHeader], added_bytes: int, options: LogOptions) -> bool:
-        """Whether the last segment must be sealed before these batches. Raises LogDamaged, OSError."""
-        segment = self.last
-        if not segment.size_bytes:
-            return False
-        if (
-            segment.size_bytes + added_bytes > options.segment_bytes
-            or headers[-1].next_offset - segment.base_offset > RELATIVE_OFFSET_MAX
-        ):
-            return True
-        if options.segment_ms is None:
-            return False
-        first = self.first_timestamp_of_last()
-        return first is not None and max(at.max_timestamp for at in headers) - first > options.segment_ms
-
     def retained_from(
         self, log_start: int, options: LogOptions, now_ms: int, below: int, is_needed: IsNeeded
     ) -> int:
@@ -232,13 +212,6 @@ class Segments:
         finally:
             self._note_read(segment)
 
-    def first_timestamp_of_last(self) -> int | None:
-        """Return the first timestamp in the last segment, or None. Raises LogDamaged, OSError."""
-        try:
-            return self.last.first_timestamp()
-        except BadBatch as bad:
-            raise LogDamaged(self.last.base_offset, str(bad)) from None
-
     # --- changes --------------------------------------------------------------------------------------
 
     def add(self) -> None:
@@ -246,7 +219,7 @@ class Segments:
         this raises OSError, nothing has changed.
         """
         sealed = self.last
-        self._list.append(self._plan_segment(sealed.next_offset).make())
+        self._set_list([*self._list, self._plan_segment(sealed.next_offset).make()])
         self._note_read(sealed)
 
     def cut(self, end: int, *, keep_none: bool) -> None:
@@ -270,7 +243,7 @@ class Segments:
     def begin(self, offset: int) -> None:
         """Create an empty segment at `offset` after `empty`. Durable when it returns. Raises OSError."""
         assert not self.size_bytes, "all batches were deleted"
-        self._list = [self._plan_segment(offset)]
+        self._set_list([self._plan_segment(offset)])
         self.last.make()
 
     def _drop_behind(self, kept: list[Segment], end: int, asides: Mapping[int, Path]) -> None:
@@ -281,7 +254,7 @@ class Segments:
             for base in segment_bases(self._files, self._directory)
             if not kept or base > kept[-1].base_offset
         ]
-        self._list = kept or [self._plan_segment(end)]
+        self._set_list(kept or [self._plan_segment(end)])
         for segment in doomed:
             self._retire(segment)
         for segment in reversed(doomed):
@@ -300,7 +273,9 @@ class Segments:
         start deletes those that are left. Raises OSError.
         """
         while self.has_dead(log_start):
-            self._drop(self._list.pop(0))
+            dead = self._list[0]
+            self._set_list(self._list[1:])
+            self._drop(dead)
         self._files.sync_directory(self._directory)
 
     def replace(self, new: Path, next_offset: int, size_bytes: int) -> bool:
@@ -339,7 +314,7 @@ class Segments:
         assert self._unfinished is not None, "a replacement was finished"
         old, cleaned = self._unfinished
         first = self._list.index(old[0])
-        self._list[first : first + len(old)] = [cleaned]
+        self._set_list([*self._list[:first], cleaned, *self._list[first + len(old) :]])
         self._unfinished = None
 
     def _plan_segment(self, base_offset: int) -> Segment:
@@ -362,12 +337,12 @@ class Segments:
         `give_back`, since its number could then belong to another file.
         """
         self._lent += 1
-        return self.last.file
+        return self.last.open_file or self.last.open()
 
     def give_back(self) -> None:
         """Note that a sync of a lent file has ended."""
         self._lent -= 1
-        if not self._lent:
+        if self._retired and not self._lent:
             self._close_retired()
 
     def give_back_all(self) -> bool:

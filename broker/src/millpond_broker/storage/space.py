@@ -64,18 +64,20 @@ class WatchedFiles:
         if self.free >= FREE_BYTES_MIN:
             self.full_at = None
 
+    def notice(self, error: OSError, path: Path) -> None:
+        """Remember an error that means that the disk is full or descriptors have run out."""
+        if error.errno in DISK_FULL:
+            self.full_at = path
+        elif error.errno in NO_DESCRIPTORS:
+            self.not_opened = path
+
     @contextmanager
     def noticing(self, path: Path) -> Iterator[None]:
-        """Remember an error that means that the disk is full or descriptors have run out, and raise it
-        again.
-        """
+        """Pass an error to `notice`, and raise it again."""
         try:
             yield
         except OSError as error:
-            if error.errno in DISK_FULL:
-                self.full_at = path
-            elif error.errno in NO_DESCRIPTORS:
-                self.not_opened = path
+            self.notice(error, path)
             raise
 
     def open(self, path: Path, *, create: bool = False) -> File:
@@ -145,9 +147,8 @@ class _WatchedFile:
     def write_at(self, position: int, buffers: Sequence[Buffer]) -> int:
         try:
             written = self._file.write_at(position, buffers)
-        except OSError as error:  # `noticing` would do the same, but costs a microsecond for each batch
-            if error.errno in DISK_FULL:
-                self._files.full_at = self._path
+        except OSError as error:  # `noticing` would cost a microsecond for each batch
+            self._files.notice(error, self._path)
             raise
         if written < sum(map(len, buffers)):  # on a full disk, the system writes a part without an error
             self._files.full_at = self._path
@@ -158,5 +159,8 @@ class _WatchedFile:
             self._file.truncate(size)
 
     def sync(self) -> None:
-        with self._files.noticing(self._path):
+        try:
             self._file.sync()
+        except OSError as error:
+            self._files.notice(error, self._path)
+            raise

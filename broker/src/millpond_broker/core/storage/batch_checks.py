@@ -54,8 +54,19 @@ def admit(data: bytes | memoryview, limits: AdmissionLimits, now_ms: int) -> Bat
     header = batch.header
     if header.attributes & _BROKER_BITS:
         raise InvalidRecord(reason=f"attributes {header.attributes:#06x} have bits that only a broker sets")
-    _check_counts(header, declared_body_bytes(batch))
-    _check_times(header, now_ms + limits.timestamp_ahead_ms_max)
+    body_bytes = declared_body_bytes(batch)
+    if header.record_count < 1:
+        raise InvalidRecord(reason="a batch without records")
+    if body_bytes > BODY_BYTES_MAX:
+        raise RecordTooLarge(size_bytes=body_bytes, limit_bytes=BODY_BYTES_MAX)
+    if header.record_count * _COLUMN_BYTES_MIN > body_bytes:
+        raise InvalidRecord(reason=f"{header.record_count} records in a body of {body_bytes} bytes")
+    if not 0 <= header.base_timestamp <= header.max_timestamp:
+        stated = f"timestamps from {header.base_timestamp} to {header.max_timestamp}"
+        raise InvalidRecord(reason=f"{stated} are not in order from 1970 on")
+    if header.max_timestamp > (latest := now_ms + limits.timestamp_ahead_ms_max):
+        reason = f"timestamp {header.max_timestamp} lies too far ahead; {latest} is allowed"
+        raise InvalidRecord(reason=reason, timestamp_max=latest)
     _check_producer(header)
     return batch
 
@@ -74,31 +85,12 @@ def check_record_size(batch: Batch, record_bytes_max: int) -> None:
         raise RecordTooLarge(size_bytes=share_bytes, limit_bytes=record_bytes_max)
 
 
-def _check_counts(header: BatchHeader, body_bytes: int) -> None:
-    if header.record_count < 1:
-        raise InvalidRecord(reason="a batch without records")
-    if body_bytes > BODY_BYTES_MAX:
-        raise RecordTooLarge(size_bytes=body_bytes, limit_bytes=BODY_BYTES_MAX)
-    if header.record_count * _COLUMN_BYTES_MIN > body_bytes:
-        raise InvalidRecord(reason=f"{header.record_count} records in a body of {body_bytes} bytes")
-
-
-def _check_times(header: BatchHeader, latest: int) -> None:
-    if not 0 <= header.base_timestamp <= header.max_timestamp:
-        stated = f"timestamps from {header.base_timestamp} to {header.max_timestamp}"
-        raise InvalidRecord(reason=f"{stated} are not in order from 1970 on")
-    if header.max_timestamp > latest:
-        reason = f"timestamp {header.max_timestamp} lies too far ahead; {latest} is allowed"
-        raise InvalidRecord(reason=reason, timestamp_max=latest)
-
-
 def _check_producer(header: BatchHeader) -> None:
     stated = (header.producer_id, header.producer_epoch, header.base_sequence)
+    sound = header.producer_id >= 0 and header.producer_epoch >= 0 and header.base_sequence >= 0
     if header.attributes & Attributes.TRANSACTIONAL:
-        sound = min(stated) >= 0 and header.producer_id < KEYED_ID_MIN
+        sound &= header.producer_id < KEYED_ID_MIN
     elif header.producer_id == NO_PRODUCER_ID:
         sound = stated == (-1, -1, -1)
-    else:
-        sound = min(stated) >= 0
     if not sound:
         raise InvalidRecord(reason=f"producer id, epoch and sequence {stated} do not go together")

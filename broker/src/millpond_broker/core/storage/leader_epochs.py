@@ -18,17 +18,14 @@ class LeaderEpochs:
     def __init__(self, entries: Iterable[tuple[int, int]] = ()) -> None:
         self._epochs: list[int] = []
         self._starts: list[int] = []
+        self.latest: int | None = None
+        """The greatest epoch, or None."""
         for epoch, start in entries:
             self.begin(epoch, start)
 
     def entries(self) -> list[tuple[int, int]]:
         """Return the pairs, oldest first."""
         return list(zip(self._epochs, self._starts, strict=True))
-
-    @property
-    def latest(self) -> int | None:
-        """The greatest epoch, or None."""
-        return self._epochs[-1] if self._epochs else None
 
     @property
     def start(self) -> int | None:
@@ -45,6 +42,7 @@ class LeaderEpochs:
             del self._epochs[-1], self._starts[-1]
         self._epochs.append(epoch)
         self._starts.append(start)
+        self.latest = epoch
 
     def at(self, offset: int) -> int | None:
         """Return the epoch in which an offset was written; None before the oldest one."""
@@ -73,6 +71,7 @@ class LeaderEpochs:
         """Remove epochs that began at or after the new log end."""
         while self._starts and self._starts[-1] >= log_end:
             del self._epochs[-1], self._starts[-1]
+        self.latest = self._epochs[-1] if self._epochs else None
 
     def cut_before(self, log_start: int) -> bool:
         """Remove epochs that ended at or before the new log start. Return whether there were any."""

@@ -55,14 +55,6 @@ class ProducerState:
         self.epoch = epoch
         self.batches = tuple(batches)[-BATCHES_REMEMBERED:]
 
-    def note(self, batch: SeenBatch) -> None:
-        """Add the latest batch."""
-        self.batches = (*self.batches[1 - BATCHES_REMEMBERED :], batch)
-
-
-def _last_sequence(header: BatchHeader) -> int:
-    return (header.base_sequence + header.last_offset_delta) % _SEQUENCE_MODULUS
-
 
 class Producers:
     """The state of all producers by id. Batches must be observed in the order of their offsets."""
@@ -80,12 +72,9 @@ class Producers:
     def __len__(self) -> int:
         return len(self._states) + len(self._keyed)
 
-    def _table(self, producer_id: int) -> dict[int, ProducerState]:
-        return self._states if producer_id < KEYED_ID_MIN else self._keyed
-
     def get(self, producer_id: int) -> ProducerState | None:
         """Return the state of a producer, or None if there is none."""
-        return self._table(producer_id).get(producer_id)
+        return self._states.get(producer_id) or self._keyed.get(producer_id)
 
     def check(self, header: BatchHeader) -> SeenBatch | None:
         """Check whether a batch may be appended next (rules 17 and 18). Return None, or the earlier batch
@@ -94,14 +83,14 @@ class Producers:
         Raises OutOfOrderSequence, ProducerFenced. The state does not change before `observe`, which is called
         after the append.
         """
-        if header.producer_id == NO_PRODUCER_ID:
-            return None
-        state = self.get(header.producer_id)
-        if state is None:
-            return None  # unknown or dropped: any sequence number is accepted
+        table = self._states if header.producer_id < KEYED_ID_MIN else self._keyed
+        if header.producer_id not in table:
+            return None  # none, unknown or dropped: any sequence number is accepted
+        state = table[header.producer_id]
         if header.producer_epoch < state.epoch:
             raise ProducerFenced(producer_id=header.producer_id, epoch=header.producer_epoch)
-        first, last = header.base_sequence, _last_sequence(header)
+        first = header.base_sequence
+        last = (first + header.last_offset_delta) % _SEQUENCE_MODULUS
         if header.producer_epoch > state.epoch:
             expected = 0
         else:
@@ -115,7 +104,8 @@ class Producers:
 
     def observe(self, header: BatchHeader) -> None:
         """Record a batch that is in the log. Without a producer id, only empty batches matter."""
-        self._latest = max(self._latest, header.max_timestamp)
+        if header.max_timestamp > self._latest:  # noqa: PLR1730 - `max` takes longer
+            self._latest = header.max_timestamp
         if header.producer_id == NO_PRODUCER_ID:
             if not header.record_count:
                 self.transactions.observe_empty(header)
@@ -125,16 +115,19 @@ class Producers:
             if header.attributes & Attributes.CONTROL:
                 self._end_epoch(header)
                 return
-        table = self._table(header.producer_id)
+        table = self._states if header.producer_id < KEYED_ID_MIN else self._keyed
         state = table.pop(header.producer_id, None)
         if state is None or state.epoch != header.producer_epoch:
             state = ProducerState(header.producer_epoch)
-        state.note(SeenBatch(header.base_sequence, _last_sequence(header), header.base_offset, self._latest))
+        last = (header.base_sequence + header.last_offset_delta) % _SEQUENCE_MODULUS
+        seen = SeenBatch(header.base_sequence, last, header.base_offset, self._latest)
+        state.batches = (*state.batches[1 - BATCHES_REMEMBERED :], seen)
         table[header.producer_id] = state
-        if table is self._states:
+        if table is self._keyed:
+            if len(table) > KEYS_MAX:
+                del table[next(iter(table))]
+        elif len(table) > PRODUCERS_MAX:
             self._evict_longest_silent()
-        elif len(table) > KEYS_MAX:
-            del table[next(iter(table))]
 
     def _end_epoch(self, marker: BatchHeader) -> None:
         """Bump the producer's epoch at a transaction's marker (rules 18 and 20).
@@ -223,6 +216,6 @@ class Producers:
         ):
             for producer_id, epoch, batches in chosen:
                 state = ProducerState(epoch, [SeenBatch(*batch) for batch in batches])
-                table._table(producer_id)[producer_id] = state
+                (table._states if producer_id < KEYED_ID_MIN else table._keyed)[producer_id] = state
                 table._latest = max(table._latest, state.batches[-1].timestamp)
         return table
