@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -101,14 +102,14 @@ async def broker():
             machine.apply(event)
         return decision.reply
 
-    made = SimpleNamespace(has_lease=True)
+    made = SimpleNamespace(has_lease=True, settings=DEFAULTS)
     partitions = SimpleNamespace(find=lambda *_: partition, has_lease=lambda: made.has_lease)
     made.dispatchers = Dispatchers(
         partitions,
         ask,
         None,
         SystemClock(),
-        settings=lambda *_: DEFAULTS,
+        settings=lambda *_: made.settings,
         level=lambda: FEATURE_LEVEL,
         rates=None,
         count=lambda _: 1,
@@ -134,7 +135,7 @@ async def test_settled_messages_do_not_come_again_after_a_time_without_workers(b
         verdict = Verdict.ACK if offset else Verdict.NACK
         records = type(lease.records)(offset, offset + 1)
         first.table.settle("w", Settlement((taker, offset), lease.ticket, records, verdict, 3600.0), 0)
-    first.wake()
+    first.look()
     await until(lambda: len(taker.answers) == 10)
     first.leave(taker, is_done=True)
     await until(lambda: first.table is None and not broker.dispatchers._running)
@@ -192,7 +193,7 @@ async def test_a_new_leader_waits_until_it_knows_what_is_committed(broker, monke
     await asyncio.sleep(0)
     assert not taker.is_connected
     table.partition.bounds = bounds
-    table.wake()
+    table.look()
     await until(lambda: taker.is_connected)
 
 
@@ -203,7 +204,7 @@ async def test_a_broker_that_lost_its_lease_delivers_nothing(broker):
     table.join(taker)
     await until(lambda: taker.is_connected)
     broker.has_lease = False
-    table.wake()
+    table.look()
     await until(lambda: taker.error is not None)
     assert isinstance(taker.error, BrokerNotReady)
     with pytest.raises(BrokerNotReady):
@@ -218,7 +219,7 @@ async def test_a_broker_that_has_its_lease_again_goes_on_where_it_was(broker):
     await until(lambda: first.is_connected and table.table.available(0.0))
     (lease,) = table.table.take("w", 3, time.monotonic())
     broker.has_lease = False
-    table.wake()
+    table.look()
     await until(lambda: first.error is not None)
     broker.has_lease = True
     assert broker.dispatchers.of("g", TOPIC, 0) is table
@@ -230,7 +231,7 @@ async def test_a_broker_that_has_its_lease_again_goes_on_where_it_was(broker):
     assert table.table.take("another", 9, now)[0].records == (3, 10)
     table.table.connect("w", [(lease.ticket, lease.records)], now)
     table.table.settle("w", Settlement((first, 0), lease.ticket, lease.records, Verdict.ACK), 0)
-    table.wake()
+    table.look()
     await until(lambda: first.answers)
     assert not first.answers[0].lost
 
@@ -248,6 +249,52 @@ async def test_a_batch_is_read_and_sent_once_however_few_messages_a_worker_takes
     assert [each.batches for each in found] == [b"ten records"] + [b""] * 9
     assert broker.dispatchers.of("g", TOPIC, 0).partition.reads == 1
     session.close()
+
+
+async def _idle_worker(broker, name="w"):
+    """Return the session of a worker with credit, once the dispatcher has nothing to do."""
+    session = WorkSession(broker.dispatchers, SystemClock(), lambda *_: False)
+    session.begin(WorkerOptions("g", name))
+    dispatcher = broker.dispatchers.of("g", TOPIC, 0)
+    dispatcher.partition.stable_bounds = lambda: Bounds(0, dispatcher.partition.stable_end, 10)
+    dispatcher.partition.stable_end = 0
+    session.start(1, TOPIC, 0)
+    session.grant(10)
+    await until(lambda: dispatcher.table is not None and dispatcher.table.changes.progress.leased_to)
+    await until(lambda: not dispatcher._wake.is_set())
+    return session
+
+
+def _commit_ten(broker):
+    dispatcher = broker.dispatchers.of("g", TOPIC, 0)
+    dispatcher.partition.stable_end = 10
+    dispatcher.wake()
+
+
+async def test_new_messages_are_leased_without_a_turn_of_the_loop_or_a_stored_step(broker):
+    session = await _idle_worker(broker)
+    _commit_ten(broker)
+    assert [each.lease.records for each in session.take().leased] == [(0, 10)]
+    session.close()
+
+
+async def test_a_queue_that_was_just_paused_leases_no_new_message(broker):
+    session = await _idle_worker(broker)
+    broker.settings = replace(DEFAULTS, is_paused=True)
+    _commit_ten(broker)
+    assert session.take() is NOTHING
+    session.close()
+
+
+async def test_new_messages_that_a_stalled_worker_does_not_take_go_to_another(broker, monkeypatch):
+    monkeypatch.setattr(module, "OFFER_SECONDS", 0.01)
+    stalled, other = await _idle_worker(broker), await _idle_worker(broker, "another")
+    _commit_ten(broker)
+    assert other.take() is NOTHING
+    async with asyncio.timeout(5):
+        assert (await taken(other, NOTHING)).leased
+    stalled.close()
+    other.close()
 
 
 async def test_what_cannot_be_read_takes_no_credit_from_other_partitions(broker):
@@ -281,7 +328,7 @@ async def test_outcomes_that_wait_for_a_state_have_a_bound(broker, monkeypatch):
     session.begin(WorkerOptions("g", "w"))
     session.start(1, TOPIC, 0)
     for offset in range(2):
-        session.settle(1, Settlement(offset, 1, Range(offset, offset + 1), Verdict.ACK))
+        session.settle(1, [Settlement(offset, 1, Range(offset, offset + 1), Verdict.ACK)])
     reading = session.room()
     assert reading.send(None) is not None, "it waits"
     reading.close()

@@ -37,7 +37,7 @@ class SentBatches:
         """Read messages that were never leased, and return the offset up to which they may be leased now."""
         first = end = table.next_offset
         self._fresh = b""
-        if first in self._sent and not table.has_due(now):
+        if self._sent.start <= first < self._sent.end and not table.has_due(now):
             end = self._sent.end  # the caller has these batches
         elif table.available(now) and (
             stored := self._partition.read(first, bytes_max, self._partition.stable_end)

@@ -1,7 +1,8 @@
 """Dispatchers of work queues: one for each group and partition that this broker leads (rules Q1 to Q3).
 
 `core/queues/lease_table.py` decides which worker gets which message. A `Dispatcher` loads its state from the
-coordinator, stores its changes there one after the other, and wakes workers that can take something.
+coordinator, stores its changes there one after the other, and wakes workers that can take something. New
+messages are offered by a plain call from the partition; the dispatcher's task does everything else.
 """
 
 from __future__ import annotations
@@ -90,7 +91,7 @@ class Dispatcher:
         self.key: Final[Key] = (group, partition.topic_id.hex(), partition.name.partition)
         self._ask = ask
         self._letter_writer = DeadLetterWriter(
-            partition, group, letters, wake=self.wake, may_join=lambda: level() >= LETTERS_LEVEL
+            partition, group, letters, wake=self.look, may_join=lambda: level() >= LETTERS_LEVEL
         )
         self._clock = clock
         self._began = clock.monotonic()
@@ -98,6 +99,8 @@ class Dispatcher:
         self._takers: dict[str, Taker] = {}
         """By worker id, in round-robin order."""
         self._wake = asyncio.Event()
+        self._offer_timer: asyncio.TimerHandle | None = None
+        """Makes the task offer again what `wake` has offered, in case nobody has taken it."""
         self._has_changes = asyncio.Event()
         self._is_superseded = False
         self.flush_timer: Final = FlushTimer(clock)
@@ -108,7 +111,7 @@ class Dispatcher:
         self._bucket: Bucket | None = None
         """The queue's token bucket, if it has a rate limit."""
         self._has_room_at = 0.0
-        """When the bucket has tokens again."""
+        """When the bucket has tokens again; 0 if nobody waits for that."""
         self._turns: Final = Turns(partition.name.partition, self._takers, count)
         self.counters: Final = counters
         self._died = died
@@ -160,9 +163,32 @@ class Dispatcher:
         return bool(self._takers)
 
     def wake(self) -> None:
-        """Wake the dispatcher after a change: a worker's outcome, or the partition's state (see
-        `Watcher`).
-        """
+        """Implement `Watcher`: offer new messages at once, and leave any other change to the task."""
+        table, partition = self.table, self.partition
+        if (
+            table is None
+            or table.is_in_order
+            or self._has_room_at
+            or partition.leader is not self.leader
+            or partition.log is None
+            or partition.log.log_start != table.log_start
+            or self._settings() != table.settings
+        ):
+            self._wake.set()
+            return
+        partition.watch(self)
+        table.advance(table.log_start, partition.stable_end)
+        now = self._clock.monotonic()
+        self._offer(table, table.available(now), now)
+        if self._offer_timer is None:
+            self._offer_timer = asyncio.get_running_loop().call_later(OFFER_SECONDS, self._offer_again)
+
+    def _offer_again(self) -> None:
+        self._offer_timer = None
+        self._wake.set()
+
+    def look(self) -> None:
+        """Make the task look at everything, after a change to the lease table or the broker's lease."""
         self._wake.set()
 
     def changed(self) -> None:
@@ -199,6 +225,8 @@ class Dispatcher:
             error = failed
         finally:
             self.partition.unwatch(self)
+            if self._offer_timer is not None:
+                self._offer_timer.cancel()
             self._stop()
             for taker in list(self._takers.values()):
                 taker.end(error)
@@ -301,6 +329,7 @@ class Dispatcher:
                 if has_letters:
                     self._letter_writer.call()
                 if self._has_room_at <= now:
+                    self._has_room_at = 0.0
                     self._offer(table, table.available(now), now)
                 self.partition.watch(self)
                 has_offered = self._takers and table.available(now)
@@ -331,7 +360,7 @@ class Dispatcher:
         table.stood_still(self._clock.monotonic() - began)
 
     async def _sleep(self, seconds: float) -> None:
-        """Sleep for `seconds`, or until `wake` is called."""
+        """Sleep for `seconds`, or until the task is woken."""
         timer = asyncio.get_running_loop().call_later(seconds, self._wake.set)
         try:
             await self._wake.wait()
@@ -355,11 +384,11 @@ class Dispatcher:
                 del self._takers[worker]
                 self._takers[worker] = taker
 
-    def room(self, taker: Taker, rate: float) -> int:
+    def room(self, taker: Taker, rate: float, now: float) -> int:
         """Return how many messages a worker may take now. `rate`: the group's messages per second, as the
         worker specifies it.
         """
-        table, now = self.table, self._clock.monotonic()
+        table = self.table
         if table is None or (table.is_in_order and not self._turns.may_take(table, taker, now)):
             return 0
         rate = rate or table.settings.rate or 0.0
@@ -402,10 +431,9 @@ class Dispatcher:
                 self._died(self.partition, self.key[0], deaths)
             answers = table.changes.answers
             while answers:
-                answer = answers.popleft()
-                caller: Any = answer.caller
-                taker, number = caller
-                taker.settled(answer._replace(caller=number))
+                answer: Any = answers.popleft()
+                taker, number = answer.caller
+                taker.settled(type(answer)(number, *answer[1:]))
             self._wake.set()
 
     async def _is_stored(self, change: Change) -> bool:

@@ -48,7 +48,7 @@ class ReceiptCall:
     async def answers(self, count: int = 1) -> list[Answer]:
         """Wait until `count` changes made with `caller` are stored, and return their answers."""
         self._dispatcher.flush_timer.hurry(AWAITED_MS)
-        self._dispatcher.wake()
+        self._dispatcher.look()
         while len(self._answers) < count:
             await self.move()
         return self._answers

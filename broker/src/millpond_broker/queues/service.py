@@ -202,14 +202,14 @@ class WorkQueues:
         async with ReceiptCall(found, max(1, wanted.messages_max)) as call:
             until = self._clock.monotonic() + wanted.wait_s
             (await call.loaded()).look_ahead(self._clock.monotonic())
-            found.wake()
+            found.look()
             while True:
                 table, now = await call.loaded(), self._clock.monotonic()
                 if table.is_in_order:
                     raise InvalidRequest(reason="messages of a queue with an order go to workers only")
                 is_admitted = table.admit(redriven_only=wanted.redriven_only)
                 call.credit = max(1, wanted.messages_max) if is_admitted else 0
-                if is_admitted and table.available(now) and (room := found.room(call, 0.0)):
+                if is_admitted and table.available(now) and (room := found.room(call, 0.0, now)):
                     if not wanted.messages_max:
                         return [], True
                     if leased := await self._hand_out(found, table, call, room, wanted):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
 from millpond.wire.errors import BrokerNotReady, InvalidRequest, MillpondError
@@ -109,6 +109,7 @@ class PartitionWork:
         self.handle = handle
         self.dispatcher = dispatcher
         self.worker = session.options.worker
+        self.rate = session.options.terms.rate
         self._start = start
         self.is_connected = False
         self.is_ready = False
@@ -241,24 +242,25 @@ class WorkSession:
         if self._ready:
             self.wake()
 
-    def settle(self, handle: int, settlement: Settlement) -> None:
-        """Apply an outcome. `settlement.caller` is the settlement's number."""
+    def settle(self, handle: int, settlements: Iterable[Settlement]) -> None:
+        """Apply outcomes in one partition. The `caller` of each is its number."""
         work = self._works.get(handle)
         if work is None:
             return  # the worker is notified, or has been, that the partition is led elsewhere
-        settlement = with_right(settlement, work.dispatcher.partition.topic_id, self.may_dead_letter)
+        topic_id = work.dispatcher.partition.topic_id
+        settlements = [with_right(each, topic_id, self.may_dead_letter) for each in settlements]
         if not work.is_connected:
-            self._early.setdefault(handle, []).append(settlement)
+            self._early.setdefault(handle, []).extend(settlements)
             return
-        self._settle(work, settlement)
+        self._settle(work, settlements)
         work.dispatcher.changed()
 
-    def _settle(self, work: PartitionWork, settlement: Settlement) -> None:
-        table = work.dispatcher.table
+    def _settle(self, work: PartitionWork, settlements: Iterable[Settlement]) -> None:
+        table, now_ms = work.dispatcher.table, self.clock.now_ms()
         if table is None:
-            return  # the dispatcher is ending: the worker is notified, and sends the outcome again
-        settlement = settlement._replace(caller=(work, settlement.caller))
-        table.settle(work.worker, settlement, self.clock.now_ms())
+            return  # the dispatcher is ending: the worker is notified, and sends the outcomes again
+        for each in settlements:
+            table.settle(work.worker, Settlement((work, each.caller), *each[1:]), now_ms)
 
     def hurry(self, interval_ms: int) -> None:
         """Flush sooner, because the worker may be waiting for its outcomes to be stored; see
@@ -282,7 +284,7 @@ class WorkSession:
             if not work.is_connected or table is None:
                 continue
             if not work.dispatcher.may_lease:
-                work.dispatcher.wake()  # so that the dispatcher disconnects its workers
+                work.dispatcher.look()  # so that the dispatcher disconnects its workers
             elif not table.renew(work.worker, now):
                 self._leave(work, BrokerNotReady(reason="the worker was silent for too long"))
         self.wake()
@@ -325,8 +327,7 @@ class WorkSession:
 
     def connected(self, work: PartitionWork) -> None:
         """Apply the outcomes that arrived before the dispatcher had accepted the worker."""
-        for settlement in self._early.pop(work.handle, ()):
-            self._settle(work, settlement)
+        self._settle(work, self._early.pop(work.handle, ()))
         self._has_room.set()
 
     def missed(self, work: PartitionWork, messages: int) -> None:
@@ -375,8 +376,9 @@ class WorkSession:
         if not (leased or self._settled or self._ended or self._pong or self._redriven):
             return None if self._input_ended else NOTHING
         message = WorkMessage(leased, self._settled, self._ended, self._pong, self._redriven, self._missed)
+        if self._settled or self._ended:
+            self._has_room.set()
         self._settled, self._ended, self._pong, self._redriven, self._missed = [], [], 0, [], []
-        self._has_room.set()
         return message
 
     def _collect(self) -> list[Leased]:
@@ -390,19 +392,21 @@ class WorkSession:
             if self._works.get(work.handle) is work:
                 taken = self._take(work)
                 found += taken
-                room_bytes -= sum(len(each.batches) for each in taken)
+                for each in taken:
+                    room_bytes -= len(each.batches)
         return found
 
     def _take(self, work: PartitionWork) -> list[Leased]:
         """Lease messages of one partition, at most as many as one read returns."""
         table = work.dispatcher.table
         if table is None or not work.dispatcher.may_lease:
-            work.dispatcher.wake()
+            work.dispatcher.look()
             return []
-        room = work.dispatcher.room(work, self.options.terms.rate)
+        now, credit = self.clock.monotonic(), self.credit
+        room = work.dispatcher.room(work, work.rate, now)
         if room <= 0:
             return []
-        now, found, credit = self.clock.monotonic(), list[Leased](), self.credit
+        found: list[Leased] = []
         try:
             if table.has_due(now):
                 work.sent.read_nothing()
@@ -424,7 +428,7 @@ class WorkSession:
             work.dispatcher.changed()
             if table.available(now):
                 self.ready(work)
-                work.dispatcher.wake()  # other workers may take the rest
+                work.dispatcher.look()  # other workers may take the rest
         return found
 
     def _leased(self, work: PartitionWork, table: LeaseTable, leases: Sequence[Lease]) -> list[Leased]:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Iterable
+from itertools import groupby
+from operator import attrgetter
 from typing import Any, Final
 from urllib.parse import unquote
 
@@ -243,8 +245,8 @@ def _take(session: WorkSession, request: pb.WorkRequest, client_id: str, address
         begin = start.begin if start.HasField("begin") else None
         work_start = Start(held, begin, start.redriven_only)
         session.start(start.handle, start.topic_id, start.partition, work_start)
-    for settlement in request.settlements:
-        session.settle(settlement.handle, _settlement(settlement))
+    for handle, settlements in groupby(request.settlements, attrgetter("handle")):
+        session.settle(handle, [*map(_settlement, settlements)])
     if request.awaited:
         session.hurry(AWAITED_MS)
     elif request.settlements and not request.HasField("awaited"):
@@ -283,14 +285,15 @@ def _responses(session: WorkSession) -> Messages:
 
 
 def _response(message: WorkMessage) -> pb.WorkResponse:
-    return pb.WorkResponse(
-        leased=map(_leased, message.leased),
-        settled=map(_settled, message.settled),
-        ended=[pb.WorkEnded(handle=handle, error=error_detail(error)) for handle, error in message.ended],
-        pong=message.pong,
-        redriven=message.redriven,
-        missed=dict(message.missed),
-    )
+    response = pb.WorkResponse(leased=map(_leased, message.leased), pong=message.pong)
+    if message.settled:
+        response.settled.extend(map(_settled, message.settled))
+    for handle, error in message.ended:
+        response.ended.add(handle=handle, error=error_detail(error))
+    if message.redriven or message.missed:
+        response.redriven.extend(message.redriven)
+        response.missed.update(dict(message.missed))
+    return response
 
 
 def _leased(leased: Leased) -> pb.LeasedMessages:
@@ -303,7 +306,7 @@ def _leased(leased: Leased) -> pb.LeasedMessages:
         failures=lease.failures,
         deaths=lease.deaths,
         batches=leased.batches,
-        wait_ms=math.ceil(1000 * lease.wait_s),
+        wait_ms=math.ceil(1000 * lease.wait_s) if lease.wait_s else None,
         last=lease.is_last,
         order=_ORDER_NUMBERS[lease.order],
         ttl_ms=leased.ttl_ms,
@@ -312,6 +315,8 @@ def _leased(leased: Leased) -> pb.LeasedMessages:
 
 def _settled(settled: Settled) -> pb.Settled:
     assert isinstance(settled.caller, int), "the number of the settlement"
+    if not (settled.lost or settled.unknown or settled.dead):
+        return pb.Settled(number=settled.caller)
     return pb.Settled(
         number=settled.caller,
         lost=[pb.OffsetRange(start=start, end=end) for start, end in settled.lost],

@@ -62,12 +62,23 @@ class OffsetSet:
         first, last = bisect_right(ends, start), bisect_left(starts, end)
         if first >= last:
             return
-        kept = [Range(starts[first], start), Range(end, ends[last - 1])]
-        left = [part for part in kept if part.start < part.end]
+        lowest, highest = starts[first], ends[last - 1]
         self.count -= sum(ends[first:last]) - sum(starts[first:last])
-        self.count += sum(part.end - part.start for part in left)
-        starts[first:last] = [part.start for part in left]
-        ends[first:last] = [part.end for part in left]
+        del starts[first:last], ends[first:last]
+        for kept_start, kept_end in (end, highest), (lowest, start):
+            if kept_start < kept_end:
+                self.count += kept_end - kept_start
+                starts.insert(first, kept_start)
+                ends.insert(first, kept_end)
+
+    def pop(self, records: Range) -> list[Range]:
+        """Remove a range, and return the parts of it that were in the set."""
+        if self._starts == [records.start] and self._ends == [records.end]:  # the usual case: all there is
+            self._starts, self._ends, self.count = [], [], 0
+            return [records]
+        parts = list(self.within(*records))
+        self.discard(*records)
+        return parts
 
     def within(self, start: int, end: int) -> Iterator[Range]:
         """The offsets of this range that are in the set, in order. The set must not change meanwhile."""

@@ -8,7 +8,7 @@ the time of day, which is only stored: a clock that jumps may delay a record, ne
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from millpond.wire.ranges import OFFSET_MAX, OffsetSet, Range
@@ -39,6 +39,8 @@ Q13).
 """
 REOPENED_MAX: Final = 1_000
 """The most reopened records that get a ticket in one step."""
+
+_NEVER_LEASED: Final = Redelivery(0)
 
 
 class LeaseTable:
@@ -89,6 +91,8 @@ class LeaseTable:
             self.doubtful.discard(*part)
         self.is_new = progress.leased_to == 0
         """Whether the group has never had a worker in this partition."""
+        self.is_in_order = False
+        """Whether one worker at a time has the partition, and gets its records in the order of offsets."""
         self.owner: str | None = None
         """In ordered delivery, the one worker that has the partition."""
         self.key_of: Callable[[int], object] = lambda _offset: None
@@ -130,7 +134,8 @@ class LeaseTable:
     def _move_to(self, offset: int) -> None:
         """Advance the next offset to lease to at least `offset`, and past any settled records there."""
         self._next = max(self._next, offset)
-        for part in self._progress.settled.within(self._next, OFFSET_MAX):
+        settled = self._progress.settled
+        for part in settled.within(self._next, OFFSET_MAX) if settled.count else ():
             if part.start > self._next:
                 break
             self._next = part.end
@@ -175,7 +180,8 @@ class LeaseTable:
         """
         progress = self._progress
         settled = progress.settled.count
-        settled -= sum(end - start for start, end in progress.settled.within(self._next, OFFSET_MAX))
+        if settled:
+            settled -= sum(end - start for start, end in progress.settled.within(self._next, OFFSET_MAX))
         return self._next - progress.head - settled - progress.reopened.count - self.changes.settling
 
     @property
@@ -289,11 +295,6 @@ class LeaseTable:
 
     # --- order (rule Q7) ------------------------------------------------------------------------------
 
-    @property
-    def is_in_order(self) -> bool:
-        """Whether one worker at a time has the partition, and gets its records in the order of offsets."""
-        return self.waiting.is_in_order
-
     def follow(self, settings: QueueSettings) -> None:
         """Apply new settings of the queue."""
         for name, worker in self.workers.items():
@@ -306,7 +307,8 @@ class LeaseTable:
     def _arrange(self) -> None:
         """Deliver in order if the queue's settings or any one worker ask for it."""
         wants_order = any(worker.terms.is_in_order for worker in self.workers.values())
-        self.waiting.sort(in_order=wants_order or self.settings.order != "none")
+        self.is_in_order = wants_order or self.settings.order != "none"
+        self.waiting.sort(in_order=self.is_in_order)
 
     @property
     def is_free(self) -> bool:
@@ -364,13 +366,14 @@ class LeaseTable:
         if self.settings.is_paused:
             return 0
         again = len(self.waiting) if self.has_due(now) else 0
-        if self.is_closed:
-            return again
-        return again + max(0, min(self._leasable_to - self._next, OPEN_MAX - self.unsettled))
+        return again + self._new(self.high_watermark)
 
-    @property
-    def _leasable_to(self) -> int:
-        return min(self.high_watermark, self._progress.leased_to)
+    def _new(self, end: int) -> int:
+        """How many records below `end` that were never leased can be leased now."""
+        if end <= self._next or self.is_closed:
+            return 0
+        end = min(end, self.high_watermark, self._progress.leased_to, self._next + OPEN_MAX - self.unsettled)
+        return end - self._next if end > self._next else 0
 
     def take(self, worker: str, records_max: int, now: float, end: int | None = None) -> list[Lease]:
         """Lease up to this many records to a worker: first those whose retry is due, then new ones up to
@@ -394,36 +397,33 @@ class LeaseTable:
         self.look_ahead(now)
         return leases
 
-    def pick(
-        self, records_max: int, now: float, end: int | None
-    ) -> Iterator[tuple[Range, Redelivery, float]]:
-        """Yield free records to lease, with their history, and how long they must wait before they start."""
+    def pick(self, records_max: int, now: float, end: int | None) -> list[tuple[Range, Redelivery, float]]:
+        """Take free records to lease, with their history, and how long they must wait before they start."""
+        picked = []
         while records_max > 0 and self.has_due(now):
             offset, due_at = self.waiting.pop()
             entry = self._progress.again.get(offset)
             if entry is not None:  # it was not dropped from the log meanwhile
-                yield Range(offset, offset + 1), entry, max(0.0, due_at - now)
+                picked.append((Range(offset, offset + 1), entry, max(0.0, due_at - now)))
                 records_max -= 1
-        room = min(records_max, OPEN_MAX - self.unsettled)
-        if room <= 0 or self.is_closed:
-            return
-        end = min(self._leasable_to if end is None else end, self._next + room, self._leasable_to)
-        for settled in self._progress.settled.within(self._next, end):
-            end = settled.start
+        start, settled = self._next, self._progress.settled
+        end = start + min(records_max, self._new(self.high_watermark if end is None else end))
+        for part in settled.within(start, end) if settled.count else ():
+            end = part.start
             break
-        if end > self._next:
-            records = Range(self._next, end)
+        if end > start:
             self._move_to(end)
-            yield records, Redelivery(0), 0.0
+            picked.append((Range(start, end), _NEVER_LEASED, 0.0))
+        return picked
 
     def look_ahead(self, now: float) -> None:
         """Advance the stored `leased_to` before leasing reaches it, and give tickets to reopened records."""
-        if self._progress.reopened:
+        if self._progress.reopened.count:
             self._open_again()
-        if self.is_closed:
+        needed = self._next + self._ahead // 2
+        if needed <= self._progress.leased_to or self.is_closed:
             return
-        soon = max(step.leased_to for step in self.changes.unstored())
-        if self._next + self._ahead // 2 > max(self._progress.leased_to, soon):
+        if needed > max(step.leased_to for step in self.changes.unstored()):
             since, leased = self._ahead_since
             pace = (self._next - leased) / max(now - since, 0.001)
             is_reached = self._next >= self._progress.leased_to
@@ -453,13 +453,12 @@ class LeaseTable:
         """Accept a worker's outcome. The answer appears in `book.answers` once the outcome is stored."""
         known = self.workers.get(worker)
         held = None if known is None else known.held.get(settlement.ticket)
-        parts = [] if held is None else list(held.left.within(*settlement.records))
-        tried = Tried(0, 0)
-        if known is not None and held is not None:
-            tried = Tried(held.lease.failures, held.lease.deaths, known.terms.retries_s)
-            for part in parts:
-                held.left.discard(*part)
-            self._close(known, held)
+        if known is None or held is None:
+            self.outcomes.conclude(settlement, [], Tried(0, 0), now_ms)
+            return
+        parts = held.left.pop(settlement.records)
+        self._close(known, held)
+        tried = Tried(held.lease.failures, held.lease.deaths, known.terms.retries_s)
         self.outcomes.conclude(settlement, parts, tried, now_ms)
 
     def take_back(self, ticket: int, records: Range) -> list[tuple[Range, Tried]]:
@@ -468,9 +467,7 @@ class LeaseTable:
         for worker in self.workers.values():
             if (held := worker.held.get(ticket)) is not None:
                 tried = Tried(held.lease.failures, held.lease.deaths)
-                found += [(part, tried) for part in held.left.within(*records)]
-                for part, _ in found:
-                    held.left.discard(*part)
+                found = [(part, tried) for part in held.left.pop(records)]
                 self._close(worker, held)
                 break
         return found
@@ -480,7 +477,7 @@ class LeaseTable:
         self.outcomes.give_back(records, Tried(held.lease.failures, held.lease.deaths), due_ms)
 
     def _close(self, worker: Worker, held: Held) -> None:
-        if not held.left:
+        if not held.left.count:
             worker.held.pop(held.lease.ticket, None)
 
     # --- time -----------------------------------------------------------------------------------------
@@ -498,7 +495,7 @@ class LeaseTable:
         if self.doubtful and now >= self._doubtful_until:
             for part in self.doubtful:
                 for offset in range(*part):
-                    before = self._progress.again.get(offset, Redelivery(0))
+                    before = self._progress.again.get(offset, _NEVER_LEASED)
                     self.changes.pending.again[offset] = before._replace(ticket=self.changes.new_ticket())
             self.doubtful = OffsetSet()
         if self._progress.reopened and self.workers:

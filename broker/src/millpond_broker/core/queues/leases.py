@@ -130,7 +130,9 @@ class Terms(NamedTuple):
 
     def order_with(self, of_queue: str) -> str:
         """The order that the worker keeps in a queue whose setting is `of_queue`."""
-        return max(self.order, of_queue, key=ORDERS.index) if self.follows_order else self.order
+        if of_queue == "none" or not self.follows_order:
+            return self.order
+        return max(self.order, of_queue, key=ORDERS.index)
 
     @property
     def is_in_order(self) -> bool:

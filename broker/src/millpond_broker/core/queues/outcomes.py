@@ -33,19 +33,25 @@ class Outcomes:
 
     def conclude(self, settlement: Settlement, parts: Sequence[Range], tried: Tried, now_ms: int) -> None:
         """Apply a settlement to `parts`, the records that the caller still held, and queue its answer."""
-        gone, dead = OffsetSet([settlement.records]), []
-        for part in parts:
-            gone.discard(*part)
-            if self._apply_verdict(settlement, part, tried, now_ms):
-                dead.append(part)
+        dead = [part for part in parts if self._apply_verdict(settlement, part, tried, now_ms)]
+        if parts == [settlement.records]:
+            answer = Settled(settlement.caller, (), (), tuple(dead))
+        else:
+            answer = self._answer_with_losses(settlement, parts, dead)
+        self._changes.pending.answers.append(answer)
+
+    def _answer_with_losses(
+        self, settlement: Settlement, parts: Sequence[Range], dead: list[Range]
+    ) -> Settled:
+        """Return the answer to a caller that no longer held all records of its settlement."""
+        gone = OffsetSet(OffsetSet(parts).missing(*settlement.records))
         unknown = [part for lost in gone for part in self._changes.settled_in(lost)]
         for part in unknown:
             gone.discard(*part)
         if settlement.verdict not in (Verdict.ACK, Verdict.EXPIRE):
             dead += unknown  # settled records are not redelivered either
             dead += self._find_repeated(settlement.ticket, gone)
-        answer = Settled(settlement.caller, tuple(gone), tuple(unknown), tuple(dead))
-        self._changes.pending.answers.append(answer)
+        return Settled(settlement.caller, tuple(gone), tuple(unknown), tuple(dead))
 
     def _find_repeated(self, ticket: int, gone: OffsetSet) -> list[Range]:
         """Detect an outcome that is repeated because its answer was lost: its records await redelivery or are
@@ -121,7 +127,7 @@ class Outcomes:
     def is_last(self, tried: Tried) -> bool:
         """Whether a failure of the next attempt is final."""
         return (
-            self._may_dead_letter and self._has_right(tried) and tried.failures >= len(self._retries_s(tried))
+            tried.failures >= len(self._retries_s(tried)) and self._may_dead_letter and self._has_right(tried)
         )
 
     def _has_right(self, tried: Tried) -> bool:

@@ -91,6 +91,8 @@ class PendingChanges:
         self.storing: Step | None = None
         self.answers: Final[deque[Answer]] = deque()
         """Answers whose steps are stored, ready to be sent to their callers."""
+        self.settling = 0
+        """The number of records whose settlement is not stored yet: the sum of `Step.settling`."""
         self._ticket = load * TICKETS_OF_LOAD
 
     def new_ticket(self) -> int:
@@ -102,8 +104,13 @@ class PendingChanges:
 
     def settle(self, records: Range, *, is_finished: bool = True) -> None:
         """Settle records, so that they are not leased again. Unfinished dead letters can be reopened."""
-        self.pending.settled.append(records)
+        settled = self.pending.settled
+        if settled and settled[-1].end == records.start:  # jobs that came one by one are stored as one range
+            settled[-1] = Range(settled[-1].start, records.end)
+        else:
+            settled.append(records)
         self.pending.settling += records.end - records.start
+        self.settling += records.end - records.start
         if is_finished and self.progress.is_closed:
             self.pending.finished.append(records)
 
@@ -149,14 +156,9 @@ class PendingChanges:
         return list(settled)
 
     @property
-    def settling(self) -> int:
-        """The number of records whose settlement is not stored yet."""
-        return self.pending.settling + (0 if self.storing is None else self.storing.settling)
-
-    @property
     def has_changes(self) -> bool:
         """Whether a step is pending or being stored."""
-        return bool(self.pending) or self.storing is not None
+        return self.storing is not None or bool(self.pending)
 
     # --- storing --------------------------------------------------------------------------------------
 
@@ -193,5 +195,6 @@ class PendingChanges:
         step, self.storing = self.storing, None
         assert step is not None, "a step was under way"
         self.progress.apply(step.change())
+        self.settling -= step.settling
         self.answers.extend(step.answers)
         return step
