@@ -176,6 +176,7 @@ class Consumer(Openable, Generic[K, V]):
         """With `stop`: topics that were deleted before their end was reached."""
         self._ready = asyncio.Event()
         """Set when there may be new records."""
+        self._timer: asyncio.TimerHandle | None = None
         self._until = 0
         """The index in `_hand.records` up to which iteration need not let other tasks run."""
         self._since_yield = 0
@@ -261,6 +262,8 @@ class Consumer(Openable, Generic[K, V]):
             return
         self._closed = True
         self._ready.set()
+        if self._timer is not None:
+            self._timer.cancel()
         self._connection.release(self)
         try:
             await self._end(timeout)
@@ -537,21 +540,33 @@ class Consumer(Openable, Generic[K, V]):
             raise UnknownTopic(topic=min(gone))
         if self.finished:
             return False
-        self._look_for_trouble(loop.time())
+        now = loop.time()
+        self._look_for_trouble(now)
         wait = TROUBLE_CHECK_SECONDS
         if deadline is not None:
-            if deadline.expired(loop.time()):
+            if deadline.expired(now):
                 await asyncio.sleep(0)  # a program that polls in a loop must not block other tasks
                 return False
-            wait = min(wait, deadline.left_s(loop.time()))
+            wait = min(wait, deadline.left_s(now))
         self._since_yield = 0
-        try:
-            async with asyncio.timeout(wait):
-                await self._ready.wait()
-        except TimeoutError:
-            pass
+        self._wake_by(loop, now + wait)
+        await self._ready.wait()
         self._check()
         return True
+
+    def _wake_by(self, loop: asyncio.AbstractEventLoop, at: float) -> None:
+        """End the wait at this time or earlier. A timer outlasts its wait: waking in vain costs less than a
+        new timer for each record.
+        """
+        if self._timer is not None:
+            if self._timer.when() <= at:
+                return
+            self._timer.cancel()
+        self._timer = loop.call_at(at, self._on_timer)
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        self._ready.set()
 
     def _look_for_trouble(self, now: float) -> None:
         """Raise an error that has lasted too long. Log once that reading waits, and that it continues."""

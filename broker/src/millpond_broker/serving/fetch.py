@@ -268,7 +268,7 @@ class FetchSession:
                 self._credit_bytes -= len(answer.batches)
         while self._ends and len(answers) < ANSWERS_MAX:
             answers.append(self._ends.popleft())
-        self._has_room.set()
+            self._has_room.set()
         return answers
 
     def _turn(self, subscription: Subscription, bytes_max: int) -> Fetched | None:

@@ -228,7 +228,7 @@ class Fetcher:
     def troubled(self, now: float, since_s: float) -> MillpondError | None:
         """The same as `overdue`, but without restarting the time. 0.0 finds any current error."""
         for cursor in self.cursors.values():
-            if cursor.is_idle or cursor.trouble is None:
+            if cursor.trouble is None or cursor.is_idle:
                 continue
             if now - cursor.troubled_at >= since_s:
                 return cursor.trouble
@@ -286,7 +286,8 @@ class Fetcher:
 
     def take_request(self, session: Session, now: float) -> FetchAsk | None:
         """The next message of a session, or None."""
-        credit = self._grant(session)
+        credit = self._credit_due(session)
+        session.granted_bytes += credit
         ping = 0
         if session.pinged_at is None and now >= session.wake_at:
             session.last_ping += 1
@@ -299,12 +300,19 @@ class Fetcher:
         session.stops.clear()
         return ask
 
-    def _grant(self, session: Session) -> int:
-        """The credit to grant now. It is counted as granted."""
+    def has_request(self, session: Session) -> bool:
+        """Whether `take_request` has a message other than a ping."""
+        return bool(session.starts or session.stops or self._credit_due(session))
+
+    def _credit_due(self, session: Session) -> int:
+        """The credit to grant now."""
         if session.closing:
             return 0
-        share = max(1, min(self._buffer_bytes // self._brokers, STREAM_CREDIT_BYTES_MAX))
+        share = min(self._buffer_bytes // self._brokers, STREAM_CREDIT_BYTES_MAX) or 1
         outstanding = session.outstanding_bytes
+        is_supplied = outstanding >= BATCH_BYTES_MAX_DEFAULT
+        if is_supplied and share - outstanding < GRANT_BYTES_MIN:
+            return 0
         promised = sum(max(0, each.outstanding_bytes) for each in self.sessions.values())
         room = self._buffer_bytes - self.buffer.bytes - promised
         more = min(share - max(0, outstanding), room)
@@ -315,11 +323,9 @@ class Fetcher:
         is_little = more < (share + 1) // 2
         if more <= 0 or (is_little and session.buffered_bytes):
             return 0
-        if more < GRANT_BYTES_MIN and outstanding >= BATCH_BYTES_MAX_DEFAULT:
+        if is_supplied and more < GRANT_BYTES_MIN:
             return 0
-        grant = more - min(0, outstanding)
-        session.granted_bytes += grant
-        return grant
+        return more - min(0, outstanding)
 
     # --- answers ----------------------------------------------------------------------------------------
 
@@ -342,7 +348,7 @@ class Fetcher:
             if part.error is not None and cursor.session == session.id and cursor.handle == part.handle:
                 self._on_subscription_ended(session, cursor, part.error, part.hidden_offsets, now)
         for cursor in session.cursors.values():
-            if now - cursor.attached_at >= SETTLED_SECONDS:
+            if (cursor.failures or cursor.trouble) and now - cursor.attached_at >= SETTLED_SECONDS:
                 self._clear_failures(cursor)
 
     def _update_log_bounds(self, cursor: Cursor, part: FetchedPart) -> None:

@@ -77,7 +77,7 @@ class RecordBatch(Generic[K, V]):
         """The keys. None for records without a key."""
         if self._keys is None:
             nothing: Any = None
-            self._keys = [nothing] * len(self)
+            self._keys = [nothing] * len(self.values)
         return self._keys
 
     @property
@@ -149,7 +149,7 @@ def open_batch(item: FetchedBatch, reading: Reading) -> list[RecordBatch[Any, An
     except (CorruptBatch, UnsupportedFormat) as error:
         return [_whole_batch_refused(item, error, reading)]
     batch = _trim_to_read_range(item, decoded)
-    if not len(batch):
+    if not batch.offsets:
         return []
     return _deserialize_batch(batch, reading)
 
@@ -200,6 +200,8 @@ def _trim_to_read_range(item: FetchedBatch, decoded: DecodedBatch) -> RecordBatc
         headers=decoded.headers,
         next_offset=item.next_offset,
     )
+    if item.stop is None and item.start <= item.batch.header.base_offset:
+        return whole
     start = bisect_left(decoded.offsets, item.start)
     stop = len(whole) if item.stop is None else bisect_left(decoded.offsets, item.stop)
     return whole if (start, stop) == (0, len(whole)) else whole.slice(start, stop)
@@ -208,6 +210,8 @@ def _trim_to_read_range(item: FetchedBatch, decoded: DecodedBatch) -> RecordBatc
 def _deserialize_batch(
     batch: RecordBatch[Any, Any], reading: Reading
 ) -> list[RecordBatch[Any, Any] | Refused]:
+    if reading.decode_value is None and reading.decode_key is None:
+        return [batch]
     failed: dict[int, tuple[str, Exception]] = {}
     keys, values, headers = batch._keys, batch.values, batch._headers  # noqa: SLF001 - None where there are none
     if reading.decode_value is not None:

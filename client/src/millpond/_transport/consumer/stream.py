@@ -68,13 +68,19 @@ class FetchStreams:
 
     def handed_out(self) -> None:
         """Grant new credit after records left the buffer."""
+        for number, outbox in self._streams.items():
+            session = self._fetcher.sessions[number]
+            if session.closing or self._fetcher.has_request(session):
+                outbox.wake()
+
+    def _wake_writers(self) -> None:
         for outbox in self._streams.values():
             outbox.wake()
 
     async def close(self, timeout: float | None) -> None:
         """End every stream, then every task."""
         self._closing = True
-        self.handed_out()
+        self._wake_writers()
         try:
             await until_ended(
                 self._streams, self._wake, 2 * HALF_CLOSE_SECONDS if timeout is None else timeout
@@ -103,7 +109,7 @@ class FetchStreams:
                 self._streams[session.id] = Outbox(self._requests(session))
                 running = self._tasks.start(self._run(session), f"fetch-{session.broker}")
                 running.add_done_callback(partial(self._lost, session))
-            self.handed_out()  # wakes the writers, which send the changed subscriptions
+            self._wake_writers()  # they send the changed subscriptions
             self._progress()
             await self._until_something()
 
