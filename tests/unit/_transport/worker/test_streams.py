@@ -5,7 +5,11 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 
-from millpond._core.worker.lane import Request
+import pytest
+
+from millpond._core.consumer.record_batch import Reading
+from millpond._core.worker.lane import Request, Stream
+from millpond._core.worker.prefetcher import Prefetcher
 from millpond._transport.worker.streams import WorkerOptions, WorkerStreams
 
 
@@ -25,3 +29,25 @@ async def test_handlers_hear_of_messages_that_become_ready_while_there_is_nothin
     assert isinstance(next(requests), bytes), "its name"
     assert next(requests) is None
     assert told.is_set()
+
+
+@pytest.mark.parametrize(
+    ("credit", "is_ordered", "is_hurried", "pause_s"),
+    [(5, False, False, 0.04), (5, False, True, 0.02), (0, False, False, 0.02), (5, True, False, 0.02)],
+)
+async def test_only_outcomes_on_which_nothing_waits_gather_longer(credit, is_ordered, is_hurried, pause_s):
+    prefetcher = Prefetcher(1, Reading(), loop=None, wake=lambda: None)
+    prefetcher._pace = 200.0
+    stream = Stream(prefetcher.lanes[0], 1, 0.0, credit=credit)
+    stream.lane.is_ordered = is_ordered
+    connection = SimpleNamespace(loop=SimpleNamespace(time=lambda: 0.0))
+    working = WorkerStreams(connection, prefetcher, ["t"], WorkerOptions("g", "w"), lambda: None)
+    woken = []
+    working._outboxes[stream] = SimpleNamespace(wake=lambda: woken.append(stream))
+    pause = working._gather(stream)
+    next(pause)
+    working.wake()
+    if is_hurried:
+        working.hurry()
+    assert bool(woken) == is_hurried
+    assert next(pause) == pause_s

@@ -310,7 +310,7 @@ class Lane:
     @property
     def is_hungry(self) -> bool:
         """Whether the broker that was asked has not answered yet, so that another one may be asked soon."""
-        return self.has_backlog and not self.ready
+        return self.has_backlog and not self.ready.count
 
     @property
     def credit(self) -> int:
@@ -392,8 +392,9 @@ class Lane:
         partition.leases[leased.ticket] = lease
         self.hungry_since, self.has_backlog = now.s, stream.credit <= 0
         found = 0
-        at = max(0, bisect_right(partition.batches, start, key=_first_offset) - 1)
-        for batch in partition.batches[at:]:
+        batches = partition.batches
+        at = bisect_right(batches, start, 1, key=_first_offset) - 1
+        for batch in batches[at:]:
             first, last = bisect_left(batch.offsets, start), bisect_left(batch.offsets, end)
             if first == last and batch.offsets[0] >= end:
                 break
@@ -433,7 +434,7 @@ class Lane:
     def _record_arrival_time(self, now: float) -> None:
         """Record the arrival time of the messages that have just become ready."""
         came = self._came
-        self._came = self.taken + len(self.ready)
+        self._came = self.taken + self.ready.count
         if self._came > came:
             self._arrivals.append((now, self._came))
 
@@ -441,13 +442,13 @@ class Lane:
         """When the oldest ready message arrived."""
         while self._arrivals and self._arrivals[0][1] <= self.taken:
             self._arrivals.popleft()
-        return self._arrivals[0][0] if self._arrivals and self.ready else now
+        return self._arrivals[0][0] if self._arrivals and self.ready.count else now
 
     def _decode_batches(self, partition: Partition, data: bytes, order: str) -> list[RecordBatch[Any, Any]]:
         reading = self._reading
-        partition.keys.clear()
-        batches, view, at = [], memoryview(data), 0
-        while at < len(view):
+        partition.keys = {}
+        batches, view, at, end = [], memoryview(data), 0, len(data)
+        while at < end:
             size = parse_header(view, at).size_bytes
             batch = parse_batch(view[at : at + size])
             at += size
@@ -492,7 +493,7 @@ def _readable(partition: Partition, batch: Batch, reading: Reading) -> list[Reco
     made = []
     for part in open_batch(FetchedBatch(cursor, 0, 0, batch, batch.header.base_offset, None), reading):
         assert not isinstance(part, Refused), "what cannot be read is delivered with its error"
-        made.append(_with_all_offsets(part, batch.header))
+        made.append(_with_all_offsets(part, batch.header) if part.errors else part)
     return made
 
 

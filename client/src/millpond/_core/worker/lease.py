@@ -31,8 +31,10 @@ class Loop(Protocol):
 class Inbox:
     """Messages whose outcome is to be sent. Any thread may add to it."""
 
-    def __init__(self, loop: Loop, wake: Callable[[], None]) -> None:
-        """`wake` may be called in any thread."""
+    def __init__(self, loop: Loop, wake: Callable[[], None], hurry: Callable[[], None]) -> None:
+        """`wake` is called after an acknowledgement, and `hurry` after any other outcome or when a caller
+        waits. Both may be called in any thread.
+        """
         self.loop = loop
         self.messages: deque[Message[Any, Any]] = deque()
         """Messages with an outcome other than ack."""
@@ -41,6 +43,9 @@ class Inbox:
         self._wake = wake
         self.is_woken = False
         """Whether `wake` was called since messages were collected last."""
+        self._hurry = hurry
+        self.is_hurried = False
+        """Whether `hurry` was called since messages were collected last."""
         self.group = ""
         """The queue that the messages are from."""
 
@@ -49,6 +54,12 @@ class Inbox:
         if not self.is_woken:
             self.is_woken = True
             self._wake()
+
+    def hurry(self) -> None:
+        """As `wake`, for something that must not wait for more outcomes to gather."""
+        if not self.is_hurried:
+            self.is_woken = self.is_hurried = True
+            self._hurry()
 
     @property
     def is_empty(self) -> bool:
@@ -119,9 +130,10 @@ class Lease:
                 return
             self.is_named = True
             self._inbox.leases.append(self)
+            self._inbox.wake()
         else:
             self._inbox.messages.append(message)
-        self._inbox.wake()
+            self._inbox.hurry()
 
     def collect(self) -> list[int]:
         """Take the offsets that were acknowledged since the last time. Threads may add to them meanwhile."""
@@ -150,7 +162,7 @@ class Lease:
                     self._waiting = {}
                 self._waiting[offset] = waiting
                 self.partition.is_awaited = True
-                self._inbox.wake()
+                self._inbox.hurry()
         done: Awaitable[None] = waiting
         return done
 

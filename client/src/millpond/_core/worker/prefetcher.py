@@ -43,13 +43,14 @@ class Prefetcher:
         *,
         loop: Loop,
         wake: Callable[[], None],
+        hurry: Callable[[], None] | None = None,
         weights: Mapping[str, float] = PLAIN,
         order: str = "none",
         keyless_order: bool = True,
     ) -> None:
-        """`weights`: the weight of each priority to take from, the most urgent first."""
+        """`hurry`: see `Inbox`. `weights`: the weight of each priority, the most urgent first."""
         self.concurrency = concurrency
-        self.inbox = Inbox(loop, wake)
+        self.inbox = Inbox(loop, wake, hurry or wake)
         self.lanes = [
             Lane(priority, weight, reading, self.inbox, order, keyless_order=keyless_order)
             for priority, weight in weights.items()
@@ -72,7 +73,7 @@ class Prefetcher:
         self._paced = 0
         self._paced_at = 0.0
         self._only: Lane | None = None
-        """The only lane with messages, if that is known."""
+        """If not None, no other lane has messages."""
         self.has_suspects = False
         """Whether there may be messages that several workers have died with."""
         self._alone: Message[Any, Any] | None = None
@@ -90,12 +91,15 @@ class Prefetcher:
             return self._take_carefully(clock)
         while True:
             lane = self._only
-            if lane is None or not (lane.ready.made or lane.ready.fill()):
+            if lane is None or not lane.ready.count:
                 lane = self._next_lane()
                 if lane is None:
                     return None
             ready = lane.ready
-            message = ready.made.popleft() if ready.made else ready.popleft()
+            if not ready.made:
+                ready.fill()
+            message = ready.made.popleft()  # as `Ready.popleft`, without its call for each message
+            ready.count -= 1
             lane.taken += 1
             if lane is self._favourite:
                 self._favourite = None
@@ -126,9 +130,11 @@ class Prefetcher:
 
     def _next_lane(self) -> Lane | None:
         """Choose among the lanes with ready messages, by weighted round robin."""
-        lanes = [lane for lane in self.lanes if lane.ready]
-        if len(lanes) <= 1:
-            self._only = lanes[0] if lanes else None
+        lanes = [lane for lane in self.lanes if lane.ready.count]
+        if not lanes:
+            return None
+        if len(lanes) == 1:
+            self._only = lanes[0]
             return self._only
         for lane in lanes:
             lane.turn += lane.weight
@@ -139,7 +145,8 @@ class Prefetcher:
     def leased(self, stream: Stream, leased: Leased, now: Now) -> None:
         """Handle a lease from a broker."""
         stream.lane.leased(stream, leased, now)
-        self._only = None
+        if stream.lane is not self._only:
+            self._only = None
         self.has_suspects = self.has_suspects or bool(stream.lane.suspects)
         if self.is_paused:  # the messages were in flight; other workers must not wait for them
             self._release_all(stream.lane)
@@ -147,7 +154,10 @@ class Prefetcher:
     @property
     def ready(self) -> int:
         """The number of messages that may start."""
-        return sum([len(lane.ready) + len(lane.suspects) for lane in self.lanes])
+        count = 0
+        for lane in self.lanes:
+            count += lane.ready.count + (len(lane.suspects) if lane.suspects else 0)
+        return count
 
     @property
     def _taken(self) -> int:
@@ -167,13 +177,13 @@ class Prefetcher:
         soon = self._pace * SOON_SECONDS
         for lane in self.lanes:
             is_late = not lane.is_ordered and now - lane.waits_since(now) >= AHEAD_SECONDS
-            if not (all_of_them or (is_late and len(lane.ready) > soon)):
+            if not (all_of_them or (is_late and lane.ready.count > soon)):
                 continue
             lane.revoke()  # otherwise the brokers would send them again
             self._is_forgotten = True
             if all_of_them:
                 self._release_all(lane)
-            while len(lane.ready) > soon and now - lane.waits_since(now) >= AHEAD_SECONDS:
+            while lane.ready.count > soon and now - lane.waits_since(now) >= AHEAD_SECONDS:
                 self._release_next(lane)
 
     def _release_next(self, lane: Lane) -> None:
@@ -182,7 +192,7 @@ class Prefetcher:
         lane.ready.popleft().release()
 
     def _release_all(self, lane: Lane) -> None:
-        while lane.ready:
+        while lane.ready.count:
             self._release_next(lane)
         while lane.suspects:
             self._others += 1
@@ -196,7 +206,7 @@ class Prefetcher:
 
     def collect(self, now: float) -> None:
         """Collect the outcomes that handlers gave. Consecutive equal outcomes of a lease are merged."""
-        self.inbox.is_woken = False
+        self.inbox.is_woken = self.inbox.is_hurried = False
         self._collect_acknowledged()
         messages = self.inbox.messages
         found: dict[tuple[Any, ...], list[int]] = {}
@@ -228,11 +238,11 @@ class Prefetcher:
         for _ in range(len(leases)):
             lease = leases.popleft()
             partition, offsets = lease.partition, lease.collect()
-            self._settled += len(offsets)
-            self.outcomes["ack"] += len(offsets)
-            partition.outcomes += [
-                Outcome(lease, start, end, Verdict.ACK) for start, end in ranges_of(offsets)
-            ]
+            count = len(offsets)
+            self._settled += count
+            self.outcomes["ack"] += count
+            for start, end in [(offsets[0], offsets[0] + 1)] if count == 1 else ranges_of(offsets):
+                partition.outcomes.append(Outcome(lease, start, end, Verdict.ACK))
             if partition.order is not None:
                 for offset in offsets:
                     partition.order.settled(offset)
@@ -274,7 +284,7 @@ class Prefetcher:
         for lane in self.lanes:
             for partition in lane.partitions.values():
                 partition.is_awaited = bool(partition.leases)
-        self.inbox.wake()
+        self.inbox.hurry()
 
     def _room(self, lane: Lane, now: float) -> int:
         """How many messages brokers may send for a lane: as many as handlers can start soon.
@@ -288,19 +298,19 @@ class Prefetcher:
         if self.is_paused or self._is_forgotten:
             return 0
         free = max(self.asked, self.concurrency - self.working)
-        busy = [each for each in self.lanes if each is lane or each.ready or each.has_backlog]
-        others = sum([len(each.ready) for each in busy if each is not lane])
+        busy = [each for each in self.lanes if each is lane or each.ready.count or each.has_backlog]
+        others = sum([each.ready.count for each in busy if each is not lane])
         ahead = min(AHEAD_MAX, int(self._pace * AHEAD_SECONDS - 0.01))  # a single message shows no pace
         share = lane.weight / sum([each.weight for each in busy])
-        if lane.ready or free <= 0 or not lane.credit:
+        if lane.ready.count or free <= 0 or not lane.credit:
             lane.hungry_since = now
         elif now - lane.hungry_since >= HUNGRY_SECONDS:
             lane.has_backlog = False
         if ahead * share < 1 and lane.has_backlog and lane is not self._next_asked():
             return 0
-        is_unknown = free > 0 and not (lane.has_backlog or lane.ready)
+        is_unknown = free > 0 and not (lane.has_backlog or lane.ready.count)
         window = max(is_unknown, free - others) + ceil(ahead * share)
-        room = window - len(lane.ready)
+        room = window - lane.ready.count
         return room if room >= window * REFILL else 0
 
     def _measure(self, now: float) -> None:

@@ -50,7 +50,7 @@ class Part(NamedTuple):
 class Ready:
     """A queue of messages: objects at the front, followed by parts of batches that are not converted yet."""
 
-    __slots__ = ("_parts", "_unmade", "made", "may_expire")
+    __slots__ = ("_parts", "count", "made", "may_expire")
 
     def __init__(self) -> None:
         self.made: Final[deque[Message[Any, Any]]] = deque()
@@ -58,39 +58,34 @@ class Ready:
         self.may_expire = False
         """Whether some messages may have an expiry time."""
         self._parts: deque[Part] = deque()
-        self._unmade = 0
-        """The number of messages in `_parts`."""
-
-    def __len__(self) -> int:
-        return len(self.made) + self._unmade
+        self.count = 0
+        """The number of messages in `made` and `_parts`."""
 
     def add(self, part: Part) -> None:
         """Add the records of a part at the end."""
         self._parts.append(part)
-        self._unmade += part.last - part.first
+        self.count += part.last - part.first
         self.may_expire = self.may_expire or part.ttl_ms > 0 or part.batch.has_headers
 
     def append(self, message: Message[Any, Any]) -> None:
         """Add a message of an ordered partition. It overtakes those in parts, which are unordered."""
         self.may_expire = self.may_expire or message.expires_at is not None
         self.made.append(message)
+        self.count += 1
 
-    def fill(self) -> bool:
-        """Create the next messages. Returns whether there were any."""
-        if not self._parts:
-            return False
+    def fill(self) -> None:
+        """Create the next messages. There must be some."""
         part = self._parts.popleft()
         if part.last - part.first > TOGETHER:
             self._parts.appendleft(part._replace(first=part.first + TOGETHER))
             part = part._replace(last=part.first + TOGETHER)
-        self._unmade -= part.last - part.first
         self.made.extend(part.messages())
-        return True
 
     def popleft(self) -> Message[Any, Any]:
         """Remove and return the first message. There must be one."""
         if not self.made:
             self.fill()
+        self.count -= 1
         return self.made.popleft()
 
     def drop(self, is_gone: Callable[[Lease], bool]) -> None:
@@ -99,7 +94,7 @@ class Ready:
         self.made.clear()
         self.made.extend(kept)
         self._parts = deque(part for part in self._parts if not is_gone(part.lease))
-        self._unmade = sum([part.last - part.first for part in self._parts])
+        self.count = len(kept) + sum([part.last - part.first for part in self._parts])
 
 
 def lease_of(message: Message[Any, Any]) -> Lease:
@@ -113,7 +108,8 @@ def _messages(
     batch: RecordBatch[Any, Any], first: int, last: int, lease: Lease, now: Now
 ) -> list[Message[Any, Any]]:
     """Some records of a batch as messages. They are created in C, like records."""
-    part = batch if (first, last) == (0, len(batch)) else batch.slice(first, last)
+    part = batch if last - first == len(batch.offsets) else batch.slice(first, last)
+    has_headers = part.has_headers
     columns = zip(
         repeat(part.topic),
         repeat(part.partition),
@@ -121,7 +117,7 @@ def _messages(
         part.timestamps,
         part.keys,
         part.values,
-        map(mark_steering, part.headers) if part.has_headers else repeat(NO_HEADERS),
+        map(mark_steering, part.headers) if has_headers else repeat(NO_HEADERS),
         strict=False,
     )
     rows: Iterable[tuple[Any, ...]] = columns
@@ -134,7 +130,7 @@ def _messages(
         message.lease = lease
     for index, error in part.errors.items():
         made[index].bad = error
-    if part.has_headers and not lease.partition.has_letters:  # dead letters do not expire
+    if has_headers and not lease.partition.has_letters:  # dead letters do not expire
         for message in made:
             if (text := message.headers.get(EXPIRES)) is not None and text.isdigit():
                 message.expires_at = now.s + (int(text) - now.ms) / 1000

@@ -72,6 +72,7 @@ class TaskHandlers(Handlers):
                 message = source.take()
                 if message is None:
                     await source.wait()
+                    self._yield_at = loop.time() + YIELD_SECONDS
                     continue
                 slot.began, slot.message = now, message
                 if message.bad is not None:

@@ -67,7 +67,8 @@ class MessageSource:
             concurrency,
             reading,
             loop=_Loop(self._loop),
-            wake=self._wake,
+            wake=lambda: self._on_loop(self._working.wake),
+            hurry=lambda: self._on_loop(self._working.hurry),
             weights=weights,
             order=options.order,
             keyless_order=options.keyless_order,
@@ -166,12 +167,12 @@ class MessageSource:
 
     # --- news -----------------------------------------------------------------------------------------
 
-    def _wake(self) -> None:
-        """Wake the streams, because there are outcomes to send. Called in any thread."""
+    def _on_loop(self, function: Callable[[], None]) -> None:
+        """Call a function in the event loop's thread. Called in any thread."""
         if threading.get_ident() == self._thread:
-            self._working.wake()
+            function()
         else:
-            self._loop.call_soon_threadsafe(self._working.wake)
+            self._loop.call_soon_threadsafe(function)
 
     def _progress(self) -> None:
         """Continue, because messages have arrived, or outcomes were sent or became durable."""
@@ -214,7 +215,7 @@ class MessageSource:
             if is_last:
                 self._prefetcher.is_paused = True
                 self._prefetcher.give_back(self._loop.time(), all_of_them=True)
-                self._working.wake()
+                self._working.hurry()
             await handlers.finish(grace)
         finally:
             del self._running[handlers]
@@ -232,7 +233,7 @@ class MessageSource:
         """Take no more messages, and release those that have not started."""
         self.is_over = self._prefetcher.is_paused = True
         self._prefetcher.give_back(self._loop.time(), all_of_them=True)
-        self._working.wake()
+        self._working.hurry()
         self._over.set()
         self._waiters.wake_all()
 

@@ -7,7 +7,7 @@ import logging
 import math
 import random
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
@@ -17,7 +17,7 @@ from millpond._core.worker.lane import HUNGRY_SECONDS, Lane, Leased, Partition, 
 from millpond._core.worker.messages import Verdict
 from millpond._core.worker.prefetcher import AHEAD_SECONDS, Prefetcher
 from millpond._core.worker.ready import Now
-from millpond._streams.outbox import Messages, Outbox, pause
+from millpond._streams.outbox import Messages, Outbox
 from millpond._transport.channel import Link
 from millpond._transport.connection import Connection
 from millpond._transport.convert import error_of
@@ -35,9 +35,10 @@ LATE_SECONDS: Final = 0.05
 """A check that is this late shows that the process is overloaded. Releasing messages would add load."""
 IDLE_POLL_SECONDS: Final = 1.0
 """The interval of checks for new partitions."""
-GATHER_SECONDS: Final = ((10_000, 0.03), (200, 0.02), (100, 0.01), (0, 0.003))
-"""The pause between two requests on a stream, by the messages that the worker handles per second. Each
-request costs both ends processor time, and brokers gather outcomes anyway before they store them.
+GATHER_SECONDS: Final = ((10_000, 0.03, 0.03), (200, 0.02, 0.04), (100, 0.01, 0.04), (0, 0.003, 0.003))
+"""By the messages that the worker handles per second: the pause between two requests on a stream, and the
+pause while the broker has credit and there are only acknowledgements that nobody awaits. Each request costs
+both ends processor time, and brokers gather outcomes anyway before they store them.
 """
 
 TELL_AFTER_SECONDS: Final = 5.0
@@ -106,6 +107,8 @@ class WorkerStreams:
         self._progress = progress
         self._tasks = Tasks("worker")
         self._outboxes: dict[Stream, Outbox] = {}
+        self._gathering: dict[Stream, bool] = {}
+        """The streams that pause between two requests, and whether the longer pause applies."""
         self._wake = asyncio.Event()
         self._loop = connection.loop
         self._closing = False
@@ -134,13 +137,26 @@ class WorkerStreams:
 
     def wake(self) -> None:
         """Wake the writers, because handlers have room or there are outcomes to send."""
-        for outbox in self._outboxes.values():
-            outbox.wake()
+        for stream in self._outboxes:
+            if stream not in self._gathering:
+                self._outboxes[stream].wake()
+
+    def hurry(self) -> None:
+        """As `wake`, for something that must wait no longer than the shorter of GATHER_SECONDS."""
+        for stream in self._outboxes:
+            self._hurry(stream)
+
+    def _hurry(self, stream: Stream) -> None:
+        if self._gathering.get(stream):
+            self._gathering[stream] = False
+        elif stream in self._gathering:
+            return
+        self._outboxes[stream].wake()
 
     async def close(self) -> None:
         """End all streams and tasks."""
         self._closing = True
-        self.wake()
+        self.hurry()
         if self._looking is not None:
             self._looking.cancel()
         await until_ended(self._outboxes, self._wake, 2 * HALF_CLOSE_SECONDS)
@@ -167,7 +183,7 @@ class WorkerStreams:
                     running = self._tasks.start(self._run(stream), f"work-{stream.broker}")
                     running.add_done_callback(partial(self._lost, stream))
                 if any(stream.start for stream in lane.streams.values()):
-                    self.wake()
+                    self.hurry()
             look_at = now + self._until_look(now)
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(look_at):
@@ -217,6 +233,7 @@ class WorkerStreams:
 
     def _lost(self, stream: Stream, _task: asyncio.Task[None]) -> None:
         del self._outboxes[stream]
+        self._gathering.pop(stream, None)
         stream.lane.lost(stream, self._loop.time() + random.uniform(0, 0.1))  # noqa: S311 - spreads attempts
         self._wake.set()
 
@@ -254,9 +271,7 @@ class WorkerStreams:
                 self._progress()
             if request:
                 yield _message(request).SerializeToString()
-                yield from pause(
-                    next(gather_s for pace, gather_s in GATHER_SECONDS if prefetcher.pace >= pace)
-                )
+                yield from self._gather(stream)
             elif prefetcher.is_hungry:
                 hungry_until = now() + HUNGRY_SECONDS
                 yield hungry_until
@@ -266,21 +281,28 @@ class WorkerStreams:
                 yield None
         yield pb.WorkRequest(done=True).SerializeToString()
 
+    def _gather(self, stream: Stream) -> Generator[float, None, None]:
+        """Pause after a request, so that the next one carries more."""
+        now, pace = self._loop.time, self._prefetcher.pace
+        _, short_s, long_s = next(row for row in GATHER_SECONDS if pace >= row[0])
+        began = now()
+        is_hurried = self._closing or self._prefetcher.inbox.is_hurried or stream.start
+        self._gathering[stream] = not (is_hurried or _holds_up_messages(stream))
+        while now() < (until := began + (long_s if self._gathering[stream] else short_s)):
+            yield until
+        del self._gathering[stream]
+
     def _receive(self, stream: Stream, response: pb.WorkResponse) -> None:
         prefetcher, lane, now = self._prefetcher, stream.lane, Now(self._loop.time(), time.time() * 1000)
         stream.heard_at = now.s
         if response.settled:
             self.settled_at = now.s
         for settled in response.settled:  # first, because a message that was given back may come again
-            if (
-                settled.lost
-                and (sent := stream.sent.get(settled.number)) is not None
-                and sent[1].verdict not in _UNDONE
-            ):
-                _tell_lost(sent[0], _ranges(settled.lost))
-            lane.answered(
-                stream, Settled(settled.number, _ranges(settled.lost), _ranges(settled.dead)), now.s
-            )
+            lost = _ranges(settled.lost) if settled.lost else ()
+            if lost and (sent := stream.sent.get(settled.number)) and sent[1].verdict not in _UNDONE:
+                _tell_lost(sent[0], lost)
+            dead = _ranges(settled.dead) if settled.dead else ()
+            lane.answered(stream, Settled(settled.number, lost, dead), now.s)
         ready = prefetcher.ready
         for each in response.leased:
             wait_s = each.wait_ms / 1000
@@ -297,8 +319,13 @@ class WorkerStreams:
                 held = (part for lease in partition.leases.values() for part in lease.held)
                 _tell_lost(partition, [(max(start, each.start), min(end_, each.end)) for start, end_ in held])
             prefetcher.leased(stream, leased, now)
-        if response.leased and prefetcher.ready == ready:
-            self._outboxes[stream].wake()  # gaps and markers of transactions are settled at once
+            if wait_s:
+                self._wake.set()
+        # Gaps and markers of transactions make no message ready, and are settled at once.
+        if response.leased and (
+            prefetcher.ready == ready or (_holds_up_messages(stream) and stream in self._gathering)
+        ):
+            self._hurry(stream)
         for handle, count in response.missed.items():
             if (partition := stream.partitions.get(handle)) is not None:
                 _log.warning(
@@ -317,8 +344,6 @@ class WorkerStreams:
             if (partition := stream.partitions.get(handle)) is not None:
                 self._redriven[partition.key.topic] = None
                 self._wake.set()
-        if any(each.wait_ms for each in response.leased):
-            self._wake.set()
         if response.leased or response.settled:
             self._progress()
             if self._looking is None:
@@ -329,6 +354,11 @@ class WorkerStreams:
         self._looking = None
         if self._prefetcher.ready:
             self._wake.set()
+
+
+def _holds_up_messages(stream: Stream) -> bool:
+    """Whether messages may be waiting for the stream's next request."""
+    return not stream.credit or stream.lane.is_ordered or bool(stream.lane.suspects)
 
 
 def _tell_lost(partition: Partition, ranges: Sequence[tuple[int, int]]) -> None:
