@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, Protocol, TypeVar
 
 from millpond_broker.core.cluster.clocks import SKEW_MS_MAX, ClockReport, ClusterTime, Correction
@@ -37,11 +38,8 @@ class SystemClock:
     def now_ms(self) -> int:
         return time.time_ns() // 1_000_000
 
-    def monotonic(self) -> float:
-        return time.perf_counter()
-
-    def boottime(self) -> float:
-        return time.clock_gettime(_COUNTS_SUSPEND)
+    monotonic = staticmethod(time.perf_counter)
+    boottime = staticmethod(partial(time.clock_gettime, _COUNTS_SUSPEND))
 
 
 class IdleClock(SystemClock):

@@ -145,12 +145,13 @@ class Following:
         log = self._partition.log
         if log is None:
             return  # the log is being truncated, so the session is over
-        push = self._limit_deletion(push, log)
+        if push.log_start > log.log_start:
+            push = self._limit_deletion(push, log)
         if not data:
             self._again_seconds = AGAIN_SECONDS_MIN
             self._apply_effects(self._machine.pushed(push, None))
             return
-        if (push.leader_epoch, push.session) != (self.leader_epoch, self.session):
+        if (push.leader_epoch, push.session) != (self._machine.leader_epoch, self._machine.session):
             return  # the push belongs to an earlier session and is not parsed (rule 37)
         self.settled_below = push.settled_below
         try:
@@ -266,7 +267,8 @@ class Following:
                 self._handle_log_failure(log, error)
                 return
             turn = self._machine.trimmed(log.position())
-        self._send_to_leader(turn)
+        if turn.acknowledge or turn.state:
+            self._send_to_leader(turn)
         if turn.cut_to is not None:
             event(_log, logging.INFO, "log_cut", log=str(partition.name), offset=turn.cut_to)
             self._host.cut(partition, turn.cut_to)

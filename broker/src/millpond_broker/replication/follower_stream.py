@@ -136,17 +136,18 @@ class StreamToLeader:
     def _take(self, messages: list[object]) -> None:
         self._has_heard = True
         for message in messages:
-            assert isinstance(message, Answered | Pushed), "the codec accepts no other messages from a leader"
-            key = (message.topic_id, message.partition)
-            following = self._followings.get(key)
-            if isinstance(message, Answered):
-                if following is not None:
-                    following.answered(message.answer)
-                continue
-            if message.data:
-                self._count_received(key, len(message.data))
-            if following is not None:
-                following.pushed(message.push, message.data)
+            match message:
+                case Pushed():
+                    key = (message.topic_id, message.partition)
+                    if message.data:
+                        self._count_received(key, len(message.data))
+                    if (following := self._followings.get(key)) is not None:
+                        following.pushed(message.push, message.data)
+                case Answered(topic_id, number, answer):
+                    if (following := self._followings.get((topic_id, number))) is not None:
+                        following.answered(answer)
+                case _:
+                    raise AssertionError("the codec accepts no other messages from a leader")
 
     # --- credit (rule 38) -----------------------------------------------------------------------------
 

@@ -55,7 +55,8 @@ class Syncer:
         # The partitions to sync next, each once; at most those of this broker.
         self._due: dict[Partition, None] = {}
         self._timers: dict[Partition, asyncio.TimerHandle] = {}
-        self._wake = asyncio.Event()
+        # What `run` waits for while nothing is due.
+        self._idle: asyncio.Future[None] | None = None
         # Logs that are being synced: they must not be closed or reopened.
         self._syncing: dict[Partition, PendingSync] = {}
         # Set when the current sync has ended; None unless somebody waits for that.
@@ -82,7 +83,9 @@ class Syncer:
         if partition in self._timers:
             self._timers.pop(partition).cancel()
         self._due[partition] = None
-        self._wake.set()
+        idle, self._idle = self._idle, None
+        if idle is not None and not idle.cancelled():
+            idle.set_result(None)
 
     @property
     def pending_seconds(self) -> float:
@@ -104,11 +107,11 @@ class Syncer:
         """Sync until cancelled. A running sync is finished and its results are applied before this
         returns.
         """
-        block_seconds = 0.0
+        block_seconds, new_future = 0.0, asyncio.get_running_loop().create_future
         while True:
             if not self._due:
-                self._wake.clear()
-                await self._wake.wait()
+                self._idle = new_future()
+                await self._idle
             elif block_seconds:
                 await asyncio.sleep(0)  # the event loop never stands still twice in a row
             records = self._begin()

@@ -45,6 +45,8 @@ class LatestBatches:
         is_same = log.log_end == self._end and log.options.compaction is None and log.corruption is None
         if not (is_same and log.log_start <= offset < below):
             return []
+        if self._batches and self._batches[-1].batch.header.base_offset == offset:
+            return [self._batches[-1]]  # what readers that keep up ask for
         found: list[StoredBatch] = []
         for stored in reversed(self._batches):
             header = stored.batch.header

@@ -43,7 +43,8 @@ PUSH_BYTES_MAX: Final = 1 << 20
 """The limit for one push, so that other tasks can run in between."""
 TURN_BYTES: Final = 64 << 10
 """After this many bytes have been pushed, the stream yields to other tasks."""
-TURN_PUSHES: Final = 50
+PUSH_COST_BYTES: Final = TURN_BYTES // 50
+"""What each push adds to the bytes of a turn, so that many small ones end it too."""
 
 AGAIN_SECONDS: Final = 0.2
 """The pause before a push is repeated whose data could not be read."""
@@ -109,14 +110,16 @@ class StreamToFollower:
         self._sessions: dict[Key, Session] = {}
         self._credit: Credit[Key] = Credit(WINDOW_BYTES, PARTITION_BYTES_MAX)
         # Partitions that have reported data since the last check, each once.
-        self._due: dict[Key, None] = {}
+        self._due: dict[Key, Partition] = {}
         # Partitions that wait because of the catch-up rate or a failed read, and the timer that ends the
         # wait.
         self._throttled: dict[Key, None] = {}
         self._throttle_end: asyncio.TimerHandle | None = None
         # The throttles of partitions that have a rate of their own, while they are catching up.
         self._throttles: dict[Key, CatchUpThrottle] = {}
-        self._wake = asyncio.Event()
+        self._call_soon = asyncio.get_running_loop().call_soon
+        self._pushing: asyncio.Handle | None = None
+        self._failure: Exception | None = None
 
     def close(self) -> None:
         """Close the stream, because another one has replaced it or the broker is stopping."""
@@ -125,20 +128,20 @@ class StreamToFollower:
     def ready(self, partition: Partition) -> None:
         """Note that the partition has something to send to this follower."""
         if partition.key in self._sessions:
-            self._due[partition.key] = None
-            self._wake.set()
+            self._due[partition.key] = partition
+            self._push_soon()
 
     async def run(self, messages: list[object]) -> None:
         """Serve the stream until it is closed. `messages` were received together with the first one."""
         try:
-            async with asyncio.TaskGroup() as tasks:
-                pushing = tasks.create_task(self._push_all(), name="pushes")
-                try:
-                    self._take_all(messages)
-                    await deliver(self._stream, self._take_all)
-                except StreamClosed:
-                    pushing.cancel()
+            self._take_all(messages)
+            await deliver(self._stream, self._take_all)
+        except StreamClosed:
+            if self._failure is not None:
+                raise self._failure from None
         finally:
+            if self._pushing is not None:
+                self._pushing.cancel()
             if self._throttle_end is not None:
                 self._throttle_end.cancel()
             sessions, self._sessions = self._sessions, {}
@@ -150,23 +153,21 @@ class StreamToFollower:
 
     def _take_all(self, messages: list[object]) -> None:
         for message in messages:
-            self._take(message)
-
-    def _take(self, message: object) -> None:
-        match message:
-            case Stated():
-                self._answer_statement(message)
-            case Acknowledged(topic_id, number, acknowledgement):
-                if (partition := self._find((topic_id, number))) is not None:
-                    partition.acknowledged(self._member, acknowledgement)
-            case CreditReturned(topic_id, number, size_bytes):
-                if not self._credit.returned((topic_id, number), size_bytes):
-                    event(_log, logging.WARNING, "credit_refused", follower=self._member.broker_id)
+            match message:
+                case Acknowledged(topic_id, number, acknowledgement):
+                    if (partition := self._find((topic_id, number))) is not None:
+                        partition.acknowledged(self._member, acknowledgement)
+                case Stated():
+                    self._answer_statement(message)
+                case CreditReturned(topic_id, number, size_bytes):
+                    if not self._credit.returned((topic_id, number), size_bytes):
+                        event(_log, logging.WARNING, "credit_refused", follower=self._member.broker_id)
+                        self._stream.close()
+                    if self._credit.turns:
+                        self._push_soon()
+                case _:
+                    event(_log, logging.WARNING, "follower_message_refused", message=type(message).__name__)
                     self._stream.close()
-                self._wake.set()
-            case _:
-                event(_log, logging.WARNING, "follower_message_refused", message=type(message).__name__)
-                self._stream.close()
 
     def _answer_statement(self, message: Stated) -> None:
         key, statement = (message.topic_id, message.partition), message.statement
@@ -180,7 +181,7 @@ class StreamToFollower:
             unknown = UnknownLeaderEpoch(statement.leader_epoch, statement.session, current_epoch=0)
             self._stream.send(Answered(*key, unknown))
             return
-        # The answer is sent before any push, because the pushing task cannot run in between.
+        # The answer is sent before any push, because pushes wait for a callback of their own.
         self._sessions[key] = Session(statement.leader_epoch, statement.session)
         answer = partition.stated(statement)
         if not isinstance(answer, Serving):
@@ -189,30 +190,35 @@ class StreamToFollower:
 
     # --- pushing --------------------------------------------------------------------------------------
 
-    async def _push_all(self) -> None:
-        while True:
-            await self._wake.wait()
-            self._wake.clear()
-            self._take_due()
-            pushes = size_bytes = 0
-            while (turn := self._credit.take()) is not None:
-                if self._is_paced(turn.key):
-                    continue
-                size = self._push(turn.key, min(turn.bytes_max, PUSH_BYTES_MAX))
-                if size is None:
-                    continue
-                pushes, size_bytes = pushes + 1, size_bytes + size
-                if pushes >= TURN_PUSHES or size_bytes >= TURN_BYTES:
-                    pushes = size_bytes = 0
-                    await asyncio.sleep(0)
-                    self._take_due()
+    def _push_soon(self) -> None:
+        """Push when the caller has returned to the event loop, so that batches which arrive together share a
+        push.
+        """
+        if self._pushing is None:
+            self._pushing = self._call_soon(self._push_all)
 
-    def _take_due(self) -> None:
-        """Send what needs no credit; the other partitions take turns."""
-        due, self._due = self._due, {}
-        for key in due:
-            if self._push(key, 0) is None:
-                self._credit.ready(key)
+    def _push_all(self) -> None:
+        """Send what needs no credit, and one turn's worth of batches."""
+        due, self._due, self._pushing = self._due, {}, None
+        credit, left_bytes = self._credit, TURN_BYTES
+        try:
+            for key, partition in due.items():
+                is_at_once = left_bytes > 0 and partition.is_in_sync(self._member.broker_id)
+                if (size := self._push(key, credit.unclaimed(key) if is_at_once else 0)) is None:
+                    credit.ready(key)
+                else:
+                    left_bytes -= size + PUSH_COST_BYTES
+            while credit.turns:
+                if left_bytes <= 0:
+                    self._push_soon()
+                    return
+                if (turn := credit.take()) is None:
+                    return
+                if not self._is_paced(turn.key) and (size := self._push(*turn)) is not None:
+                    left_bytes -= size + PUSH_COST_BYTES
+        except Exception as error:  # a callback of the event loop: raised by `run`, in the owner's task
+            self._failure = error
+            self._stream.close()
 
     def _is_paced(self, key: Key) -> bool:
         """Whether a partition that is catching up has to wait. It is scheduled again."""
@@ -249,7 +255,7 @@ class StreamToFollower:
         throttled, self._throttled = self._throttled, {}
         for key in throttled:
             self._credit.ready(key)
-        self._wake.set()
+        self._push_soon()
 
     def _push(self, key: Key, bytes_max: int) -> int | None:
         """Push up to `bytes_max` bytes of a partition; 0 for only what needs no credit. Return how many, or
@@ -259,7 +265,7 @@ class StreamToFollower:
         if partition is None or key not in self._sessions:
             return None
         try:
-            due = partition.next_push(self._member.broker_id, bytes_max)
+            due = partition.next_push(self._member.broker_id, min(bytes_max, PUSH_BYTES_MAX))
         except MillpondError as error:
             event(_log, logging.ERROR, "not_pushed", log=str(partition.name), error=str(error))
             self._throttle_for(key, AGAIN_SECONDS)
@@ -270,14 +276,16 @@ class StreamToFollower:
             del self._sessions[key]
             self._stream.send(Answered(*key, due))
             return None
-        push, data = due
+        push, data, has_more = due
+        size_bytes = len(data)
         self._stream.send(Pushed(*key, push, data))
-        self._credit.pushed(key, len(data))
+        self._credit.pushed(key, size_bytes)
         if data and not partition.is_in_sync(self._member.broker_id):
             for throttle in self._throttles_of(partition):
-                throttle.took(len(data))
-        self._credit.ready(key)  # it takes turns until nothing is left to send
-        return len(data)
+                throttle.took(size_bytes)
+        if has_more:
+            self._credit.ready(key)  # it takes turns until nothing is left to send
+        return size_bytes
 
 
 class StreamsToFollowers:
@@ -346,7 +354,8 @@ class _Owed:
 
     def add(self, partition: Partition) -> None:
         """Note that the high watermark of this partition has moved."""
-        self._since.setdefault(partition, partition.high_watermark)
+        if partition not in self._since:
+            self._since[partition] = partition.high_watermark
         if self._telling is None:
             self._telling = asyncio.get_running_loop().call_later(self._seconds(), self._tell)
 

@@ -15,6 +15,7 @@ import logging
 from collections.abc import Callable, Sequence
 from copy import copy
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from millpond.wire.batch import Batch
@@ -60,6 +61,7 @@ from millpond_broker.storage.scan import StoredBatch
 from millpond_broker.system import ClusterClock
 
 _log: Final = logging.getLogger(__name__)
+_FRAMED: Final = attrgetter("framed")
 
 if TYPE_CHECKING:
     from millpond_broker.replication.follower import Following
@@ -97,13 +99,16 @@ class Watcher(Protocol):
         """There are new records, or the leadership has ended. Called once for each `watch`."""
 
 
-class Appended(NamedTuple):
+@dataclass(slots=True)
+class Appended:
     """The position of a batch. `settled` means that it needs no further acknowledgement."""
 
     base_offset: int
     records: int
     is_duplicate: bool
     settled: bool
+    at_ms: int
+    """The cluster's time when the batch was admitted."""
     append_time: int | None = None
     """The time that its records have got (ms), if the topic gives them one."""
 
@@ -376,7 +381,8 @@ class Partition:
         """
         log, leader = self.leading()
         self.check_restored()
-        batch = admit(data, self.options.limits, self._clock.now_ms())
+        now_ms = self._clock.now_ms()
+        batch = admit(data, self.options.limits, now_ms)
         check_record_size(batch, self.options.record_bytes_max)
         header = batch.header
         if acks is Acks.ALL:
@@ -403,7 +409,7 @@ class Partition:
             and (lapsed := self._lease_expired_error(Outcome.UNKNOWN)) is not None
         ):
             raise lapsed
-        return Appended(base_offset, header.record_count, seen is not None, settled, append_time)
+        return Appended(base_offset, header.record_count, seen is not None, settled, now_ms, append_time)
 
     def _apply_batch_settings(self, batch: Batch) -> Batch:
         return changed(
@@ -441,9 +447,9 @@ class Partition:
         metrics = self._metrics
         metrics.append_seconds.observe(self._clock.monotonic() - began)
         metrics.appended(self.name.topic, batch.header.record_count, batch.header.size_bytes)
+        self.advance()  # first, so that the followers get the batch before the event loop waits for the sync
         if log.is_dirty:
             self._host.request_sync(self)
-        self.advance()
         return appended.base_offset
 
     def advance(self) -> None:
@@ -472,7 +478,8 @@ class Partition:
         if step.push_to:
             self._host.push(self, step.push_to)
         if step.high_watermark_moved:
-            self._wake_watchers()
+            if self._watchers:
+                self._wake_watchers()
             self._host.tell_later(self)
 
     def _lease_expired_error(self, outcome: Outcome) -> NotLeader | None:
@@ -523,9 +530,10 @@ class Partition:
         """Whether the follower is in the ISR of this leadership."""
         return self.leader is not None and follower in self.leader.in_sync.committed.isr
 
-    def next_push(self, follower: int, bytes_max: int) -> tuple[Push, bytes] | OutOfRange | None:
-        """Return the next push for a follower and record that it was sent; None if there is nothing to send.
-        With `bytes_max` 0, only pushes without batches are returned.
+    def next_push(self, follower: int, bytes_max: int) -> tuple[Push, bytes, bool] | OutOfRange | None:
+        """Return the next push for a follower, its batches and whether more is due, and record that it was
+        sent; None if there is nothing to send. With `bytes_max` 0, only pushes without batches are
+        returned.
 
         Raises StorageFailed and CorruptBatch, after handling the damage to the log.
         """
@@ -534,18 +542,18 @@ class Partition:
         push = self.leader.due(follower)
         if not isinstance(push, Push):
             return push
-        if push.from_offset < self.log.log_end and not bytes_max:
-            return None
         data, next_offset = b"", push.from_offset
         if push.from_offset < self.log.log_end:
+            if not bytes_max:
+                return None
             data, next_offset = self._read_framed(self.log, push.from_offset, bytes_max)
         self.leader.pushed(follower, push, next_offset)
-        return push, data
+        return push, data, self.leader.due(follower) is not None
 
     def _read_framed(self, log: Log, offset: int, bytes_max: int) -> tuple[bytes, int]:
         """Read batches for a push."""
         if latest := self._latest.read(log, offset, bytes_max, log.log_end):
-            return b"".join([each.framed for each in latest]), latest[-1].batch.header.next_offset
+            return b"".join(map(_FRAMED, latest)), latest[-1].batch.header.next_offset
         try:
             return log.read_framed(offset, bytes_max, log.log_end)
         except (StorageFailed, CorruptBatch) as error:

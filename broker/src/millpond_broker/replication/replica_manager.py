@@ -121,6 +121,7 @@ class ReplicaManager:
         self._lacks_descriptors = lacks_descriptors
         self.syncer = Syncer(group_commit, syncs, clock, metrics, self._log_failed)
         self.has_lease = has_lease
+        self.request_sync = self.syncer.request
         self.troubles = troubles or Troubles()
         self._options = options
         self._files = files
@@ -151,6 +152,7 @@ class ReplicaManager:
         self._followers = StreamsToFollowers(
             self._held.get, throttle, lambda: any(broker.rack for broker in self._image.brokers.values())
         )
+        self.push, self.tell_later = self._followers.push, self._followers.tell_later
         self._image: MetadataImage = EMPTY
         # One stream for each broker that was ever followed.
         self._leaders: dict[int, StreamToLeader] = {}
@@ -573,10 +575,6 @@ class ReplicaManager:
 
     # --- called by partitions -------------------------------------------------------------------------
 
-    def request_sync(self, partition: Partition) -> None:
-        """Schedule a sync after an append, or the repair of a log that failed."""
-        self.syncer.request(partition)
-
     def alter(self, partition: Partition, wanted: WantedIsr) -> None:
         """Ask the controller for a change of the ISR."""
         self._requests.alter(partition, wanted)
@@ -612,14 +610,6 @@ class ReplicaManager:
             self._log_failed(partition)
         else:
             self._place_again(partition.key)
-
-    def push(self, partition: Partition, followers: list[int]) -> None:
-        """The partition has something to send to these followers."""
-        self._followers.push(partition, followers)
-
-    def tell_later(self, partition: Partition) -> None:
-        """The high watermark has moved."""
-        self._followers.tell_later(partition)
 
     def cut(self, partition: Partition, offset: int) -> None:
         """Truncate the log at the offset."""

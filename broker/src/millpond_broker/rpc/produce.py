@@ -17,7 +17,7 @@ from millpond_broker.core.replication.leader import Acks
 from millpond_broker.rpc.calls import MESSAGE_BYTES_MAX, Context, bidi, unary
 from millpond_broker.rpc.convert import error_detail
 from millpond_broker.rpc.direct_port import DirectPort
-from millpond_broker.rpc.gate import WRITE_RATE, meter, topics_admitted
+from millpond_broker.rpc.gate import WRITE_RATE, Gate, gate, topics_admitted
 from millpond_broker.rpc.streams import Stream
 from millpond_broker.serving.produce import Batch, ProduceSession, Result
 
@@ -51,6 +51,7 @@ class ProduceService:
         async with self._broker.produce_stream() as session:
             session.admit = topics_admitted()
             session.checks = self._broker.record_checks()
+            its_gate = gate()
 
             def take(request: produce_pb2.ProduceRequest) -> float | None:
                 acks = _ACKS.get(request.acks)
@@ -60,7 +61,8 @@ class ProduceService:
                     count = f"{len(request.batches)} batches in a message"
                     raise InvalidRequest(reason=f"{count} exceed the limit of {MESSAGE_BATCHES_MAX}")
                 is_answered = acks is not Acks.NONE
-                if (its := meter()) is not None:
+                its = None if its_gate is None else its_gate.caller.meter
+                if its is not None:
                     if is_answered and its.wait_seconds(WRITE_RATE) > DELAY_SECONDS_MAX:
                         for item in request.batches:
                             session.refuse(item.id, BrokerNotReady(reason=its.why_held_back(WRITE_RATE)))
@@ -71,24 +73,27 @@ class ProduceService:
                 # Without answers to delay, a caller is slowed down by not reading from it.
                 return None if is_answered or its is None else its.wait_seconds(WRITE_RATE)
 
-            await Stream(
+            stream = Stream(
                 context,
                 session,
                 produce_pb2.ProduceRequest,
                 take,
-                _responses(session),
+                _responses(session, its_gate),
                 direct=self._direct,
                 bytes_max=MESSAGE_BYTES_MAX,
-            ).serve()
+            )
+            session.flush = stream.flush
+            await stream.serve()
 
 
-def _responses(session: ProduceSession) -> Messages:
+def _responses(session: ProduceSession, its_gate: Gate | None) -> Messages:
     while (results := session.take()) is not None:
         if not results:
             yield None
             continue
         throttled_ms = 0
-        if (its := meter()) is not None and any(result.error is None for result in results):
+        its = None if its_gate is None else its_gate.caller.meter
+        if its is not None and any(result.error is None for result in results):
             throttled_ms = yield from _held_back(its)
         response = produce_pb2.ProduceResponse(results=map(_result, results), throttled_ms=throttled_ms)
         yield response.SerializeToString()

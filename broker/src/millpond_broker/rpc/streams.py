@@ -71,6 +71,8 @@ class Stream(Generic[M]):
         self._direct = direct
         self._bytes_max = bytes_max
         self._outbox = Outbox(responses)
+        self.flush: Final = self._outbox.flush
+        """Writes the responses within the call if possible, in the context of its caller."""
         self._messages = 0
         self._offer: Offer | None = None
         self._socket: FrameSocket | None = None

@@ -83,7 +83,7 @@ class Backlog:
         """Release the bytes of a batch that was answered."""
         self.unanswered_bytes -= size_bytes
         assert self.unanswered_bytes >= 0, "every batch is answered exactly once"
-        if self.has_room:
+        if self._waiting and self.has_room:
             for waiter in self._waiting:
                 if not waiter.done():
                     waiter.set_result(None)
@@ -110,6 +110,7 @@ class _Waiting:
         "next_offset",
         "partition",
         "received_at",
+        "received_ms",
         "session",
         "size_bytes",
     )
@@ -120,7 +121,7 @@ class _Waiting:
         self.size_bytes = size_bytes
         self.received_at = received_at
         # Set right after the append, before the result can be known.
-        self.base_offset = self.next_offset = 0
+        self.base_offset = self.next_offset = self.received_ms = 0
         self.append_time: int | None = None
         self.appended_at = received_at
         self.partition: Key = (b"", 0)
@@ -157,7 +158,10 @@ class ProduceSession:
         self._results: list[Result] = []
         self.wake: Callable[[], None] = lambda: None
         """Called whenever `take` may have something new. Whoever serves the stream sets it."""
-        self._has_room = asyncio.Event()
+        self.flush: Callable[[], None] = lambda: self.wake()  # noqa: PLW0108 - `wake` is set later
+        """Like `wake`, when no other result is to be waited for. It may call `take` before it returns."""
+        self._has_room: asyncio.Event | None = None
+        """None until `room` has had to wait."""
         self._unanswered_bytes = 0
         self._unanswered = 0
         self._input_ended = False
@@ -181,7 +185,7 @@ class ProduceSession:
             self._unanswered_bytes >= self._backlog.limits.stream_bytes_max
             or len(self._results) >= RESULTS_UNREAD_MAX
         ):
-            self._has_room.clear()
+            self._has_room = asyncio.Event()
             await self._has_room.wait()
         await self._backlog.room()
 
@@ -238,6 +242,7 @@ class ProduceSession:
             return
         waiting.partition, waiting.appended_at = partition.key, self._clock.monotonic()
         waiting.base_offset, waiting.append_time = appended.base_offset, appended.append_time
+        waiting.received_ms = appended.at_ms - int(1000 * (waiting.appended_at - received_at))
         waiting.next_offset = appended.base_offset + (0 if appended.is_duplicate else appended.records)
         if appended.settled:
             self._add(Result(batch.id, appended.base_offset, None, appended.append_time))
@@ -263,10 +268,12 @@ class ProduceSession:
         self._unanswered -= 1
         self._unanswered_bytes -= waiting.size_bytes
         self._backlog.remove(waiting.size_bytes)
-        self._has_room.set()
-        self._measure(waiting, error)
+        if self._has_room is not None:
+            self._has_room.set()
         if not self._closed:
-            self._add(Result(waiting.batch_id, waiting.base_offset, error, waiting.append_time))
+            self._results.append(Result(waiting.batch_id, waiting.base_offset, error, waiting.append_time))
+            (self.wake if self._unanswered or error is not None else self.flush)()
+        self._measure(waiting, error)
 
     def _measure(self, waiting: _Waiting, error: MillpondError | None) -> None:
         """Record the latency of a batch that was answered."""
@@ -279,7 +286,7 @@ class ProduceSession:
                 waiting.partition,
                 waiting.base_offset,
                 waiting.next_offset,
-                self._clock.now_ms() - round(1000 * seconds),
+                waiting.received_ms,
                 waiting.appended_at - waiting.received_at,
                 seconds,
             )
@@ -313,7 +320,8 @@ class ProduceSession:
                     return None
             return []
         results, self._results = self._results, []
-        self._has_room.set()
+        if self._has_room is not None:
+            self._has_room.set()
         return results
 
     def close(self) -> None:

@@ -51,7 +51,7 @@ def leader(
 
 
 def nothing(step: LeaderEffects[str]) -> bool:
-    return not any(step)
+    return step == LeaderEffects(False, [], [], [], None, [])
 
 
 def test_with_flush_commit_the_high_watermark_follows_what_is_durable() -> None:

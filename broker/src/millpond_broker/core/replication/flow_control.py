@@ -10,7 +10,7 @@ data.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Hashable
 from dataclasses import dataclass, field
 from typing import Final, Generic, NamedTuple, TypeVar
@@ -43,19 +43,30 @@ class Credit(Generic[K]):
     """The limit for one partition, which leaves room for the others."""
     outstanding_bytes: int = 0
     # Partitions that are ready or have outstanding bytes; at most those of the stream.
-    _partitions: dict[K, _PartitionCredit] = field(default_factory=dict)
+    _partitions: defaultdict[K, _PartitionCredit] = field(
+        default_factory=lambda: defaultdict(_PartitionCredit)
+    )
     # Partitions that are ready, each once, in round-robin order.
-    _turns: deque[K] = field(default_factory=deque)
+    turns: deque[K] = field(default_factory=deque)
 
     def __post_init__(self) -> None:
         assert 0 < self.partition_bytes_max <= self.window_bytes, "a partition has a part of the window"
 
     def ready(self, key: K) -> None:
         """Note that the partition may have data to push."""
-        partition = self._partitions.setdefault(key, _PartitionCredit())
+        partition = self._partitions[key]
         if not partition.is_ready:
             partition.is_ready = True
-            self._turns.append(key)
+            self.turns.append(key)
+
+    def unclaimed(self, key: K) -> int:
+        """Return how many bytes the partition may push at once: none while others wait for their turn."""
+        if self.turns:
+            return 0
+        left_bytes, window_bytes = self.partition_bytes_max, self.window_bytes - self.outstanding_bytes
+        if key in self._partitions:
+            left_bytes -= self._partitions[key].outstanding_bytes
+        return max(0, min(left_bytes, window_bytes))
 
     def take(self) -> NextPush[K] | None:
         """Return the next partition that may push, which is then no longer ready. None if there is none, or
@@ -64,21 +75,21 @@ class Credit(Generic[K]):
         window_bytes = self.window_bytes - self.outstanding_bytes
         if window_bytes <= 0:
             return None
-        for _ in range(len(self._turns)):
-            key = self._turns.popleft()
+        for _ in range(len(self.turns)):
+            key = self.turns.popleft()
             partition = self._partitions[key]
             left_bytes = self.partition_bytes_max - partition.outstanding_bytes
             if left_bytes > 0:
                 partition.is_ready = False
                 self._forget(key, partition)
                 return NextPush(key, min(window_bytes, left_bytes))
-            self._turns.append(key)
+            self.turns.append(key)
         return None
 
     def pushed(self, key: K, size_bytes: int) -> None:
         """Count batches of a partition that were sent."""
         if size_bytes:
-            self._partitions.setdefault(key, _PartitionCredit()).outstanding_bytes += size_bytes
+            self._partitions[key].outstanding_bytes += size_bytes
             self.outstanding_bytes += size_bytes
 
     def returned(self, key: K, size_bytes: int) -> bool:

@@ -17,7 +17,8 @@ The log is truncated only according to leader epochs, never to the high watermar
 from __future__ import annotations
 
 import enum
-from typing import Final, NamedTuple
+from dataclasses import dataclass
+from typing import Final
 
 from millpond_broker.core.replication.isr import Member
 from millpond_broker.core.replication.messages import (
@@ -90,7 +91,8 @@ class FollowerFault(enum.Enum):
     decrease."""
 
 
-class FollowerEffects(NamedTuple):
+@dataclass(slots=True)
+class FollowerEffects:
     """The effects of an event: at most one operation on the log, and at most one message to the leader.
 
     They are carried out in this order. The new state of the log is then reported by the named method.
@@ -148,6 +150,8 @@ class Follower:
         self._me: Final = me
         self._waits_for_sync: Final = waits_for_sync
         self._may_cut_committed = may_cut_committed
+        # The end of `position` that counts toward commits.
+        self._counted_end = position.durable_end if waits_for_sync else position.log_end
         # What the leader has reported last in this epoch, or None.
         self._leaders_high_watermark: int | None = None
         self._leaders_log_start = 0
@@ -340,11 +344,9 @@ class Follower:
         Also called when the log was truncated after a failed sync; `interrupted` was called before.
         """
         assert self.state in (FollowerState.CUTTING, FollowerState.IDLE), "nothing else goes on meanwhile"
-        self.position = position
-        self.high_watermark = max(position.log_start, min(self.high_watermark, self._counted_end))
+        self._move_to(position, self.high_watermark)
         if self.state is FollowerState.CUTTING:
             self._enter(FollowerState.IDLE)
-        self._check()
         return FollowerEffects()
 
     def corrupt(self) -> FollowerEffects:
@@ -357,9 +359,13 @@ class Follower:
 
     # --- effects --------------------------------------------------------------------------------------
 
-    @property
-    def _counted_end(self) -> int:
-        return self.position.durable_end if self._waits_for_sync else self.position.log_end
+    def _move_to(self, position: Position, known: int) -> None:
+        """Take a new position, and as much of a known high watermark as counts in it."""
+        self.position = position
+        self._counted_end = position.durable_end if self._waits_for_sync else position.log_end
+        known = min(known, self._counted_end)
+        self.high_watermark = known if known > position.log_start else position.log_start
+        self._check()
 
     def _note_leaders_offsets(self, high_watermark: int, log_start: int) -> None:
         self._leaders_high_watermark = high_watermark
@@ -371,26 +377,21 @@ class Follower:
 
     def _report_progress(self, position: Position) -> FollowerEffects:
         """Update the high watermark (rule 7), and acknowledge progress."""
-        self.position = position
-        if self._leaders_high_watermark is not None:
-            known = min(self._leaders_high_watermark, self._counted_end)
-            self.high_watermark = max(position.log_start, known)
-        self._check()
+        known = self._leaders_high_watermark
+        self._move_to(position, self.high_watermark if known is None else known)
+        effects = FollowerEffects()
         if self.state is not FollowerState.FOLLOWING:
-            return FollowerEffects()
-        # Only durable records can be trimmed; the rest has to wait for the sync.
-        log_start = min(self._leaders_log_start, position.durable_end)
-        return FollowerEffects(
-            trim_to=log_start if log_start > position.log_start else None,
-            acknowledge=self._acknowledgement(),
-        )
-
-    def _acknowledgement(self) -> Acknowledgement | None:
-        log_start, log_end, durable_end, _ = self.position
-        if self._counted_end <= self._acknowledged and log_start <= self._acknowledged_start:
-            return None
-        self._acknowledged, self._acknowledged_start = self._counted_end, log_start
-        return Acknowledgement(self.leader_epoch, self.session, log_end, durable_end, log_start)
+            return effects
+        log_start, log_end, durable_end, _ = position
+        if self._leaders_log_start > log_start < durable_end:
+            # Only durable records can be trimmed; the rest has to wait for the sync.
+            effects.trim_to = min(self._leaders_log_start, durable_end)
+        if self._counted_end > self._acknowledged or log_start > self._acknowledged_start:
+            self._acknowledged, self._acknowledged_start = self._counted_end, log_start
+            effects.acknowledge = Acknowledgement(
+                self.leader_epoch, self.session, log_end, durable_end, log_start
+            )
+        return effects
 
     def _cut(self, offset: int) -> FollowerEffects:
         if self._loses_committed(offset):

@@ -8,7 +8,6 @@ conclusions for the ISR and the high watermark.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterator
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, replace
 from operator import attrgetter
@@ -60,7 +59,7 @@ class Follower:
     told_log_start: int = 0
     # The high watermark must be sent even without other data. Normally it is sent with the next push.
     is_owed: bool = False
-    # The pushing task was notified that there is data, and has not sent everything yet.
+    # The stream was notified that there is data, and has not sent everything yet.
     is_due: bool = False
     # The follower has fewer records than it had acknowledged or than were committed, so it must leave the ISR
     # (rule 37).
@@ -115,9 +114,7 @@ class Followers:
         self._waits_for_sync = waits_for_sync
         self._ends = ends
         self._by_id: dict[int, Follower] = {}
-
-    def __iter__(self) -> Iterator[Follower]:
-        return iter(self._by_id.values())
+        self.all = self._by_id.values()
 
     def set_replicas(self, replicas: AbstractSet[int]) -> None:
         """Keep an entry for exactly these replicas."""
@@ -128,17 +125,17 @@ class Followers:
 
     def replicated_end(self) -> int:
         """Return the offset below which every replica has everything, whether it is in sync or not."""
-        return min((follower.end for follower in self), default=self._ends.high_watermark)
+        return min((follower.end for follower in self.all), default=self._ends.high_watermark)
 
     def write_errors(self) -> str:
         """Name the followers that cannot write, and why."""
-        stuck = [each for each in self if each.write_error and each.end <= each.stuck_at]
+        stuck = [each for each in self.all if each.write_error and each.end <= each.stuck_at]
         return "; ".join(f"broker {each.broker_id} cannot write: {each.write_error}" for each in stuck)
 
     def settle(self, settled_below: int) -> None:
         """Note that compaction may now remove tombstones below this offset, since every replica has them."""
         self._ends.settled_below = max(self._ends.settled_below, settled_below)
-        for follower in self:
+        for follower in self.all:
             follower.whole_from = max(follower.whole_from, settled_below)
 
     # --- sessions -------------------------------------------------------------------------------------
@@ -210,7 +207,8 @@ class Followers:
         follower = self._current(sender, acknowledgement.leader_epoch, acknowledgement.session)
         if follower is None:
             return
-        if max(acknowledgement.durable_end, acknowledgement.log_end) > follower.next_offset:
+        sent = follower.next_offset
+        if acknowledgement.durable_end > sent or acknowledgement.log_end > sent:
             follower.close()  # it acknowledges more than was sent, so it must state its position again
             return
         end = acknowledgement.durable_end if self._waits_for_sync else acknowledgement.log_end
@@ -245,20 +243,18 @@ class Followers:
         A follower is returned again only after `due` has found nothing for it. A new high watermark alone
         does not count until `owe` is called.
         """
-        named = [
-            follower
-            for follower in self._by_id.values()
-            if follower.has_session and not follower.is_due and self._is_behind(follower)
-        ]
-        for follower in named:
-            follower.is_due = True
-        return [follower.broker_id for follower in named]
+        named: list[int] = []
+        for follower in self.all:
+            if not follower.is_due and self._is_behind(follower):
+                follower.is_due = True
+                named += (follower.broker_id,)
+        return named
 
     def owe(self, high_watermark: int) -> list[int]:
         """Mark followers that do not know this high watermark. Return those that newly have something to
         receive.
         """
-        for follower in self._by_id.values():
+        for follower in self.all:
             if follower.has_session and follower.told_high_watermark < high_watermark:
                 follower.is_owed = True
         return self.newly_due()

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import enum
 from dataclasses import dataclass
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, Generic, TypeVar
 
 from millpond.wire.errors import NotEnoughReplicas, NotEnoughReplicasAfterAppend
 from millpond_broker.core.metadata.commands import InSyncMember
@@ -64,7 +64,8 @@ class LeaderTerm:
     replica_lag_ms_max: int = REPLICA_LAG_MS_MAX
 
 
-class LeaderEffects(NamedTuple, Generic[W]):
+@dataclass(slots=True)
+class LeaderEffects(Generic[W]):
     """The effects of an event. Waiting batches are in the order of their offsets."""
 
     high_watermark_moved: bool
@@ -141,7 +142,7 @@ class Leader(Generic[W]):
 
     def replica_ends(self) -> dict[int, int]:
         """Return how far each replica is, by broker id."""
-        ends = {follower.broker_id: follower.end for follower in self._followers}
+        ends = {follower.broker_id: follower.end for follower in self._followers.all}
         return {self.term.broker_id: self._ends.own_end, **ends}
 
     def settle(self, settled_below: int) -> None:
@@ -157,7 +158,9 @@ class Leader(Generic[W]):
         if self.in_sync.is_asking:
             return False
         isr, log_end = self.in_sync.committed.isr, self._ends.log_end
-        for follower in self._followers:  # not `any`, which costs twice as much, for each partition and tick
+        for (
+            follower
+        ) in self._followers.all:  # not `any`, which costs twice as much, for each partition and tick
             if follower.is_joining or (follower.end < log_end and follower.broker_id in isr):
                 return False
         return True
@@ -172,7 +175,8 @@ class Leader(Generic[W]):
         in_sync = len(committed.isr)
         if not has_lease:
             in_sync = 1 + sum(
-                follower.has_session and follower.broker_id in committed.isr for follower in self._followers
+                follower.has_session and follower.broker_id in committed.isr
+                for follower in self._followers.all
             )
         if in_sync < committed.min_insync:
             raise NotEnoughReplicas(
@@ -191,7 +195,7 @@ class Leader(Generic[W]):
         """
         assert acks is not Acks.NONE, "a write with Acks.NONE is never acknowledged"
         reached, waiters = (
-            (self.high_watermark, self._for_high_watermark)
+            (self._ends.high_watermark, self._for_high_watermark)
             if acks is Acks.ALL
             else (self._ends.own_end, self._for_own_end)
         )
@@ -217,7 +221,7 @@ class Leader(Generic[W]):
     def _least_log_start(self) -> int:
         maximal, start = self.in_sync.maximal, self._ends.log_start
         # Replicas that are about to join count, as for the high watermark (rule 6).
-        counting = [f.log_start for f in self._followers if f.is_joining or f.broker_id in maximal]
+        counting = [f.log_start for f in self._followers.all if f.is_joining or f.broker_id in maximal]
         return min([start, *counting])
 
     def _at_log_start(self) -> list[W]:
@@ -349,32 +353,33 @@ class Leader(Generic[W]):
         case.
         """
         ends, before = self._ends, self._ends.high_watermark
-        isr, wanted = self.in_sync.committed.isr, asked
-        moving = [
-            follower
-            for follower in self._followers
-            if follower.is_joining
-            or follower.went_back
-            or follower.is_leaving
-            or follower.broker_id not in isr
-        ]
-        for follower in moving:
-            self._review_isr_candidate(follower, now_ms)
+        isr, wanted, is_moving = self.in_sync.committed.isr, asked, False
+        for follower in self._followers.all:
+            if (
+                follower.is_joining
+                or follower.went_back
+                or follower.is_leaving
+                or follower.broker_id not in isr
+            ):
+                self._review_isr_candidate(follower, now_ms)
+                is_moving = True
         # A joining replica counts at once (rule 10), so the ISR is determined before the high watermark.
         # Usually no replica joins or leaves; lagging members are only checked in a tick.
-        if wanted is None and (moving or is_tick):
+        if wanted is None and (is_moving or is_tick):
             wanted = self._wanted_isr(now_ms, is_tick=is_tick)
-        if self.in_sync.has_enough:
-            ends.high_watermark = max(before, self._committed_end())
+        has_enough = self.in_sync.has_enough
+        if has_enough and before < ends.own_end and (end := self._committed_end()) > before:
+            ends.high_watermark = end
         ends.check()
-        committed = self._for_high_watermark.reached(ends.high_watermark)
+        has_moved = ends.high_watermark > before
+        committed = self._for_high_watermark.reached(ends.high_watermark) if has_moved else []
         if self._for_log_start:
             committed += self._at_log_start()
         return LeaderEffects(
-            ends.high_watermark > before,
-            self._for_own_end.reached(ends.own_end),
+            has_moved,
+            self._for_own_end.reached(ends.own_end) if self._for_own_end.heap else [],
             committed,
-            self._given_up(),
+            [] if has_enough else self._given_up(),
             wanted,
             self._followers.newly_due(),
         )
@@ -407,7 +412,7 @@ class Leader(Generic[W]):
         if self.in_sync.is_asking:
             return None
         joining, leaving, unseated = [], set(), set()
-        for follower in self._followers:
+        for follower in self._followers.all:
             broker_id = follower.broker_id
             if follower.is_joining:
                 joining.append(InSyncMember(broker_id, follower.broker_epoch, follower.stated_in))
@@ -423,7 +428,7 @@ class Leader(Generic[W]):
         join (rule 6).
         """
         end, maximal = self._ends.own_end, self.in_sync.maximal
-        for follower in self._followers:
+        for follower in self._followers.all:
             if follower.end < end and (follower.is_joining or follower.broker_id in maximal):
                 end = follower.end
         return end

@@ -3,17 +3,9 @@
 from __future__ import annotations
 
 import heapq
-from typing import Generic, NamedTuple, TypeVar
+from typing import Generic, TypeVar
 
 W = TypeVar("W")
-
-
-class Waiter(NamedTuple, Generic[W]):
-    """Ordered by offset and then by arrival, so that tokens are never compared."""
-
-    next_offset: int
-    arrival: int
-    token: W
 
 
 class Waiters(Generic[W]):
@@ -22,22 +14,23 @@ class Waiters(Generic[W]):
     """
 
     def __init__(self) -> None:
-        self._heap: list[Waiter[W]] = []
+        self.heap: list[tuple[int, int, W]] = []
+        """Ordered by offset and then by arrival, so that tokens are never compared."""
         self._arrivals = 0
 
     def add(self, next_offset: int, token: W) -> None:
         """Add a token that waits for an offset."""
         self._arrivals += 1
-        heapq.heappush(self._heap, Waiter(next_offset, self._arrivals, token))
+        heapq.heappush(self.heap, (next_offset, self._arrivals, token))
 
     def reached(self, end: int) -> list[W]:
         """Remove and return the tokens that waited for `end` or less, in order."""
         tokens = []
-        while self._heap and self._heap[0].next_offset <= end:
-            tokens.append(heapq.heappop(self._heap).token)
+        while self.heap and self.heap[0][0] <= end:
+            tokens.append(heapq.heappop(self.heap)[2])
         return tokens
 
     def clear(self) -> list[W]:
         """Remove and return all tokens in order."""
-        left, self._heap = sorted(self._heap), []
-        return [waiter.token for waiter in left]
+        left, self.heap = sorted(self.heap), []
+        return [token for _, _, token in left]
