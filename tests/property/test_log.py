@@ -6,7 +6,8 @@ trims, drops by retention, starts anew, closes and opens again, in any order, wh
 power fails between and *inside* operations, syncs fail, the disk fills up and reads back what it likes of
 what was never synced. After every start the log must hold a prefix of what was appended, at least as long as
 what was confirmed, each record at its offset with its value, time and epoch; its epochs are those of its
-records, and its high watermark is one that was noted. `make storage-fuzz EXAMPLES=n` runs more of the same.
+records, and its high watermark is one that was noted. Half of the logs prepare space.
+`make storage-fuzz EXAMPLES=n` runs more of the same.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from millpond.wire.record import TopicPartition
 from millpond_broker.storage.group_commit import GroupCommit
 from millpond_broker.storage.log import Log, LogOptions, PendingSync
 from millpond_broker.storage.replica import parse_push
+from millpond_broker.storage.segment import segment_bases
 from tests.sim.disk import SimFiles, SimulatedCrash
 from tests.support.builders.storage import placed
 
@@ -59,12 +61,19 @@ class LogMachine(RuleBasedStateMachine):
         segment_bytes=st.sampled_from([1_500, 4_096, 20_000]),
         index_interval_bytes=st.sampled_from([1, 200, 1_000]),
         whole_system_sync=st.booleans(),
+        prepares=st.booleans(),
     )
     def start(
-        self, seed: int, segment_bytes: int, index_interval_bytes: int, whole_system_sync: bool
+        self,
+        seed: int,
+        segment_bytes: int,
+        index_interval_bytes: int,
+        whole_system_sync: bool,
+        prepares: bool,
     ) -> None:
         self.disk = SimFiles(Random(seed), whole_system_sync=whole_system_sync)
         self.segment_bytes = segment_bytes
+        self.prepare_after_syncs = 1 if prepares else None
         self.index_interval_bytes = index_interval_bytes
         self.records: dict[int, Held] = {}
         self.end = self.confirmed = 0
@@ -82,10 +91,11 @@ class LogMachine(RuleBasedStateMachine):
             segment_bytes=self.segment_bytes,
             index_interval_bytes=self.index_interval_bytes,
             sealed_segments_open_max=2,
+            prepare_after_syncs=self.prepare_after_syncs,
         )
         self.log = Log.open(self.disk, DIRECTORY, TopicPartition("t", 0), options)
-        # None one by one: where the disk can sync as a whole, that is what is tested.
-        self.group = GroupCommit(self.disk, DIRECTORY, one_by_one_max=0)
+        # Where the disk can sync as a whole, that is what is tested. Only other syncs lead to prepared space.
+        self.group = GroupCommit(self.disk, DIRECTORY, one_by_one_max=self.prepare_after_syncs or 0)
         self.syncs.clear()
 
     def open_and_compare(self) -> None:
@@ -95,6 +105,8 @@ class LogMachine(RuleBasedStateMachine):
         assert self.log.log_start in self.starts
         assert self.log.log_end >= self.confirmed, "what was confirmed is there"
         assert self.log.durable_end == self.log.log_end, "a start leaves nothing half durable"
+        sizes = {info.base_offset: info.size_bytes for info in self.log.segments()}
+        assert segment_bases(self.disk, DIRECTORY).items() >= sizes.items(), "nothing follows the batches"
         self.compare()
         low, high = (max(self.log.log_start, min(mark, self.log.log_end)) for mark in self.marks)
         assert low <= self.log.high_watermark <= high, "it is one that was noted"
@@ -232,6 +244,21 @@ class LogMachine(RuleBasedStateMachine):
             self.finish(pending)
             self.mend()
 
+    @rule(sizes=st.lists(st.sampled_from([0, 20, 600]), min_size=2, max_size=4))
+    def takes_small_appends(self, sizes: list[int]) -> None:
+        for size in sizes:
+            self.syncs_now()
+            self.append([[(size, 1)]])
+
+    @rule(rests=st.booleans())
+    def is_idle(self, rests: bool) -> None:
+        self.log.release_idle_space()
+        if rests:
+            self.log.rest()
+        self.log.release_idle_space()
+        last = self.log.segments()[-1]
+        assert segment_bases(self.disk, DIRECTORY)[last.base_offset] == last.size_bytes
+
     def mend(self) -> None:
         """A descriptor may tell, late, of a failure that a reopening has mended: conservative, and mended
         again.
@@ -331,6 +358,7 @@ class LogMachine(RuleBasedStateMachine):
             index_interval_bytes=self.index_interval_bytes,
             retention_bytes=limit or None,
             retention_ms=None if limit else 1,
+            prepare_after_syncs=self.prepare_after_syncs,
         )
         below = self.log.durable_end
         self.log.retain(FAR_FUTURE_MS, below)
@@ -371,6 +399,7 @@ class LogMachine(RuleBasedStateMachine):
         self.disk.kill()
         self.open_and_compare()
         assert self.log.log_end == end, "the page cache survives a process"
+        assert not self.log.recovery.cut_bytes, "prepared space is no loss"
 
     @rule()
     def power_fails(self) -> None:

@@ -71,6 +71,7 @@ class Upkeep:
                     self._checkpoint(partition, partition.log)
                 if partition.log.has_asides:
                     self._drop_asides(partition, partition.log)
+                self._release_idle_space(partition, partition.log)
             if partition.state is State.LEADING:
                 self._retain(partition, is_needed)
             elif not self._work.is_due(partition) and partition.state is not State.CLOSED:
@@ -105,6 +106,13 @@ class Upkeep:
             log.drop_asides(is_in_sync=self._is_in_sync(partition))
         except OSError as error:  # the next round tries again
             event(_log, logging.WARNING, "asides_not_removed", log=str(partition.name), error=str(error))
+
+    def _release_idle_space(self, partition: Partition, log: Log) -> None:
+        try:
+            log.release_idle_space()
+        except MillpondError:  # unless the log has failed, the next round tries again
+            if log.failure is not None:
+                self._log_failed(partition)
 
     def _checkpoint(self, partition: Partition, log: Log) -> None:
         try:

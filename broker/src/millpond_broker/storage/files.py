@@ -15,6 +15,7 @@ import fcntl
 import os
 import re
 import resource
+import struct
 import sys
 import threading
 import weakref
@@ -145,11 +146,37 @@ class Files(Protocol):
         """
 
 
+_statx: Final = getattr(ctypes.CDLL(None), "statx", None)
+_STATX: Final = struct.Struct("=32xQ96xII112x")  # inode, major and minor number of the device
+_STATX_INODE: Final = 0x100
+_AT_CURRENT_DIRECTORY: Final = -100
+
+
+def _identity_at(path: Path) -> tuple[int, int]:
+    """Return the device and the inode of a path. Raises OSError.
+
+    statx(2) asks for nothing else. Once the times of a file were read, Linux 6.13 and later record the exact
+    time of the next write, and the next sync may have to write the inode for that.
+    """
+    answer = (ctypes.c_char * _STATX.size)()
+    if _statx is not None and not _statx(_AT_CURRENT_DIRECTORY, bytes(path), 0, _STATX_INODE, answer):
+        inode, major, minor = _STATX.unpack(answer)
+        return os.makedev(major, minor), inode
+    found = path.stat()  # which also raises the error
+    return found.st_dev, found.st_ino
+
+
 class OsFile:
     """Implements `File` with a descriptor and explicit positions."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
+        self._identity: tuple[int, int] | None = None
+
+    def _identify(self) -> tuple[int, int]:
+        found = os.fstat(self._descriptor)
+        self._identity = found.st_dev, found.st_ino
+        return self._identity
 
     def write_at(self, position: int, buffers: Sequence[Buffer]) -> int:
         assert position >= 0, "Linux takes -1 as the current position of the descriptor"
@@ -170,11 +197,11 @@ class OsFile:
         return os.fstat(self._descriptor).st_size
 
     def device(self) -> int:
-        return os.fstat(self._descriptor).st_dev
+        return (self._identity or self._identify())[0]
 
     def is_at(self, path: Path) -> bool:
         try:
-            return os.path.samestat(os.stat(path), os.fstat(self._descriptor))  # noqa: PTH116 - half the time
+            return _identity_at(path) == (self._identity or self._identify())
         except (FileNotFoundError, NotADirectoryError):
             return False
 
@@ -190,7 +217,7 @@ class OsFile:
     def close(self) -> None:
         if self._descriptor >= 0:
             os.close(self._descriptor)
-            self._descriptor = -1
+            self._descriptor, self._identity = -1, None
 
 
 def removed(path: Path) -> FileNotFoundError:

@@ -37,17 +37,18 @@ class PendingSync(NamedTuple):
 
 class Synced(NamedTuple):
     """The result for one log. `error` is None if the sync succeeded. `is_gone`: the file was not at its path
-    afterwards.
+    afterwards. `is_alone`: it was not part of a larger group.
     """
 
     pending: PendingSync
     error: OSError | None
     is_gone: bool
+    is_alone: bool
 
     def settle(self) -> None:
         """Pass the result to the log. Must be called by the owner of the log."""
         if self.error is None:
-            self.pending.log.confirm(self.pending, is_gone=self.is_gone)
+            self.pending.log.confirm(self.pending, is_gone=self.is_gone, is_alone=self.is_alone)
         else:
             self.pending.log.sync_failed(self.pending, self.error)
 
@@ -76,7 +77,7 @@ class GroupCommit:
         Never raises OSError.
         """
         if len(pending) <= self._one_by_one_max:
-            return [_sync_result(part, _sync_one(part)) for part in pending]
+            return [_sync_result(part, _sync_one(part), is_alone=True) for part in pending]
         devices = [_device(part) for part in pending]
         errors: dict[int | None, OSError | None] = {}  # the results of whole-device syncs
         for device, count in Counter(devices).items():
@@ -85,7 +86,7 @@ class GroupCommit:
                 # The error does not say which file is affected, so none on that device counts as durable.
                 errors[device] = _error_of(file_system.sync)
         return [
-            _sync_result(part, errors[device] if device in errors else _sync_one(part))
+            _sync_result(part, errors[device] if device in errors else _sync_one(part), is_alone=False)
             for part, device in zip(pending, devices, strict=True)
         ]
 
@@ -96,7 +97,7 @@ class GroupCommit:
                 file_system.close()
 
 
-def _sync_result(part: PendingSync, error: OSError | None) -> Synced:
+def _sync_result(part: PendingSync, error: OSError | None, *, is_alone: bool) -> Synced:
     """Return the result. Whether the file still exists is checked in this thread, since that may take long on
     a busy disk.
     """
@@ -106,7 +107,7 @@ def _sync_result(part: PendingSync, error: OSError | None) -> Synced:
             is_gone = not part.file.is_at(part.path)
         except OSError as failed:
             error = failed
-    return Synced(part, error, is_gone)
+    return Synced(part, error, is_gone, is_alone)
 
 
 def _sync_one(part: PendingSync) -> OSError | None:

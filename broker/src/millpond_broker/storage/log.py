@@ -40,6 +40,7 @@ from millpond_broker.storage.files import DISK_FULL, Buffer, Files, removed
 from millpond_broker.storage.group_commit import PendingSync
 from millpond_broker.storage.health import Health
 from millpond_broker.storage.options import LogOptions
+from millpond_broker.storage.prepared import PAGE_BYTES, Demand
 from millpond_broker.storage.reading import Framed, LogReader, Readable
 from millpond_broker.storage.recovery import Recovery, recover
 from millpond_broker.storage.replacing import output_directory
@@ -71,6 +72,8 @@ class Log(Health):
     """What is below this offset is cleaned as soon as it may be, even if that is not worth a pass."""
     _swept_ms: int | None = None
     """When that offset was set."""
+    _idle_at: int | None = None
+    """The log end at the last `release_idle_space`."""
 
     def __init__(self, files: Files, directory: Path, partition: TopicPartition, options: LogOptions) -> None:
         """Open the log in an existing directory. Use `open`, which creates it and translates errors."""
@@ -114,6 +117,7 @@ class Log(Health):
         self._noted_high_watermark = found.checkpoint.high_watermark
         # The offset of an unfinished restart, which `reopen` has to complete.
         self._restarting_at: int | None = None
+        self._demand = Demand()
         self._check()
 
     @classmethod
@@ -239,6 +243,7 @@ class Log(Health):
     def _roll(self) -> None:
         """Seal the last segment and start the next. After an OSError, the log continues in the old one."""
         sealed = self._segments.last
+        sealed.release_prepared()
         self._sync(sealed)
         sealed.flush_indexes()
         latest = sealed.max_timestamp()
@@ -268,7 +273,7 @@ class Log(Health):
             headers.append(BatchHeader(offset, given.batch_length, leader_epoch, *given[3:]))
             offset += given.last_offset_delta + 1
             added_bytes += UNCOUNTED_BYTES + given.batch_length
-        self._prepare(headers, offset, added_bytes, has_gaps=base_offset > self.log_end)
+        self._before_append(headers, offset, added_bytes, has_gaps=base_offset > self.log_end)
         buffers: list[Buffer] = []
         for header, (_, data) in zip(headers, batches, strict=True):
             front = header.pack()[:CRC_START]
@@ -301,11 +306,11 @@ class Log(Health):
         if next_offset - self.log_end > RELATIVE_OFFSET_MAX:
             raise UnsupportedFormat(what=f"offsets from {self.log_end} to {next_offset} in one segment")
         has_gaps = pushed.has_gaps or base_offset > self.log_end
-        self._prepare(pushed.headers, next_offset, pushed.size_bytes, has_gaps=has_gaps)
+        self._before_append(pushed.headers, next_offset, pushed.size_bytes, has_gaps=has_gaps)
         self._put(pushed.headers, pushed.framed(self.durable_end), pushed.size_bytes)
         return Appended(base_offset, next_offset)
 
-    def _prepare(
+    def _before_append(
         self, headers: Sequence[BatchHeader], next_offset: int, added_bytes: int, *, has_gaps: bool
     ) -> None:
         """Write what must be on disk before an append. After an error, its batches are not written."""
@@ -324,10 +329,33 @@ class Log(Health):
                 if has_gaps and not self._segments.may_have_gaps:
                     self._checkpoint.save(may_have_gaps=True)
                     self._segments.may_have_gaps = True
+                self._demand.appended_bytes += added_bytes
+                last = self._segments.last
+                if last.size_bytes + added_bytes > last.prepared_to:
+                    self._prepare_space(last.size_bytes + added_bytes)
             except (LogDamaged, OSError) as error:
                 self.raise_translated(error)
         except StorageFailed as error:
             raise StorageFailed(path=error.path, reason=error.reason, outcome=Outcome.NOT_WRITTEN) from error
+
+    def _prepare_space(self, needed_to: int) -> None:
+        """Prepare space beyond position `needed_to` of the last segment, if the recent syncs call for it."""
+        syncs_min = self.options.prepare_after_syncs
+        if syncs_min is None or self._demand.syncs < syncs_min:
+            return
+        if size_bytes := self._demand.take_bytes():
+            end = needed_to + size_bytes
+            self._segments.last.prepare(min(end + -end % PAGE_BYTES, self.options.segment_bytes))
+
+    def release_idle_space(self) -> None:
+        """Give back the prepared space if nothing was appended since the last call. A crash may undo that.
+        Raises StorageFailed, StorageFull.
+        """
+        if self._idle_at == self.log_end and self.failure is None and self.corruption is None:
+            self._demand = Demand()
+            with self.safely():
+                self._segments.last.release_prepared()
+        self._idle_at = self.log_end
 
     def _begin_epochs(self, headers: Sequence[BatchHeader]) -> None:
         """Record a new leader epoch before its first batch is written (rule 1). If the batch is not written
@@ -366,7 +394,7 @@ class Log(Health):
         """Remove an incomplete write durably: it is reported as not written, and must not reappear."""
         last = self._segments.last
         try:
-            last.file.truncate(last.size_bytes)
+            last.truncate(last.size_bytes)
         except OSError as error:
             raise self.fail(error) from error
         self._sync(last)
@@ -380,9 +408,10 @@ class Log(Health):
         path = self._segments.last.path
         return PendingSync(self, self._segments.lend_last(), path, self.generation, self.log_end)
 
-    def confirm(self, pending: PendingSync, *, is_gone: bool = False) -> None:
+    def confirm(self, pending: PendingSync, *, is_gone: bool = False, is_alone: bool = True) -> None:
         """Count what a sync covered as durable, unless truncated since. `is_gone`: the file was not at its
-        path then. The log fails, unless it has removed the file itself.
+        path then. The log fails, unless it has removed the file itself. `is_alone`: the sync was not
+        part of a larger group.
         """
         is_removed = is_gone and not self._segments.has_retired(pending.file)
         self._segments.give_back()
@@ -391,6 +420,7 @@ class Log(Health):
                 self.fail(removed(pending.path))
             elif pending.next_offset > self.durable_end:
                 self.durable_end = pending.next_offset
+                self._demand.syncs += is_alone
         assert self.durable_end <= self.log_end, "only appended records are durable"
 
     def sync_failed(self, pending: PendingSync, error: OSError) -> None:
@@ -644,6 +674,7 @@ class Log(Health):
             ):
                 with self.safely():
                     last = self._segments.last
+                    last.release_prepared()
                     self._sync(last)
                     last.flush_indexes()
                     save_producers(self._files, self.directory, self.producers, self.log_end)

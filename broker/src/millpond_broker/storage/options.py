@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Final
 
 from millpond_broker.core.metadata.topic_config import TopicConfig
+
+PREPARE_AFTER_SYNCS: Final = 32
+"""Enough syncs to expect more, so that a log that is written now and then takes no extra space."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,9 +51,12 @@ class LogOptions:
     memory, but save opening them again."""
     compaction: CompactionOptions | None = None
     """None for logs that keep all records of a key."""
+    prepare_after_syncs: int | None = None
+    """After how many syncs of small appends space is prepared (`prepared`). None means never. The owner of
+    such a log calls `release_idle_space` now and then."""
 
 
-def log_options_of(config: TopicConfig) -> LogOptions:
+def log_options_of(config: TopicConfig, *, prepares_space: bool = True) -> LogOptions:
     """Return the topic settings that concern its logs."""
     is_deleted, compaction = config.cleanup_policy != "compact", None
     if config.cleanup_policy != "delete":
@@ -65,4 +72,5 @@ def log_options_of(config: TopicConfig) -> LogOptions:
         retention_ms=config.retention_ms if is_deleted else None,
         retention_bytes=config.retention_bytes if is_deleted else None,
         compaction=compaction,
+        prepare_after_syncs=PREPARE_AFTER_SYNCS if prepares_space else None,
     )

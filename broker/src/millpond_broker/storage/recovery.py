@@ -7,6 +7,7 @@ A log that was closed cleanly is not verified. Any other is verified from its ch
   a sealed segment, or below a durable end that is recorded in a later valid frame. Its bytes are kept; the
   log serves the batches before it and accepts no appends (rule 15 decides what happens then).
 - Otherwise it is *torn*: a crash interrupted the append, which was never acknowledged. It is removed.
+- Filler at the end of the last segment is prepared space. It is removed too, and is no loss.
 - Valid batches may exist only in the page cache after a failed sync. They are rewritten in place, which
   marks the pages as dirty again, and synced (rule 40). This is not needed for what a valid frame records as
   durable.
@@ -28,6 +29,7 @@ from millpond_broker.core.storage.producer_state import Producers
 from millpond_broker.storage import replacing
 from millpond_broker.storage.checkpoint import Checkpoint
 from millpond_broker.storage.files import Files
+from millpond_broker.storage.prepared import filler_from
 from millpond_broker.storage.scan import CHUNK_BYTES, BadBatch, LogDamaged, behind, sound_frame_saw
 from millpond_broker.storage.segment import Segment, follows, segment_bases
 from millpond_broker.storage.sidecars import load_epochs, load_producers, save_epochs
@@ -116,6 +118,7 @@ def corruptions(files: Files, directory: Path) -> Iterator[Corruption]:
         try:
             walk = _walk(segment, checkpoint.log_start, may_have_gaps=checkpoint.may_have_gaps)
             if following is None:
+                walk = _without_filler(segment, walk)
                 found = _corruption_in_last(segment, walk, checkpoint.durable_end)
                 if found is None and walk.bad is not None:
                     found = Corruption(segment.next_offset, walk.bad, is_torn=True)
@@ -300,15 +303,17 @@ def _verify(
         with suppress(OSError):  # an index is a cache and can be rebuilt later
             segment.flush_indexes()
     last = segments[-1]
-    walk = _walk(last, trusted, may_have_gaps=checkpoint.may_have_gaps)
+    walk = _without_filler(last, _walk(last, trusted, may_have_gaps=checkpoint.may_have_gaps))
     verified_bytes += last.size_bytes
     if (corruption := _corruption_in_last(last, walk, checkpoint.durable_end)) is not None:
         return segments, Recovery(None, verified_bytes, corruption=corruption)
-    cut_bytes = walk.file_size - last.size_bytes
+    cut_bytes = walk.file_size - walk.filler_bytes - last.size_bytes
     if cut_bytes:
         if not checkpoint.has_lost:
             replace(checkpoint, clean=None, has_lost=True).write(files, directory)
         last.discard_rest()
+    elif walk.filler_bytes:
+        last.truncate(last.size_bytes)
     _make_durable(last, max(walk.durable_seen, checkpoint.durable_end))
     return segments, Recovery(None, verified_bytes, cut_bytes, last.next_offset if cut_bytes else None)
 
@@ -346,6 +351,14 @@ class _ScanResult(NamedTuple):
     file_size: int
     bad: str | None
     durable_seen: int
+    filler_bytes: int = 0
+
+
+def _without_filler(last: Segment, walk: _ScanResult) -> _ScanResult:
+    """Return the result for a last segment, which may end in prepared space. That is not an invalid batch."""
+    used_to = filler_from(last.file, last.size_bytes, walk.file_size)
+    bad = None if used_to == last.size_bytes else walk.bad
+    return walk._replace(bad=bad, filler_bytes=walk.file_size - used_to)
 
 
 def _walk(segment: Segment, trusted: int, *, may_have_gaps: bool) -> _ScanResult:

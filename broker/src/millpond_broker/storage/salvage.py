@@ -22,6 +22,7 @@ from millpond.wire.frame import PREFIX_BYTES
 from millpond_broker.core.storage.mending import NO_LOAN, Hole, Loan, Marks
 from millpond_broker.storage.checkpoint import Checkpoint
 from millpond_broker.storage.files import File, Files
+from millpond_broker.storage.prepared import filler_from
 from millpond_broker.storage.scan import BadBatch, StoredBatch, behind, scan, sound_from
 from millpond_broker.storage.segment import follows, segment_bases, segment_path
 
@@ -36,7 +37,8 @@ def walk(
     file: File, offset: int, next_offset: int | None, *, may_have_gaps: bool, position: int = 0
 ) -> Iterator[StoredBatch | Hole]:
     """Yield the intact batches of a segment from `offset` at `position` on, and the holes between them. If
-    the end of the segment is not known, a hole at the end of the file has no offsets.
+    the end of the segment is not known, a hole at the end of the file has no offsets. Prepared space is no
+    hole.
 
     Raises OSError, UnsupportedFormat.
     """
@@ -61,8 +63,11 @@ def walk(
             )
             position = size_bytes if found is None else found.position
     end = offset if next_offset is None else next_offset
-    if sound_to < size_bytes or offset < end:
-        yield _hole(file, Hole(offset, end, max(0, size_bytes - sound_to), epoch), sound_to)
+    used_to = filler_from(file, sound_to, size_bytes)
+    if sound_to < used_to < size_bytes:  # the last bytes of a damaged batch may look like filler
+        used_to = max(used_to, min(behind(file, sound_to), size_bytes))
+    if sound_to < used_to or offset < end:
+        yield _hole(file, Hole(offset, end, max(0, used_to - sound_to), epoch), sound_to)
 
 
 def _hole(file: File, hole: Hole, position: int) -> Hole:

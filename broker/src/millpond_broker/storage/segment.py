@@ -14,6 +14,7 @@ from typing import Final
 
 from millpond.wire.compacted import NO_TIME_MS
 from millpond.wire.header import BatchHeader
+from millpond_broker.storage import prepared
 from millpond_broker.storage.files import (
     BUFFERS_PER_WRITE_MAX,
     Buffer,
@@ -95,6 +96,8 @@ class Segment:
         self.base_offset = base_offset
         self.size_bytes = size_bytes
         self.next_offset = next_offset
+        # The length of the file while it is above `size_bytes`, because filler follows the batches.
+        self.prepared_to = 0
         self.path = segment_path(directory, base_offset)
         self._files = files
         self._index_interval_bytes = index_interval_bytes
@@ -148,7 +151,7 @@ class Segment:
         """
         if self.open_file is None:
             file = self._files.open(self.path)
-            if self._has_rested and file.size() != self.size_bytes:
+            if self._has_rested and file.size() != max(self.size_bytes, self.prepared_to):
                 file.close()
                 raise removed(self.path)
             self.open_file, self._has_rested = FailStopFile(file), False
@@ -265,6 +268,23 @@ class Segment:
             written += done
             if not buffers or done < sum(map(len, chunk)):
                 return written
+
+    def prepare(self, end: int) -> None:
+        """Extend the file with filler to position `end`, if the disk has room to spare. Nothing is durable
+        yet. Raises OSError.
+        """
+        if self._files.free_bytes(self.path) >= prepared.FREE_BYTES_MIN:
+            self.prepared_to = prepared.fill(self.file, max(self.size_bytes, self.prepared_to), end)
+
+    def release_prepared(self) -> None:
+        """Remove the filler, if there is any. Durable after a sync. Raises OSError."""
+        if self.prepared_to > self.size_bytes:
+            self.truncate(self.size_bytes)
+
+    def truncate(self, position: int) -> None:
+        """Let the file end at `position`. Durable after a sync. Raises OSError."""
+        self.file.truncate(position)
+        self.prepared_to = 0
 
     def flush_indexes(self) -> None:
         """Write and sync the missing entries of the index files, which saves the next start a scan. Raises
@@ -419,7 +439,7 @@ class Segment:
         position = self._position_of(end)
         self.remove_indexes()
         self._files.sync_directory(self.path.parent)
-        self.file.truncate(position)
+        self.truncate(position)
         _, indexed_to = self._offsets.floor(end - self.base_offset - 1)
         self._cut_indexes(indexed_to)
         for stored in scan(self.file, indexed_to, position):
@@ -454,7 +474,7 @@ class Segment:
         """
         self.remove_indexes()
         self._files.sync_directory(self.path.parent)
-        self.file.truncate(self.size_bytes)
+        self.truncate(self.size_bytes)
         self.file.sync()
 
     def remove(self, aside: Path | None = None) -> None:

@@ -115,7 +115,7 @@ class Queue:
     def _open_logs(self, files: Files, partitions: int | None) -> None:
         settings = load_settings(files, self._directory, partitions, self._config.flush)
         config = self._config
-        options = log_options_of(config)
+        options = log_options_of(config, prepares_space=False)  # nothing runs when it is idle
 
         def place(topic: str, number: int) -> Path:
             return self._directory.partitions / f"{topic}-{number}-{settings.topic_id}"

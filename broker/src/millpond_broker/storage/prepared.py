@@ -1,0 +1,72 @@
+"""Prepared space: filler after the last batch of a log, which the next batches overwrite (rule 41).
+
+The sync of a file that has grown also writes its length, and waits for the journal of the file system. The
+sync of an overwrite does neither. Filler costs a write of its own, so only a log that takes small appends
+with a sync each gets it. Only the last segment of an open log has any, or of one that has crashed.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from millpond_broker.storage.files import DISK_FULL, File
+
+FILLER: Final = b"\xa5"
+"""Not zero: a disk that has lost a sector shows zeros, and recovery must report that (rule 15)."""
+PAGE_BYTES: Final = 4096
+PREPARED_BYTES_MAX: Final = 256 << 10
+"""How much is prepared at a time. One sync has to write it all, and a busy log takes as much extra space."""
+FREE_BYTES_MIN: Final = 64 << 20
+"""With less free space on the disk, none is prepared: other logs need it for records."""
+_GROWTH_MAX: Final = 8
+"""The prepared space is at most this many times what was appended since the last decision."""
+_PAGE: Final = FILLER * PAGE_BYTES
+
+
+class Demand:
+    """Decides from the recent syncs of a log how much space to prepare."""
+
+    def __init__(self) -> None:
+        self.syncs = 0
+        """The syncs of this file by itself since the last decision. One of a whole file system writes the
+        lengths anyway."""
+        self.appended_bytes = 0
+        """What was appended since the last decision."""
+
+    def take_bytes(self) -> int:
+        """Return how much to prepare, and count anew. It is 0 if a sync wrote more than a page on average."""
+        syncs, appended_bytes = self.syncs, self.appended_bytes
+        self.syncs = self.appended_bytes = 0
+        if appended_bytes > syncs * PAGE_BYTES:
+            return 0
+        return min(_GROWTH_MAX * appended_bytes, PREPARED_BYTES_MAX)
+
+
+def fill(file: File, position: int, end: int) -> int:
+    """Write filler from `position` to `end`. Return where it ends, which is earlier on a full disk. Raises
+    OSError.
+
+    Each page is written by itself, or Linux would cache them as one unit, which every append makes dirty.
+    """
+    try:
+        while position < end:
+            page = _PAGE[position % PAGE_BYTES :][: end - position]
+            written = file.write_at(position, (page,))
+            position += written
+            if written < len(page):
+                break
+    except OSError as error:
+        if error.errno not in DISK_FULL:
+            raise
+    return position
+
+
+def filler_from(file: File, position: int, end: int) -> int:
+    """Return where the filler begins with which [position, end) ends; `end` if there is none."""
+    while end > position:
+        start = max(position, end - PREPARED_BYTES_MAX)
+        chunk = file.read_at(start, end - start)
+        if other := chunk.rstrip(FILLER):
+            return start + len(other)
+        end = start
+    return end
