@@ -29,7 +29,8 @@ import os, pathlib, sys
 partition, size_bytes = sys.argv[1:]
 (directory,) = pathlib.Path("/var/lib/millpond/partitions").glob(partition + "-*")
 segment = max(directory.glob("*.log"))
-os.truncate(segment, max(0, segment.stat().st_size - int(size_bytes)))
+used_bytes = len(segment.read_bytes().rstrip(bytes([0xA5])))  # without prepared space
+os.truncate(segment, max(0, used_bytes - int(size_bytes)))
 """
 """Run in a container beside a broker that is not running, with its data."""
 _DIGEST: Final = """
@@ -41,6 +42,8 @@ for directory in pathlib.Path("/var/lib/millpond/partitions").iterdir():
         data, at = segment.read_bytes(), 0
         while len(data) - at >= 20:
             (length,) = struct.unpack_from(">i", data, at + 16)
+            if length < 0:  # prepared space
+                break
             digest.update(data[at + 8 : at + 20 + length])
             at, end = at + 20 + length, end + 1
     found[directory.name.rpartition("-")[0]] = f"{end} batches, {digest.hexdigest()[:16]}"

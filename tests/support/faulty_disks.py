@@ -15,6 +15,7 @@ from typing import Any
 
 from millpond._local.process import BrokerProcess
 from millpond.testing import LocalCluster
+from millpond_broker.storage.prepared import FILLER
 
 COMMAND = (sys.executable, "-m", "tests.support.faulty_broker")
 
@@ -63,8 +64,8 @@ class FaultyCluster(LocalCluster):
 
 
 def flip_a_bit(path: Path) -> int:
-    """In the middle of a file; where."""
-    position = path.stat().st_size // 2
+    """In the middle of a file, not counting prepared space; where."""
+    position = len(path.read_bytes().rstrip(FILLER)) // 2
     with path.open("r+b") as file:
         file.seek(position)
         (byte,) = file.read(1)

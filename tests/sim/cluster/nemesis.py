@@ -386,7 +386,7 @@ class Nemesis:
         if not victims:
             return
         host, log = self.random.choice(victims)
-        files = host.disk.list(log.directory)
+        files = _used_bytes(host, log)
         is_segment = self.random.random() < SEGMENTS_STRUCK
         names = [
             name for name, size in sorted(files.items()) if size and (not is_segment or name.endswith(".log"))
@@ -402,7 +402,7 @@ class Nemesis:
         if not victims:
             return
         host, log = self.random.choice(victims)
-        files = {name: size for name, size in sorted(host.disk.list(log.directory).items()) if size}
+        files = {name: size for name, size in sorted(_used_bytes(host, log).items()) if size}
         host.kill()
         if files:
             name = self.random.choice(list(files))
@@ -466,3 +466,11 @@ class Nemesis:
             host.kill()
         if self.random.random() < 0.5:
             self._for_a_while(lambda: setattr(host.clock, "wrong_ms", 0))
+
+
+def _used_bytes(host: BrokerHost, log: Log) -> dict[str, int]:
+    """The files of a log with their sizes, not counting prepared space, where damage would harm no record."""
+    files, last = host.disk.list(log.directory), log._segments.last
+    if last.prepared_to > last.size_bytes and last.path.name in files:
+        files[last.path.name] = min(files[last.path.name], last.size_bytes)
+    return files
