@@ -455,3 +455,14 @@ def test_look_ups_by_time_agree_with_a_scan_however_unordered_the_times(
     for timestamp in range(42):
         assert log.find_time(timestamp) == first_at(records, timestamp)
     log.abandon()
+
+
+def test_a_read_does_not_fetch_a_large_batch_that_it_has_no_room_for(
+    files: SimFiles, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with opened(files) as log:
+        log.append([batch(bytes(100_000))] * 6, EPOCH)
+        read, sizes = files._read, []
+        monkeypatch.setattr(files, "_read", lambda *asked: sizes.append(asked[-1]) or read(*asked))
+        assert len(log.read(0, 250_000, 6)) == 2
+        assert sum(sizes) < 300_000

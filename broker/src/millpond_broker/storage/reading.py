@@ -11,8 +11,9 @@ from typing import Final, NamedTuple
 
 from millpond.wire.errors import CorruptBatch, OffsetOutOfRange, StorageFailed
 from millpond.wire.frame import FRAME_BYTES
+from millpond.wire.header import BatchHeader
 from millpond_broker.storage.health import Health
-from millpond_broker.storage.scan import LogDamaged, StoredBatch, first_at
+from millpond_broker.storage.scan import LogDamaged, StoredBatch, Unwanted, Wants, first_at
 from millpond_broker.storage.segments import Segments
 
 _READ_AHEAD_BYTES: Final = 8 << 10
@@ -68,12 +69,17 @@ class LogReader:
         if offset >= below:
             return batches
         size_bytes, frame_bytes = 0, FRAME_BYTES if framed else 0
-        for stored in self._batches_from(offset, bytes_max + _READ_AHEAD_BYTES):
+
+        def wants(header: BatchHeader) -> bool:
+            fits = not batches or size_bytes + header.size_bytes + frame_bytes <= bytes_max
+            return fits and header.base_offset < below
+
+        for stored in self._batches_from(offset, bytes_max + _READ_AHEAD_BYTES, wants):
             header = stored.batch.header
-            size_bytes += header.size_bytes + frame_bytes
-            if header.base_offset >= below or (batches and size_bytes > bytes_max):
+            if not wants(header):
                 break
             batches.append(stored)
+            size_bytes += header.size_bytes + frame_bytes
             if header.next_offset >= below or size_bytes >= bytes_max:
                 break  # without reading the next batch, which may not be synced yet
         if not batches:
@@ -85,15 +91,21 @@ class LogReader:
         found = self.read(offset, bytes_max, below, framed=True)
         if not found:
             return Framed(b"", offset)
-        return Framed(b"".join([stored.framed for stored in found]), found[-1].batch.header.next_offset)
+        views = [stored.framed for stored in found]
+        chunk = views[0].obj
+        if not (isinstance(chunk, bytes) and chunk is views[-1].obj and len(chunk) == sum(map(len, views))):
+            chunk = b"".join(views)  # otherwise the batches are all that one read has returned
+        return Framed(chunk, found[-1].batch.header.next_offset)
 
-    def _batches_from(self, offset: int, chunk_bytes: int) -> Iterator[StoredBatch]:
+    def _batches_from(self, offset: int, chunk_bytes: int, wants: Wants) -> Iterator[StoredBatch]:
         """Yield intact batches from the one that contains `offset`, up to the first damage."""
         try:
-            for stored in self._segments.batches_from(offset, chunk_bytes):
+            for stored in self._segments.batches_from(offset, chunk_bytes, wants):
                 if not self._health.covers(stored.batch.header.next_offset):
                     return
                 yield stored
+        except Unwanted:
+            return
         except LogDamaged as found:
             self._health.note_damage(found)
         except OSError as error:

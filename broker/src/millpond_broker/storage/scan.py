@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
 from crc32c import crc32c
@@ -21,6 +21,7 @@ from millpond.wire.header import (
     HEADER_BYTES,
     LENGTH_END,
     MAGIC_COLUMNS,
+    BatchHeader,
     check_header,
     parse_header,
 )
@@ -74,12 +75,21 @@ class LogDamaged(Exception):
         self.resumes_at = resumes_at
 
 
-def scan(file: File, position: int, end: int, chunk_bytes: int = CHUNK_BYTES) -> Iterator[StoredBatch]:
+class Unwanted(Exception):
+    """A scan has stopped before a batch that its caller does not want."""
+
+
+Wants = Callable[[BatchHeader], bool]
+
+
+def scan(
+    file: File, position: int, end: int, chunk_bytes: int = CHUNK_BYTES, wants: Wants | None = None
+) -> Iterator[StoredBatch]:
     """Yield the batches from `position` to `end`, verified by both checksums.
 
     Raises BadBatch at the first invalid batch, UnsupportedFormat at a valid one of a later version, and
     OSError if the disk fails. The file is read in chunks; a larger batch is read as a whole, after its frame
-    has confirmed its length.
+    has confirmed its length. Raises Unwanted instead of reading more for a batch that `wants` declines.
     """
     chunk, origin = b"", position
     while position < end:
@@ -98,6 +108,8 @@ def scan(file: File, position: int, end: int, chunk_bytes: int = CHUNK_BYTES) ->
         if position + stored_bytes > end:
             raise BadBatch(position, f"{stored_bytes} bytes run past the end")
         if at + stored_bytes > len(chunk):
+            if wants is not None and not wants(header):
+                raise Unwanted
             wanted = min(max(chunk_bytes, stored_bytes), end - position)
             chunk, origin, at = file.read_at(position, wanted), position, 0
         framed = memoryview(chunk)[at : at + stored_bytes]

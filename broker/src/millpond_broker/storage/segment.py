@@ -26,7 +26,15 @@ from millpond_broker.storage.files import (
 )
 from millpond_broker.storage.index import OFFSET_KEY, TIME_KEY, SparseIndex
 from millpond_broker.storage.options import LogOptions
-from millpond_broker.storage.scan import CHUNK_BYTES, UNCOUNTED_BYTES, BadBatch, LogDamaged, StoredBatch, scan
+from millpond_broker.storage.scan import (
+    CHUNK_BYTES,
+    UNCOUNTED_BYTES,
+    BadBatch,
+    LogDamaged,
+    StoredBatch,
+    Wants,
+    scan,
+)
 
 LOG_SUFFIX: Final = ".log"
 INDEX_SUFFIX: Final = ".index"
@@ -303,12 +311,17 @@ class Segment:
     # --- reading ------------------------------------------------------------------------------------
 
     def batches(
-        self, position: int = 0, chunk_bytes: int = CHUNK_BYTES, *, end: int | None = None
+        self,
+        position: int = 0,
+        chunk_bytes: int = CHUNK_BYTES,
+        *,
+        end: int | None = None,
+        wants: Wants | None = None,
     ) -> Iterator[StoredBatch]:
         """Yield valid batches from `position` to `end`, by default the end of the segment, which is not known
-        yet while a log is recovered. Raises BadBatch, OSError.
+        yet while a log is recovered. Raises as `scan`.
         """
-        return scan(self.file, position, self.size_bytes if end is None else end, chunk_bytes)
+        return scan(self.file, position, self.size_bytes if end is None else end, chunk_bytes, wants)
 
     def entry_before(self, offset: int) -> tuple[int, int]:
         """Return the (offset, position) of the index entry closest before the batch that contains

@@ -18,7 +18,7 @@ from millpond_broker.core.storage.retention import IsNeeded, Retained, retained_
 from millpond_broker.storage import replacing
 from millpond_broker.storage.files import File, Files
 from millpond_broker.storage.options import LogOptions
-from millpond_broker.storage.scan import CHUNK_BYTES, BadBatch, LogDamaged, StoredBatch
+from millpond_broker.storage.scan import CHUNK_BYTES, BadBatch, LogDamaged, StoredBatch, Wants
 from millpond_broker.storage.segment import Segment, follows, segment_bases
 
 
@@ -99,9 +99,11 @@ class Segments:
 
     # --- reading --------------------------------------------------------------------------------------
 
-    def batches_from(self, offset: int, chunk_bytes: int = CHUNK_BYTES) -> Iterator[StoredBatch]:
+    def batches_from(
+        self, offset: int, chunk_bytes: int = CHUNK_BYTES, wants: Wants | None = None
+    ) -> Iterator[StoredBatch]:
         """Yield valid batches from the one that contains `offset` to the end. Raises LogDamaged at a damaged
-        or missing one, and OSError.
+        or missing one, Unwanted as `scan`, and OSError.
         """
         first = bisect_right(self._list, offset, key=lambda segment: segment.base_offset) - 1
         for segment in self._list[max(0, first) :]:
@@ -111,7 +113,7 @@ class Segments:
             try:
                 with suppress(BadBatch):  # if the index cannot be rebuilt, read from the start of the segment
                     sound_end, position = segment.entry_before(offset)
-                for stored in segment.batches(position, chunk_bytes):
+                for stored in segment.batches(position, chunk_bytes, wants=wants):
                     header = stored.batch.header
                     # The batch of an index entry must begin at the offset of the entry, so no gap is allowed
                     # there.
