@@ -172,7 +172,7 @@ class Dispatcher:
             or partition.leader is not self.leader
             or partition.log is None
             or partition.log.log_start != table.log_start
-            or self._settings() != table.settings
+            or self._settings() is not table.settings
         ):
             self._wake.set()
             return
@@ -312,7 +312,7 @@ class Dispatcher:
                 settings = self._settings()
                 if table.settings.since and settings.since != table.settings.since:
                     break  # the queue was deleted, and its next worker starts from scratch
-                if settings != table.settings:
+                if settings is not table.settings:
                     table.follow(settings)
                     self._has_room_at = 0.0
                 table.advance(bounds.log_start, bounds.high_watermark)
@@ -375,10 +375,9 @@ class Dispatcher:
         in_order = table.is_in_order
         if messages > 0 and in_order and self._turns.offer(table, now):
             return
-        for worker in list(self._takers):
+        for worker, taker in list(self._takers.items()):
             if messages <= 0:
                 return
-            taker = self._takers[worker]
             if taken := taker.ready():
                 messages -= messages if in_order else taken
                 del self._takers[worker]

@@ -18,7 +18,7 @@ from millpond.embedded.work import Group, Taker
 class Handling:
     """One call of `Worker.run`, and the `Source` of its handlers. Can be created in any thread."""
 
-    is_shared = True
+    is_shared = has_ready = True
 
     def __init__(self, group: Group, taker: Taker, take: Callable[[], Message[Any, Any] | None]) -> None:
         self.take = take

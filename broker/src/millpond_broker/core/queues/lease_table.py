@@ -358,14 +358,13 @@ class LeaseTable:
 
     def has_due(self, now: float) -> bool:
         """Whether a redelivery is due now."""
-        first = self.waiting.first()
-        return first is not None and (self.is_in_order or first[1] <= now)
+        return self.waiting.next_at <= now
 
     def available(self, now: float) -> int:
         """Roughly how many records can be leased now."""
         if self.settings.is_paused:
             return 0
-        again = len(self.waiting) if self.has_due(now) else 0
+        again = len(self.waiting) if self.waiting.next_at <= now else 0
         return again + self._new(self.high_watermark)
 
     def _new(self, end: int) -> int:

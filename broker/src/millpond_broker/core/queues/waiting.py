@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+import math
 
 from millpond.wire.ranges import OffsetSet
 
@@ -12,6 +13,8 @@ class Waiting:
 
     def __init__(self) -> None:
         self.is_in_order = False
+        self.next_at = math.inf
+        """From when the next record can be leased. In ordered delivery, that is before it is due."""
         self._heap: list[tuple[float, int, float]] = []
         """(sort key, offset, due time) of each record."""
         self._there: dict[int, None] = {}
@@ -28,11 +31,19 @@ class Waiting:
             self.is_in_order = in_order
             self._heap = [(0.0 if in_order else due_at, offset, due_at) for _, offset, due_at in self._heap]
             heapq.heapify(self._heap)
+            self._changed()
+
+    def _changed(self) -> None:
+        if not self._heap:
+            self.next_at = math.inf
+        else:
+            self.next_at = -math.inf if self.is_in_order else self._heap[0][2]
 
     def add(self, offset: int, due_at: float) -> None:
         """Add a record that may be leased again from `due_at` on."""
         self._there[offset] = None
         heapq.heappush(self._heap, (0.0 if self.is_in_order else due_at, offset, due_at))
+        self._changed()
 
     def first(self) -> tuple[int, float] | None:
         """The offset and due time of the next record, or None."""
@@ -42,6 +53,7 @@ class Waiting:
         """Remove the next record, and return its offset and due time."""
         _, offset, due_at = heapq.heappop(self._heap)
         self._there.pop(offset, None)
+        self._changed()
         return offset, due_at
 
     def discard(self, records: OffsetSet) -> bool:
@@ -51,6 +63,7 @@ class Waiting:
             return False
         heapq.heapify(kept)
         self._heap = kept
+        self._changed()
         self._there = dict.fromkeys(offset for _, offset, _ in kept)
         return True
 

@@ -83,6 +83,13 @@ class Partition:
     order_name: str = "none"
     earlier: Sequence[Lease] = ()
     """Leases from before the order changed. No message starts in the new order until they are settled."""
+    cursor: Cursor = field(init=False)
+    """Names the partition to `open_batch`."""
+
+    def __post_init__(self) -> None:
+        self.cursor = Cursor(
+            self.key, self.topic_id, next_offset=0, fetch_offset=0, floating=True, stop_at=None
+        )
 
 
 class WorkStart(NamedTuple):
@@ -487,11 +494,10 @@ class Lane:
 
 
 def _readable(partition: Partition, batch: Batch, reading: Reading) -> list[RecordBatch[Any, Any]]:
-    cursor = Cursor(
-        partition.key, partition.topic_id, next_offset=0, fetch_offset=0, floating=True, stop_at=None
-    )
     made = []
-    for part in open_batch(FetchedBatch(cursor, 0, 0, batch, batch.header.base_offset, None), reading):
+    for part in open_batch(
+        FetchedBatch(partition.cursor, 0, 0, batch, batch.header.base_offset, None), reading
+    ):
         assert not isinstance(part, Refused), "what cannot be read is delivered with its error"
         made.append(_with_all_offsets(part, batch.header) if part.errors else part)
     return made

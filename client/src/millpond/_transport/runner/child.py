@@ -130,6 +130,10 @@ class _Child:
 
     # --- for handlers -----------------------------------------------------------------------------------
 
+    @property
+    def has_ready(self) -> bool:
+        return bool(self._ready)
+
     def take(self) -> Message[Any, Any] | None:
         return self._ready.popleft() if self._ready else None
 

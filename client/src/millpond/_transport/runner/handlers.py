@@ -43,6 +43,12 @@ class Source(Protocol):
     def is_shared(self) -> bool:
         """Whether another worker can start a message that is released."""
 
+    @property
+    def has_ready(self) -> bool:
+        """Whether `take` may have a message. If not, `Handlers.progress` is called once it may. Read in any
+        thread.
+        """
+
     def take(self) -> Message[Any, Any] | None:
         """Return a message if one is ready."""
 

@@ -169,8 +169,9 @@ class ThreadHandlers(Handlers):
         try:
             return self._inbox.get_nowait()
         except Empty:
-            with suppress(RuntimeError):  # the loop has not waited for this thread
-                self._loop.call_soon_threadsafe(self.progress)
+            if self._source.has_ready:  # read after `Slot.done`, so a later `progress` sees the free slot
+                with suppress(RuntimeError):  # the loop has not waited for this thread
+                    self._loop.call_soon_threadsafe(self.progress)
             return self._inbox.get()
 
     def _call(self, message: Message[Any, Any]) -> object:

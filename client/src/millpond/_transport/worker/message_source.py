@@ -111,6 +111,11 @@ class MessageSource:
         """See `Source`. With an order, what is given back holds up the messages behind it."""
         return not self._prefetcher.is_ordered
 
+    @property
+    def has_ready(self) -> bool:
+        """See `Source`."""
+        return self._prefetcher.ready > 0
+
     async def wait(self) -> None:
         """Wait until there may be a message, or `wake_all` is called. Raises ClientClosed."""
         self._prefetcher.waiting += 1

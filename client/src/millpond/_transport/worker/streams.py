@@ -326,7 +326,7 @@ class WorkerStreams:
             prefetcher.ready == ready or (_holds_up_messages(stream) and stream in self._gathering)
         ):
             self._hurry(stream)
-        for handle, count in response.missed.items():
+        for handle, count in response.missed.items() if response.missed else ():
             if (partition := stream.partitions.get(handle)) is not None:
                 _log.warning(
                     "up to %d messages of %s-%d were removed before the first worker of group %r came;"
