@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from millpond_broker.core.access.changes import ordered
+from millpond_broker.core.access.changes import sorted_read_only
 from millpond_broker.core.access.rules import (
     GRANTED,
     Kind,
@@ -14,7 +14,7 @@ from millpond_broker.core.access.rules import (
     Resource,
     Rights,
     Rule,
-    may,
+    decide_access,
 )
 
 NAMES = st.sampled_from(["alice", "bob", "role:r", "*"])
@@ -35,7 +35,7 @@ MEMBERS = st.fixed_dictionaries(
     },
 )
 RIGHTS = st.builds(
-    lambda rules, members: Rights(tuple(sorted(set(rules))), ordered(members)),
+    lambda rules, members: Rights(tuple(sorted(set(rules))), sorted_read_only(members)),
     st.lists(RULES, max_size=4),
     MEMBERS,
 )
@@ -83,11 +83,11 @@ def is_allowed(rights: Rights, name: str, operation: Operation, resource: Resour
     Resource(Kind.TOPIC, "a"),
 )
 def test_a_decision_is_that_of_the_model_and_names_a_rule_that_is_enough(rights, name, operation, resource):
-    decision = may(rights, name, operation, resource)
+    decision = decide_access(rights, name, operation, resource)
     assert decision.allowed == is_allowed(rights, name, operation, resource)
     if decision.rule is not None:
         alone = Rights((decision.rule,), rights.members)
-        assert may(alone, name, operation, resource) == decision
+        assert decide_access(alone, name, operation, resource) == decision
     else:
         assert decision.reason
 
@@ -95,5 +95,8 @@ def test_a_decision_is_that_of_the_model_and_names_a_rule_that_is_enough(rights,
 @given(RIGHTS, RULES, NAMES, st.sampled_from(Operation), RESOURCES)
 def test_another_rule_takes_nothing_away(rights, rule, name, operation, resource):
     more = Rights(tuple(sorted({*rights.rules, rule})), rights.members)
-    assert may(more, name, operation, resource).allowed >= may(rights, name, operation, resource).allowed
+    assert (
+        decide_access(more, name, operation, resource).allowed
+        >= decide_access(rights, name, operation, resource).allowed
+    )
     assert Permissions(more, name).rules >= Permissions(rights, name).rules

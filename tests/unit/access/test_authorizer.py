@@ -11,7 +11,7 @@ from millpond.wire.companions import companion_id
 from millpond.wire.errors import Forbidden, MillpondError
 from millpond_broker.access.authorizer import REFUSAL_SECONDS, REFUSALS_MAX, AccessControl
 from millpond_broker.access.quotas import Held, Quotas
-from millpond_broker.core.access.changes import ordered
+from millpond_broker.core.access.changes import sorted_read_only
 from millpond_broker.core.access.principal import ANONYMOUS, Principal
 from millpond_broker.core.access.rules import CLUSTER, Kind, Operation, Resource, Rights, Rule
 from millpond_broker.core.cluster.internal_topics import SCHEDULED
@@ -102,7 +102,7 @@ def test_a_new_tenant_ends_the_streams_of_its_members(access: AccessControl) -> 
     """They have other names from then on."""
     its, rights = Stream(), Rights((READ,))
     with access.open(its, access.caller(ALICE, rights)):
-        access.follow(image(rights=replace(rights, members=ordered({"tenant:acme": ("alice",)}))))
+        access.follow(image(rights=replace(rights, members=sorted_read_only({"tenant:acme": ("alice",)}))))
     assert its.error is not None
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from millpond.wire.errors import QuotaExceeded
 from millpond_broker.access.quotas import Held, Hold, Meter, Quotas
-from millpond_broker.core.access.changes import ordered
+from millpond_broker.core.access.changes import sorted_read_only
 from millpond_broker.core.access.pace import BURST_SECONDS, DEBT_SECONDS_MAX
 from millpond_broker.core.access.rules import NO_RIGHTS, Rights
 from millpond_broker.core.metadata.access import AccessImage
@@ -24,7 +24,9 @@ GROUPS = ["acme.a", "acme.b", "others"]
 
 def with_quotas(**quotas: Mapping[str, int]) -> Rights:
     return Rights(
-        quotas=ordered({name.replace("_", ":"): ordered(limits) for name, limits in quotas.items()})
+        quotas=sorted_read_only(
+            {name.replace("_", ":"): sorted_read_only(limits) for name, limits in quotas.items()}
+        )
     )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from millpond.wire.errors import ErrorCode
-from millpond_broker.core.access.rules import Kind, Operation, Resource, may, roles_of, tenant_of
+from millpond_broker.core.access.rules import Kind, Operation, Resource, decide_access, roles_of, tenant_of
 from millpond_broker.core.metadata.apply import digest, from_snapshot, to_snapshot
 from millpond_broker.core.metadata.commands import (
     ACCESS_LEVEL,
@@ -40,7 +40,7 @@ def test_rules_are_added_and_removed_all_or_none(c: Cluster) -> None:
     c.must(ChangeRules((READ,)))
     assert c.image.access.rights is before, "nothing that was made ready for it is lost"
     topic = Resource(Kind.TOPIC, "orders-eu")
-    assert may(before, "alice", Operation.READ, topic).rule == READ
+    assert decide_access(before, "alice", Operation.READ, topic).rule == READ
     refused = c.refused(
         ChangeRules((("bob", "read", "topic", "a"),), (("alice", "write", "topic", "orders*"),))
     )

@@ -1,4 +1,4 @@
-"""Changes of rights, as metadata commands apply them.
+"""Pure functions that change rules, memberships and quotas, for the metadata commands about rights.
 
 The functions raise InvalidRequest and InvalidConfig, whose facts are replicated: see
 `core/metadata/apply.py`.
@@ -13,7 +13,7 @@ from types import MappingProxyType
 from typing import Any, Final
 
 from millpond.wire.errors import InvalidConfig, InvalidRequest
-from millpond_broker.core.access.limits import why_not
+from millpond_broker.core.access.limits import why_invalid_limit
 from millpond_broker.core.access.rules import (
     EVERYBODY,
     GRANTED,
@@ -23,7 +23,7 @@ from millpond_broker.core.access.rules import (
     Operation,
     Rights,
     Rule,
-    is_name,
+    is_principal_subject,
     prefix_of,
     tenant_of,
 )
@@ -45,7 +45,7 @@ _NAME: Final = re.compile(r"[a-zA-Z0-9._-]{0,249}\*?", re.ASCII)
 
 
 def with_rules(rights: Rights, added: Iterable[Rule], removed: Iterable[Rule]) -> Rights:
-    """Add rules that are not present yet, and remove rules, which must be present."""
+    """Return the rights with rules added and removed. Removing an absent rule raises InvalidRequest."""
     rules = set(rights.rules)
     for rule in removed:
         if rule not in rules:
@@ -53,7 +53,7 @@ def with_rules(rights: Rights, added: Iterable[Rule], removed: Iterable[Rule]) -
         rules.remove(rule)
     for rule in added:
         check_rule(rule)
-        _check_reach(rights, rule)
+        _check_within_tenant(rights, rule)
         rules.add(rule)
     if len(rules) > RULES_MAX:
         raise InvalidRequest(reason=f"more than {RULES_MAX} rules")
@@ -73,7 +73,7 @@ def with_members(rights: Rights, party: str, added: Sequence[str], removed: Sequ
             raise InvalidRequest(reason=f"{name!r} is not in {party}")
         members.remove(name)
     for name in added:
-        _check_name(name)
+        _check_principal_name(name)
         for other, its in rights.members.items():
             if other != party and other.startswith(TENANT) and party.startswith(TENANT) and name in its:
                 raise InvalidRequest(reason=f"{name!r} belongs to {other}")
@@ -83,7 +83,7 @@ def with_members(rights: Rights, party: str, added: Sequence[str], removed: Sequ
         parties[party] = tuple(sorted(members))
     if len(members) > MEMBERS_MAX or len(parties) > SETS_MAX:
         raise InvalidRequest(reason=f"more than {MEMBERS_MAX} members, or roles and tenants")
-    return replace(rights, members=ordered(parties))
+    return replace(rights, members=sorted_read_only(parties))
 
 
 def without_grants(rights: Rights, names: Collection[str]) -> Rights:
@@ -98,15 +98,17 @@ def without_grants(rights: Rights, names: Collection[str]) -> Rights:
     return replace(
         rights,
         rules=tuple(rule for rule in rights.rules if rule.subject not in names),
-        members=ordered({party: its for party, its in members.items() if its}),
+        members=sorted_read_only({party: its for party, its in members.items() if its}),
     )
 
 
-def check_may_leave(rights: Rights, name: str) -> None:
-    """Raise InvalidRequest if a principal that leaves its tenant would reach tenants by a `*` rule."""
+def check_may_leave_tenant(rights: Rights, name: str) -> None:
+    """Raise InvalidRequest if a rule for everybody would let `name`, after it leaves its tenant, access any
+    tenant's topics or groups.
+    """
     prefixes = [prefix_of(party.removeprefix(TENANT)) for party in rights.members if party.startswith(TENANT)]
     for rule in rights.rules:
-        if rule.subject == EVERYBODY and any(_reaches(rule, prefix) for prefix in prefixes):
+        if rule.subject == EVERYBODY and any(_matches_prefix(rule, prefix) for prefix in prefixes):
             raise InvalidRequest(
                 reason=f"outside of its tenant, {name!r} would reach the names of tenants by the rule"
                 f" {str(rule)!r}: first revoke its tokens and delete its user, or remove that rule"
@@ -118,23 +120,23 @@ def with_quota(
 ) -> Rights:
     """Change the limits of a principal or tenant. A quota without limits is removed."""
     if not (_PARTY.fullmatch(subject) and subject.startswith(TENANT)):
-        _check_name(subject)
+        _check_principal_name(subject)
     quota = dict(rights.quotas.get(subject, {}))
     for limit in unset:
         quota.pop(limit, None)
     for limit, value in limits:
-        if reason := why_not(subject, limit, value):
+        if reason := why_invalid_limit(subject, limit, value):
             raise InvalidConfig(key=limit, reason=reason)
         quota[limit] = value
     quotas: dict[str, Mapping[str, int]] = {key: its for key, its in rights.quotas.items() if key != subject}
     if quota:
-        quotas[subject] = ordered(quota)
+        quotas[subject] = sorted_read_only(quota)
     if len(quotas) > SETS_MAX:
         raise InvalidRequest(reason=f"more than {SETS_MAX} quotas")
-    return replace(rights, quotas=ordered(quotas))
+    return replace(rights, quotas=sorted_read_only(quotas))
 
 
-def rule_of(subject: str, operation: str, kind: str, name: str) -> Rule:
+def parse_rule(subject: str, operation: str, kind: str, name: str) -> Rule:
     """Build a rule from its parts as strings. Raises InvalidRequest."""
     if operation not in GRANTED:
         raise InvalidRequest(reason=f"no rule can allow {operation[:100]!r}")
@@ -147,7 +149,7 @@ def check_rule(rule: Rule) -> None:
     """Raise InvalidRequest unless the rule is well-formed."""
     subject, _, kind, name = rule
     if subject != EVERYBODY and not _PARTY.fullmatch(subject):
-        _check_name(subject)
+        _check_principal_name(subject)
     if kind is Kind.CLUSTER:
         if name or rule.operation is Operation.WRITE:
             raise InvalidRequest(reason="the cluster has no name, and can be read and administered")
@@ -155,24 +157,24 @@ def check_rule(rule: Rule) -> None:
         raise InvalidRequest(reason=f"{name!r} is not the name of a {kind}, or its beginning and *")
 
 
-def _check_reach(rights: Rights, rule: Rule) -> None:
+def _check_within_tenant(rights: Rights, rule: Rule) -> None:
     """Refuse a rule for a tenant, or for one of its principals, about names outside that tenant."""
     subject, _, kind, name = rule
     tenant = subject.removeprefix(TENANT) if subject.startswith(TENANT) else tenant_of(rights, subject)
-    if tenant and not _reaches(rule, prefix := prefix_of(tenant)):
+    if tenant and not _matches_prefix(rule, prefix := prefix_of(tenant)):
         raise InvalidRequest(
             reason=f"{subject} is in tenant {tenant}, which reaches only names like {kind}:{prefix}{name}"
         )
 
 
-def _reaches(rule: Rule, prefix: str) -> bool:
-    """Whether a rule applies to some name with this prefix."""
-    return rule.kind is Kind.CLUSTER or rule.name.startswith(prefix) or rule.is_about(prefix)
+def _matches_prefix(rule: Rule, prefix: str) -> bool:
+    """Whether the rule applies to any topic or group whose name begins with `prefix`."""
+    return rule.kind is Kind.CLUSTER or rule.name.startswith(prefix) or rule.matches_name(prefix)
 
 
-def _check_name(name: str) -> None:
+def _check_principal_name(name: str) -> None:
     if (
-        not is_name(name)
+        not is_principal_subject(name)
         or len(name) > SUBJECT_CHARACTERS_MAX
         or not name.isprintable()
         or name != name.strip()
@@ -183,6 +185,6 @@ def _check_name(name: str) -> None:
         )
 
 
-def ordered(mapping: Mapping[str, Any]) -> Mapping[str, Any]:
+def sorted_read_only(mapping: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return a read-only copy, sorted by key, so that it is identical on all brokers."""
     return MappingProxyType({key: mapping[key] for key in sorted(mapping)})

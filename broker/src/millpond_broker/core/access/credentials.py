@@ -1,4 +1,4 @@
-"""What the metadata store of tokens and users: enough to verify a secret, but not to sign in.
+"""Tokens and users as the metadata stores them: enough to verify a secret, but not to sign in with it.
 
 `millpond.wire.credentials` explains how the hashes and verifiers are made.
 """
@@ -12,7 +12,7 @@ from millpond.wire.credentials import Verifier
 
 @dataclass(frozen=True, slots=True)
 class Token:
-    """A token. Its id is its key in the metadata."""
+    """A stored access token: its principal, hash and lifetime. The metadata keys it by token id."""
 
     name: str
     """The token's principal. A principal may have several tokens, so that they can be rotated."""

@@ -19,7 +19,7 @@ WARNING: Final = 0.8
 
 
 class Limit(NamedTuple):
-    """What a limit counts."""
+    """One kind of quota limit: its unit, whether it is a rate, and who can have it."""
 
     unit: str
     is_rate: bool = False
@@ -41,7 +41,7 @@ LIMITS: Final[Mapping[str, Limit]] = MappingProxyType(
 """The limits, by the names that commands and snapshots use."""
 
 
-def why_not(subject: str, limit: str, value: int) -> str | None:
+def why_invalid_limit(subject: str, limit: str, value: int) -> str | None:
     """Return why a quota cannot have this limit, or None if it can."""
     if limit not in LIMITS:
         return "there is no such limit"

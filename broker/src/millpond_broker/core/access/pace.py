@@ -29,16 +29,16 @@ class Pace:
         self._recent_at = now
 
     def take(self, size_bytes: int, now: float) -> None:
-        """Count bytes that were written or read."""
+        """Charge written or read bytes to the bucket, which may put it into debt."""
         self.used += size_bytes
-        self._fill(now)
+        self._refill(now)
         before = max(0.0, -self._left)
         self._left = max(self._left - size_bytes, -self.rate * DEBT_SECONDS_MAX)
         self.delayed_seconds += max(0.0, -self._left - before) / self.rate
 
     def wait_seconds(self, now: float) -> float:
         """Return how long to wait until the debt is paid, or 0 if there is none."""
-        self._fill(now)
+        self._refill(now)
         return max(0.0, -self._left / self.rate)
 
     def per_second(self, now: float) -> float:
@@ -48,7 +48,7 @@ class Pace:
             self._recent, self._recent_at = self.used, now
         return self._per_second
 
-    def _fill(self, now: float) -> None:
+    def _refill(self, now: float) -> None:
         added = self.rate * max(0.0, now - self._filled_at)
         self._left = min(self._left + added, self.rate * BURST_SECONDS)
         self._filled_at = now

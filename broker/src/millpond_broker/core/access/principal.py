@@ -1,4 +1,4 @@
-"""Who a call comes from."""
+"""The authenticated identity of a caller."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ Kind = Literal["anonymous", "certificate", "token", "password"]
 
 @dataclass(frozen=True, slots=True)
 class Principal:
-    """A program or a person. It may do what rules allow to its `name` or to one of its `roles`."""
+    """A caller's identity. Its permissions come from the rules for its `name` and its `roles`."""
 
     name: str
     kind: Kind

@@ -24,7 +24,7 @@ TENANT: Final = "tenant:"
 
 
 class Operation(enum.StrEnum):
-    """What is done to a topic, a group or the cluster."""
+    """An operation on a topic, a group or the cluster that needs permission."""
 
     DESCRIBE = "describe"
     """See that a resource exists, and its settings. Any rule for the resource allows this."""
@@ -38,7 +38,7 @@ GRANTED: Final = (Operation.READ, Operation.WRITE, Operation.ADMINISTER)
 
 
 class Kind(enum.StrEnum):
-    """The kinds of things that rules are about."""
+    """The type of resource that a rule applies to."""
 
     TOPIC = "topic"
     GROUP = "group"
@@ -85,9 +85,9 @@ class Rule(NamedTuple):
             and self.operation is not Operation.ADMINISTER
         ):
             return False
-        return any(self.is_about(name) for name in (resource.name, *resource.owners))
+        return any(self.matches_name(name) for name in (resource.name, *resource.owners))
 
-    def is_about(self, name: str) -> bool:
+    def matches_name(self, name: str) -> bool:
         """Whether the rule applies to a topic or group of this name."""
         if self.name.endswith(EVERYBODY):
             return name.startswith(self.name[:-1])
@@ -95,7 +95,7 @@ class Rule(NamedTuple):
 
 
 class Decision(NamedTuple):
-    """The answer to "may this principal do that", and why."""
+    """The result of an authorization check, with the rule that allows it or the reason for the refusal."""
 
     allowed: bool
     rule: Rule | None = None
@@ -103,7 +103,7 @@ class Decision(NamedTuple):
     """Why the operation is refused, if no rule allows it."""
 
 
-def _nobody() -> Mapping[str, tuple[str, ...]]:
+def _no_members() -> Mapping[str, tuple[str, ...]]:
     return MappingProxyType({})
 
 
@@ -117,7 +117,7 @@ class Rights:
 
     rules: tuple[Rule, ...] = ()
     """Sorted, without duplicates."""
-    members: Mapping[str, tuple[str, ...]] = field(default_factory=_nobody)
+    members: Mapping[str, tuple[str, ...]] = field(default_factory=_no_members)
     """The principals of each `role:…` and `tenant:…`. Keys and values are sorted, and no value is empty."""
     quotas: Mapping[str, Mapping[str, int]] = field(default_factory=_empty_mapping)
     """Limits by principal or tenant, and by the names of `core.access.limits`, both sorted."""
@@ -167,7 +167,7 @@ class Permissions:
         subjects = {ROLE + role for role in self.roles} | {EVERYBODY}
         if self.tenant:
             subjects.add(TENANT + self.tenant)
-        if is_name(name):
+        if is_principal_subject(name):
             subjects.add(name)
         self._rules = tuple(rule for rule in rights.rules if rule.subject in subjects)
         self.rules: Final = frozenset(self._rules)
@@ -187,7 +187,7 @@ class Permissions:
         return Decision(allowed=False, reason=f"no rule allows {self._name} to {operation} {resource}")
 
 
-def is_name(subject: str) -> bool:
+def is_principal_subject(subject: str) -> bool:
     """Whether `subject` can be a principal's name in rules.
 
     Without this check, a certificate with the common name `role:admins` would have that role.
@@ -195,6 +195,6 @@ def is_name(subject: str) -> bool:
     return bool(subject) and subject != EVERYBODY and not subject.startswith((ROLE, TENANT))
 
 
-def may(rights: Rights, name: str, operation: Operation, resource: Resource) -> Decision:
+def decide_access(rights: Rights, name: str, operation: Operation, resource: Resource) -> Decision:
     """Decide whether the principal of this name may perform the operation, and by which rule."""
     return Permissions(rights, name).decide(operation, resource)

@@ -32,7 +32,7 @@ class ClientFirst(NamedTuple):
     nonce: str
 
 
-class Proven(NamedTuple):
+class ExchangeResult(NamedTuple):
     """The result of a successful exchange: the client knows the password."""
 
     client_key: bytes
@@ -45,28 +45,28 @@ def client_first(text: str) -> ClientFirst:
     found = _FIRST.fullmatch(text) if len(text) <= MESSAGE_CHARACTERS_MAX else None
     if found is None:
         raise InvalidRequest(reason="expected the first message of SCRAM, without channel binding")
-    name, other = _name(found[4]), found[2]
-    if other is not None and _name(other) != name:
+    name, other = _unescape_name(found[4]), found[2]
+    if other is not None and _unescape_name(other) != name:
         raise InvalidRequest(reason="signing in on behalf of another user is not supported")
     bare = text[found.start(3) :]
     return ClientFirst(text[: found.start(3)], name, bare, found[5])
 
 
-def _name(text: str) -> str:
+def _unescape_name(text: str) -> str:
     """Decode the escaped commas and equals signs in a name."""
     return text.replace("=2C", ",").replace("=3D", "=")
 
 
 def unknown(name: str, key: bytes) -> Verifier:
-    """Return the verifier for challenging an unknown user. No proof matches it. It is the same on every
-    attempt, like that of an existing user.
+    """Return a decoy verifier for a user that does not exist. No proof matches it. Its salt is the same on
+    every attempt, like that of a real user.
     """
     salt = hmac.digest(key, name.encode(errors="replace"), "sha256")[:SALT_BYTES]
     return Verifier(salt, ITERATIONS, bytes(KEY_BYTES), bytes(KEY_BYTES))
 
 
 class Exchange:
-    """One attempt to sign in. `nonce` must be random, and new for each attempt."""
+    """One SCRAM authentication attempt. `nonce` must be random, and new for each attempt."""
 
     def __init__(self, first: ClientFirst, verifier: Verifier, nonce: str) -> None:
         self._first = first
@@ -76,7 +76,7 @@ class Exchange:
         self.challenge: Final = f"r={self._nonce},s={salt},i={verifier.iterations}"
         """The broker's first message."""
 
-    def finish(self, text: str) -> Proven:
+    def finish(self, text: str) -> ExchangeResult:
         """Check the client's last message. Raises Unauthenticated for a wrong proof, or InvalidRequest."""
         found = _FINAL.fullmatch(text) if len(text) <= MESSAGE_CHARACTERS_MAX else None
         if found is None:
@@ -90,7 +90,7 @@ class Exchange:
         if not is_key_of(self._verifier, client_key):
             raise Unauthenticated(reason=WRONG)
         signature = hmac.digest(self._verifier.server_key, messages, "sha256")
-        return Proven(client_key, f"v={base64.b64encode(signature).decode()}")
+        return ExchangeResult(client_key, f"v={base64.b64encode(signature).decode()}")
 
 
 def is_key_of(verifier: Verifier, client_key: bytes) -> bool:

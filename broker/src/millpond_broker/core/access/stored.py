@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from millpond_broker.core.access.changes import ordered
+from millpond_broker.core.access.changes import sorted_read_only
 from millpond_broker.core.access.rules import NO_RIGHTS, Kind, Operation, Rights, Rule
 
 
@@ -28,6 +28,8 @@ def from_values(values: Mapping[str, Any]) -> Rights:
             Rule(subject, Operation(operation), Kind(kind), name)
             for subject, operation, kind, name in values.get("rules", ())
         ),
-        members=ordered({party: tuple(its) for party, its in values.get("members", {}).items()}),
-        quotas=ordered({subject: ordered(its) for subject, its in values.get("quotas", {}).items()}),
+        members=sorted_read_only({party: tuple(its) for party, its in values.get("members", {}).items()}),
+        quotas=sorted_read_only(
+            {subject: sorted_read_only(its) for subject, its in values.get("quotas", {}).items()}
+        ),
     )

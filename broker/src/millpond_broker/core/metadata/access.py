@@ -37,8 +37,8 @@ NO_ACCESS: Final = AccessImage()
 def to_values(access: AccessImage) -> dict[str, Any]:
     """Convert `access` to plain values for `to_snapshot`. The result is empty if `access` is."""
     parts = {
-        "tokens": {key: _token(token) for key, token in access.tokens.items()},
-        "users": {name: _user(user) for name, user in access.users.items()},
+        "tokens": {key: _token_values(token) for key, token in access.tokens.items()},
+        "users": {name: _user_values(user) for name, user in access.users.items()},
         "rights": stored.to_values(access.rights),
         "withdrawals": access.has_withdrawals,
     }
@@ -58,7 +58,7 @@ def from_values(values: Mapping[str, Any]) -> AccessImage:
     )
 
 
-def _token(token: Token) -> list[Any]:
+def _token_values(token: Token) -> list[Any]:
     return [token.name, token.token_hash.hex(), token.created_ms, token.expires_ms]
 
 
@@ -67,7 +67,7 @@ def _to_token(values: list[Any]) -> Token:
     return Token(name, bytes.fromhex(token_hash), created_ms, expires_ms)
 
 
-def _user(user: User) -> list[Any]:
+def _user_values(user: User) -> list[Any]:
     salt, iterations, stored_key, server_key = user.verifier
     return [salt.hex(), iterations, stored_key.hex(), server_key.hex()]
 

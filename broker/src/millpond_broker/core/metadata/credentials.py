@@ -15,7 +15,7 @@ from millpond.wire.credentials import (
     is_token_id,
 )
 from millpond.wire.errors import InvalidRequest
-from millpond_broker.core.access.changes import ordered
+from millpond_broker.core.access.changes import sorted_read_only
 from millpond_broker.core.access.credentials import Token, User
 from millpond_broker.core.metadata.commands import (
     WITHDRAWALS_LEVEL,
@@ -35,70 +35,70 @@ FORGOTTEN_MS: Final = 30 * 24 * 3_600_000
 
 def set_token(image: MetadataImage, _index: int, command: SetToken) -> tuple[MetadataImage, Applied]:
     """Add a token, or replace the one with this id."""
-    _check(is_token_id(command.token_id), "the id of a token has 1 to 40 of the characters a-z 0-9 -")
+    _require(is_token_id(command.token_id), "the id of a token has 1 to 40 of the characters a-z 0-9 -")
     _check_name(command.name)
-    _check(len(command.token_hash) == KEY_BYTES, f"the hash of a token has {KEY_BYTES} bytes")
+    _require(len(command.token_hash) == KEY_BYTES, f"the hash of a token has {KEY_BYTES} bytes")
     tokens = {
         key: token
         for key, token in image.access.tokens.items()
-        if not _ended_by(token, command.created_ms - FORGOTTEN_MS)
+        if not _is_expired_at(token, command.created_ms - FORGOTTEN_MS)
     }
     tokens[command.token_id] = Token(command.name, command.token_hash, command.created_ms, command.expires_ms)
-    ended = [(its.expires_ms, key) for key, its in tokens.items() if _ended_by(its, command.created_ms)]
+    ended = [(its.expires_ms, key) for key, its in tokens.items() if _is_expired_at(its, command.created_ms)]
     for _, key in sorted(ended)[: max(0, len(tokens) - TOKENS_MAX)]:
         del tokens[key]  # no room to keep this expired token
-    _check(len(tokens) <= TOKENS_MAX, f"the cluster has {TOKENS_MAX} tokens, the most allowed")
+    _require(len(tokens) <= TOKENS_MAX, f"the cluster has {TOKENS_MAX} tokens, the most allowed")
     return _with_access(image, tokens=tokens), Applied()
 
 
 def revoke_token(image: MetadataImage, _index: int, command: RevokeToken) -> tuple[MetadataImage, Applied]:
     """Remove a token."""
-    _check(command.token_id in image.access.tokens, f"there is no token {command.token_id!r}")
+    _require(command.token_id in image.access.tokens, f"there is no token {command.token_id!r}")
     left = {key: token for key, token in image.access.tokens.items() if key != command.token_id}
-    return withdrawn(_with_access(image, tokens=left)), Applied()
+    return with_withdrawal_recorded(_with_access(image, tokens=left)), Applied()
 
 
 def set_user(image: MetadataImage, _index: int, command: SetUser) -> tuple[MetadataImage, Applied]:
     """Add a user, or change the password of one."""
     _check_name(command.name)
     verifier = Verifier(command.salt, command.iterations, command.stored_key, command.server_key)
-    _check(SALT_BYTES <= len(verifier.salt) <= KEY_BYTES, f"the salt has {SALT_BYTES} to {KEY_BYTES} bytes")
-    _check(
+    _require(SALT_BYTES <= len(verifier.salt) <= KEY_BYTES, f"the salt has {SALT_BYTES} to {KEY_BYTES} bytes")
+    _require(
         ITERATIONS_MIN <= verifier.iterations <= ITERATIONS_MAX,
         f"{ITERATIONS_MIN} to {ITERATIONS_MAX} iterations",
     )
     keys = verifier.stored_key, verifier.server_key
-    _check(all(len(key) == KEY_BYTES for key in keys), f"the keys of a verifier have {KEY_BYTES} bytes")
+    _require(all(len(key) == KEY_BYTES for key in keys), f"the keys of a verifier have {KEY_BYTES} bytes")
     users = {**image.access.users, command.name: User(verifier)}
-    _check(len(users) <= TOKENS_MAX, f"the cluster has {TOKENS_MAX} users, the most allowed")
+    _require(len(users) <= TOKENS_MAX, f"the cluster has {TOKENS_MAX} users, the most allowed")
     return _with_access(image, users=users), Applied()
 
 
 def delete_user(image: MetadataImage, _index: int, command: DeleteUser) -> tuple[MetadataImage, Applied]:
     """Remove a user."""
-    _check(command.name in image.access.users, f"there is no user {command.name!r}")
+    _require(command.name in image.access.users, f"there is no user {command.name!r}")
     left = {name: user for name, user in image.access.users.items() if name != command.name}
-    return withdrawn(_with_access(image, users=left)), Applied()
+    return with_withdrawal_recorded(_with_access(image, users=left)), Applied()
 
 
-def withdrawn(image: MetadataImage) -> MetadataImage:
-    """Remember that access was withdrawn."""
+def with_withdrawal_recorded(image: MetadataImage) -> MetadataImage:
+    """Return the image with `has_withdrawals` set: a token, user, rule or member was removed."""
     if image.feature_level < WITHDRAWALS_LEVEL or image.access.has_withdrawals:
         return image
     return replace(image, access=replace(image.access, has_withdrawals=True))
 
 
-def _ended_by(token: Token, time_ms: int) -> bool:
+def _is_expired_at(token: Token, time_ms: int) -> bool:
     return token.expires_ms is not None and token.expires_ms <= time_ms
 
 
-def _check(holds: bool, reason: str) -> None:
+def _require(holds: bool, reason: str) -> None:
     if not holds:
         raise InvalidRequest(reason=reason)
 
 
 def _check_name(name: str) -> None:
-    _check(is_principal_name(name), "a name has 1 to 100 of the characters a-z A-Z 0-9 @ . _ + -")
+    _require(is_principal_name(name), "a name has 1 to 100 of the characters a-z A-Z 0-9 @ . _ + -")
 
 
 def _with_access(
@@ -106,7 +106,7 @@ def _with_access(
 ) -> MetadataImage:
     access = image.access
     if tokens is not None:
-        access = replace(access, tokens=ordered(tokens))
+        access = replace(access, tokens=sorted_read_only(tokens))
     if users is not None:
-        access = replace(access, users=ordered(users))
+        access = replace(access, users=sorted_read_only(users))
     return replace(image, access=access)

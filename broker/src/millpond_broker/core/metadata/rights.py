@@ -14,14 +14,16 @@ from millpond_broker.core.metadata.commands import (
     ChangeRules,
     RuleTexts,
 )
-from millpond_broker.core.metadata.credentials import withdrawn
+from millpond_broker.core.metadata.credentials import with_withdrawal_recorded
 from millpond_broker.core.metadata.image import MetadataImage
 from millpond_broker.core.metadata.results import Applied
 
 
 def change_rules(image: MetadataImage, _index: int, command: ChangeRules) -> tuple[MetadataImage, Applied]:
     """Add and remove rules, all or none."""
-    rights = changes.with_rules(image.access.rights, _rules(command.added), _rules(command.removed))
+    rights = changes.with_rules(
+        image.access.rights, _parse_rules(command.added), _parse_rules(command.removed)
+    )
     return _with_rights(image, rights, removes=bool(command.removed)), Applied()
 
 
@@ -37,7 +39,7 @@ def change_members(
     if left and command.party.startswith(TENANT) and image.feature_level >= OWN_RIGHTS_LEVEL:
         with_credentials = left & {*access.users, *(token.name for token in access.tokens.values())}
         if with_credentials:
-            changes.check_may_leave(access.rights, min(with_credentials))
+            changes.check_may_leave_tenant(access.rights, min(with_credentials))
         rights = changes.without_grants(rights, left)
     return _with_rights(image, rights, removes=bool(left)), Applied()
 
@@ -48,12 +50,12 @@ def change_quota(image: MetadataImage, _index: int, command: ChangeQuota) -> tup
     return _with_rights(image, rights), Applied()
 
 
-def _rules(rules: Iterable[RuleTexts]) -> list[Rule]:
-    return [changes.rule_of(*texts) for texts in rules]
+def _parse_rules(rules: Iterable[RuleTexts]) -> list[Rule]:
+    return [changes.parse_rule(*texts) for texts in rules]
 
 
 def _with_rights(image: MetadataImage, rights: Rights, *, removes: bool = False) -> MetadataImage:
     if rights == image.access.rights:
         return image
     image = replace(image, access=replace(image.access, rights=rights))
-    return withdrawn(image) if removes else image
+    return with_withdrawal_recorded(image) if removes else image
