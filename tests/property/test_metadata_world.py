@@ -39,12 +39,12 @@ def test_the_world_is_one_in_which_things_happen() -> None:
 
 # --- planted bugs ------------------------------------------------------------------------------------------
 
-_ELIGIBLE: Final = partition_transitions._eligible
-_REGISTERED: Final = partition_transitions.registered
-_LED_IN_RECOVERY: Final = partition_transitions.led_in_recovery
-_RECOVERABLE: Final = replicas.recoverable
+_ELIGIBLE: Final = partition_transitions._next_elr
+_REGISTERED: Final = partition_transitions.after_registration
+_LED_IN_RECOVERY: Final = partition_transitions.with_recovering_leader
+_RECOVERABLE: Final = replicas.recovery_candidates
 _CHECK_ELIGIBLE: Final = replicas._check_eligible
-_WITHOUT: Final = partition_transitions.without
+_WITHOUT: Final = partition_transitions.without_isr_member
 
 
 def _least(topic: Any, old: Any) -> tuple[int, ...]:
@@ -73,7 +73,7 @@ MUTANTS: Final[dict[str, tuple[Patches, Callable[[], None]]]] = {
         [
             (
                 [partition_transitions],
-                "_eligible",
+                "_next_elr",
                 lambda old, isr, least, unseated=(): _ELIGIBLE(old, isr, least),
             )
         ],
@@ -82,7 +82,7 @@ MUTANTS: Final[dict[str, tuple[Patches, Callable[[], None]]]] = {
     "who left stays eligible though enough are in sync (rule 13)": (
         [(
             [partition_transitions],
-            "_eligible",
+            "_next_elr",
             lambda old, isr, _least, unseated=(): _ELIGIBLE(old, isr, 99, unseated),
         )],
         _by_seed(0),
@@ -106,7 +106,7 @@ MUTANTS: Final[dict[str, tuple[Patches, Callable[[], None]]]] = {
         _by_seed(0),
     ),
     "a late request is applied (rules 11, 12)": (
-        [([replicas], "_check_seen", lambda old, item: None)],
+        [([replicas], "_check_partition_epoch", lambda old, item: None)],
         _by_seed(0),
     ),
     "an earlier start joins the ISR (rule 11)": (
@@ -120,7 +120,7 @@ MUTANTS: Final[dict[str, tuple[Patches, Callable[[], None]]]] = {
     "with flush=interval an unclean restart keeps its seat (rule 15)": (
         [(
             [broker_commands],
-            "registered",
+            "after_registration",
             lambda *of, lost_seat: _REGISTERED(*of, lost_seat=False),
         )],
         _by_seed(0),
@@ -128,7 +128,7 @@ MUTANTS: Final[dict[str, tuple[Patches, Callable[[], None]]]] = {
     "what was cut is not noted (rule 15)": (
         [(
             [broker_commands],
-            "registered",
+            "after_registration",
             lambda old, broker_id, report, brokers, *, lost_seat: _REGISTERED(
                 old, broker_id, None, brokers, lost_seat=lost_seat
             ),
@@ -138,19 +138,19 @@ MUTANTS: Final[dict[str, tuple[Patches, Callable[[], None]]]] = {
     "who is down counts as uncut (rule 15)": (
         [(
             [partition_transitions],
-            "_is_anybody_uncut",
+            "_has_registered_intact_member",
             lambda old, cuts, brokers: len(cuts) < len(old.elr),
         )],
         test_elections.test_after_a_power_loss_of_all_replicas_the_longest_log_is_elected,
     ),
     "who has least leads in recovery (rule 15)": (
-        [([replicas, planner], "recoverable", _least)],
+        [([replicas, planner], "recovery_candidates", _least)],
         _by_seed(0),
     ),
     "a recovery is not marked (rules 5, 14)": (
         [(
             [replicas],
-            "led_in_recovery",
+            "with_recovering_leader",
             lambda old, leader: replace(_LED_IN_RECOVERY(old, leader), recovering_epoch=None),
         )],
         _by_seed(0),
@@ -158,7 +158,7 @@ MUTANTS: Final[dict[str, tuple[Patches, Callable[[], None]]]] = {
     "others stay eligible in a recovery (rule 15)": (
         [(
             [replicas],
-            "led_in_recovery",
+            "with_recovering_leader",
             lambda old, leader: replace(
                 _LED_IN_RECOVERY(old, leader), elr=tuple(member for member in old.elr if member != leader)
             ),
@@ -168,7 +168,7 @@ MUTANTS: Final[dict[str, tuple[Patches, Callable[[], None]]]] = {
     "a fenced broker stays in the ISR (rule 12)": (
         [(
             [broker_commands],
-            "without",
+            "without_isr_member",
             lambda old, broker_id, alive, least: (
                 old if old.leader != broker_id else _WITHOUT(old, broker_id, alive, least)
             ),
@@ -176,19 +176,19 @@ MUTANTS: Final[dict[str, tuple[Patches, Callable[[], None]]]] = {
         _by_seed(0),
     ),
     "a start takes the place of one that is not fenced (rule 12)": (
-        [([broker_commands], "_check_start", lambda *of: None)],
+        [([broker_commands], "_check_new_incarnation", lambda *of: None)],
         _by_seed(0),
     ),
     "replicas are dropped before others are in sync": (
         [(
             [replicas, planner, partition_transitions],
-            "why_not_finished",
+            "why_not_finish_reassignment",
             _in_any_case,
         )],
         _by_seed(0),
     ),
     "who gave up its bytes joins by what it had (rule 15)": (
-        [([replicas], "_check_floor", lambda old, member: None)],
+        [([replicas], "_check_position_not_stale", lambda old, member: None)],
         test_isr_changes.test_a_replica_that_gave_up_its_log_joins_only_by_a_later_statement,
     ),
 }  # fmt: skip

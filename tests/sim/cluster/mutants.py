@@ -295,7 +295,7 @@ MUTANTS: Final = (
     Mutant(
         "who left the ISR stays eligible for ever (rule 13)",
         partition_transitions,
-        "_eligible",
+        "_next_elr",
         _eligible_for_ever,
         ("isr-reaches-hw", "leader-completeness", "maximal-isr"),
         found_by=3,

@@ -19,7 +19,7 @@ from millpond.wire.errors import (
 from millpond_broker.core.cluster import planner
 from millpond_broker.core.cluster.admin_requests import new_partitions, new_topic
 from millpond_broker.core.cluster.placement import assign
-from millpond_broker.core.cluster.planner import elect, plan
+from millpond_broker.core.cluster.planner import plan, plan_level_1_election
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage, PartitionImage
 from millpond_broker.core.metadata.commands import ChangePartitions, CreateTopic, SetTopicConfig
 from tests.support.builders.metadata import alive, change, cluster, id_of, registration, topic
@@ -69,7 +69,7 @@ def test_a_command_has_a_bounded_number_of_changes(monkeypatch: pytest.MonkeyPat
 def elected(partition: PartitionImage, live: set[int], min_insync: int = 2) -> Any:
     c = cluster(1, 2, 3)
     c.must(topic("orders", (1, 2, 3), min_insync=min_insync))
-    return elect(c.image.topics[id_of("orders")], 0, partition, frozenset(live))
+    return plan_level_1_election(c.image.topics[id_of("orders")], 0, partition, frozenset(live))
 
 
 Members = tuple[int, ...]

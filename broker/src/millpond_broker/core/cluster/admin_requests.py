@@ -68,7 +68,7 @@ def new_topic(
         replicas = max(1, min(REPLICAS_DEFAULT_MAX, len(members(image) - leaving(image))))
     if replicas < 1:
         raise InvalidRequest(reason=f"replicas must be at least 1, not {replicas}")
-    racks = _racks(image, replicas)
+    racks = _candidate_racks(image, replicas)
     if min_insync is None:
         min_insync = replicas // 2 + 1
     if not 1 <= min_insync <= replicas:
@@ -81,7 +81,7 @@ def new_topic(
         replicas=replicas,
         min_insync=min_insync,
         config=tuple(sorted((key, str(value)) for key, value in config.items())),
-        assignments=assign(racks, partitions, replicas, load=_load(image)),
+        assignments=assign(racks, partitions, replicas, load=_preferred_leader_counts(image)),
     )
 
 
@@ -100,11 +100,11 @@ def new_partitions(image: MetadataImage, topic_id: bytes, partitions: int) -> Ad
             reason=f"partitions can only grow, from {there} to at most {PARTITIONS_MAX}, not to {partitions}"
         )
     added = assign(
-        _racks(image, topic.replicas),
+        _candidate_racks(image, topic.replicas),
         partitions - there,
         topic.replicas,
         there=[partition.target for partition in topic.partitions],
-        load=_load(image),
+        load=_preferred_leader_counts(image),
     )
     return AddPartitions(topic_id=topic_id, first_partition=there, assignments=added)
 
@@ -133,7 +133,12 @@ def spread_replicas(image: MetadataImage, topic: TopicImage, replicas: int) -> R
     """Return the command that gives all partitions of a topic this many replicas, placed like those of a new
     topic.
     """
-    assignments = assign(_racks(image, replicas), len(topic.partitions), replicas, load=_load(image))
+    assignments = assign(
+        _candidate_racks(image, replicas),
+        len(topic.partitions),
+        replicas,
+        load=_preferred_leader_counts(image),
+    )
     return ReassignPartitions(
         tuple(
             Reassignment(topic.topic_id, number, assignment, topic.partitions[number].partition_epoch)
@@ -143,8 +148,8 @@ def spread_replicas(image: MetadataImage, topic: TopicImage, replicas: int) -> R
 
 
 def preferred_elections(image: MetadataImage, wanted: Iterable[tuple[bytes, int]]) -> list[ElectLeaders]:
-    """Elect the preferred leaders of those partitions that another replica leads, if the preferred ones are
-    running and in sync.
+    """Return commands that give each of these partitions back to its preferred leader, if another replica
+    leads it and the preferred one is running and in sync.
     """
     alive, elections = running(image), []
     for topic_id, number, _topic, old in _find_partitions(image, wanted):
@@ -153,12 +158,12 @@ def preferred_elections(image: MetadataImage, wanted: Iterable[tuple[bytes, int]
             elections.append(
                 Election(topic_id, number, preferred, old.partition_epoch, ElectionKind.PREFERRED)
             )
-    return list(_commands(elections))
+    return list(_election_commands(elections))
 
 
 def unclean_elections(image: MetadataImage, wanted: Iterable[tuple[bytes, int]]) -> list[ElectLeaders]:
-    """Elect leaders for those partitions that have none. If no running replica has all acknowledged records,
-    some of them are lost (rule 14).
+    """Return commands that elect a leader for each of these partitions that has none. If no running replica
+    has all acknowledged records, the election is unclean and loses some (rule 14).
     """
     alive, elections = running(image), []
     for topic_id, number, topic, old in _find_partitions(image, wanted):
@@ -169,18 +174,18 @@ def unclean_elections(image: MetadataImage, wanted: Iterable[tuple[bytes, int]])
             leader, kind = unclean_leader(topic, old, alive), ElectionKind.UNCLEAN
         if leader is not None:
             elections.append(Election(topic_id, number, leader, old.partition_epoch, kind))
-    return list(_commands(elections))
+    return list(_election_commands(elections))
 
 
 def without_preference(image: MetadataImage, broker_id: int) -> list[ReassignPartitions]:
-    """Make another replica the preferred leader wherever this broker leads or is preferred, and another
-    running replica is in sync. The replicas stay the same: this broker becomes the last, and the one that is
-    preferred least often becomes the first.
+    """Return commands that demote a broker: wherever it leads or is the preferred leader, another running
+    in-sync replica becomes preferred. Only the order of replicas changes: this broker comes last, and the
+    least often preferred one comes first.
 
     Moving only the leadership would not last, because the controller would give it back.
     """
     alive = running(image) - {broker_id}
-    load, items = _load(image), []
+    load, items = _preferred_leader_counts(image), []
     for topic_id, topic in image.topics.items():
         for number, old in enumerate(topic.partitions):
             target = old.target
@@ -199,7 +204,7 @@ def without_preference(image: MetadataImage, broker_id: int) -> list[ReassignPar
     ]
 
 
-def _commands(elections: list[Election]) -> Iterator[ElectLeaders]:
+def _election_commands(elections: list[Election]) -> Iterator[ElectLeaders]:
     return (
         ElectLeaders(tuple(elections[at : at + CHANGES_MAX])) for at in range(0, len(elections), CHANGES_MAX)
     )
@@ -222,7 +227,7 @@ def _partition(image: MetadataImage, topic_id: bytes, number: int) -> tuple[Topi
     return topic, topic.partitions[number]
 
 
-def _racks(image: MetadataImage, replicas: int) -> dict[int, str]:
+def _candidate_racks(image: MetadataImage, replicas: int) -> dict[int, str]:
     """Return the racks of the brokers that may hold this many replicas: all running ones, and if they are too
     few, those that stopped last. So every partition has a running replica, and a topic that is created while
     a broker restarts has the replicas that it would have had a moment later. Brokers that are leaving get
@@ -240,6 +245,6 @@ def _racks(image: MetadataImage, replicas: int) -> dict[int, str]:
     return {member: image.brokers[member].rack for member in holders}
 
 
-def _load(image: MetadataImage) -> Counter[int]:
+def _preferred_leader_counts(image: MetadataImage) -> Counter[int]:
     """Return for each broker how many partitions prefer it as their leader."""
     return Counter(tally(image).preferred)

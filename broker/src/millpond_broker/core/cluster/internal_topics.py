@@ -1,4 +1,4 @@
-"""Topics that brokers make for themselves (rule H1).
+"""Internal topics, in which coordinators store their state (rule H1).
 
 Clients see them under names that begin with `__`. The command that creates a topic refuses such a name, and
 has to do so in every version. So an internal topic is known by its id, which no other topic can have, and the
@@ -28,7 +28,7 @@ from millpond_broker.core.metadata.replicas import leaving, running
 
 
 class InternalTopic(NamedTuple):
-    """A topic of the brokers."""
+    """The definition of an internal topic. Clients see `name`; the metadata holds `stored_name`."""
 
     topic_id: bytes
     """Fixed. The ids of other topics are random UUIDs, and this id lacks their version bits."""
@@ -84,12 +84,12 @@ def topic_id_of(image: MetadataImage, name: str) -> bytes | None:
 
 
 def is_internal(topic_id: bytes) -> bool:
-    """Whether clients may only read this topic."""
+    """Whether this is an internal topic, which clients may read but not change."""
     return topic_id in _BY_ID
 
 
 def check_not_internal(topic_id: bytes) -> None:
-    """Raise InvalidRequest if clients may only read this topic."""
+    """Raise InvalidRequest for an internal topic, which only brokers may change."""
     if topic_id in _BY_ID:
         raise InvalidRequest(reason=f"{_BY_ID[topic_id].name} is internal; only brokers change it")
 

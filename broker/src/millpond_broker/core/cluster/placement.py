@@ -16,8 +16,9 @@ from typing import Final
 from millpond_broker.core.metadata.commands import Assignment
 
 COMPARED_MAX: Final = 8
-"""How many of the brokers with the fewest replicas are compared for a place. In a large cluster, any of them
-is suitable."""
+"""How many of the least loaded brokers are compared when placing a replica. In a large cluster, any of them
+is suitable.
+"""
 
 MOVES_MAX: Final = 1000
 """How many leaderships are moved at most to balance them. Each move examines all partitions."""
@@ -49,7 +50,7 @@ def _ordered_pair(one: int, other: int) -> tuple[int, int]:
 
 
 class _Placement:
-    """The replicas and leaderships of each broker in one topic."""
+    """Places the partitions of one topic, counting each broker's replicas and leaderships."""
 
     def __init__(
         self, racks: Mapping[int, str], there: Iterable[Assignment], load: Mapping[int, int]
@@ -71,10 +72,10 @@ class _Placement:
             for member in known:
                 self._held[member] += 1
                 self._rack_held[racks[member]] += 1
-            self._note_leader(known)
+            self._count_leadership(known)
 
     def place(self, replicas: int) -> list[int]:
-        """Place one more partition."""
+        """Choose the brokers for one more partition, and return them with the preferred leader first."""
         members: list[int] = []
         free = {rack: list(brokers) for rack, brokers in self._brokers.items()}
         used = dict.fromkeys(free, 0)
@@ -93,7 +94,7 @@ class _Placement:
         members.remove(leader)
         members.sort(key=lambda broker: (self._heirs[leader, broker], broker))
         members.insert(0, leader)
-        self._note_leader(members)
+        self._count_leadership(members)
         return members
 
     def _next_broker(self, free: Sequence[int], members: Sequence[int]) -> int:
@@ -105,9 +106,9 @@ class _Placement:
         if len(candidates) > COMPARED_MAX:
             at = sum(members) % len(candidates)
             candidates = (candidates[at:] + candidates[:at])[:COMPARED_MAX]
-        return min(candidates, key=lambda broker: self._cost(broker, members))
+        return min(candidates, key=lambda broker: self._replica_cost(broker, members))
 
-    def _cost(self, broker: int, members: Sequence[int]) -> tuple[int, int, int, int]:
+    def _replica_cost(self, broker: int, members: Sequence[int]) -> tuple[int, int, int, int]:
         together = sum(self._pairs[_ordered_pair(one, broker)] for one in members)
         return together, self._led[broker], self._load.get(broker, 0), broker
 
@@ -115,7 +116,7 @@ class _Placement:
         heirs = min((self._heirs[broker, other] for other in members if other != broker), default=0)
         return self._led[broker], self._load.get(broker, 0), heirs, broker
 
-    def _note_leader(self, members: Sequence[int]) -> None:
+    def _count_leadership(self, members: Sequence[int]) -> None:
         if members:
             self._led[members[0]] += 1
         if len(members) > 1:
@@ -127,10 +128,12 @@ class _Placement:
         it could reach. The placement leaves little to do unless the existing partitions were unbalanced.
         """
         for _ in range(min(len(partitions), MOVES_MAX)):
-            if max(self._led.values()) - min(self._led.values()) <= 1 or not self._move_one(partitions):
+            if max(self._led.values()) - min(self._led.values()) <= 1 or not self._move_one_leadership(
+                partitions
+            ):
                 return
 
-    def _move_one(self, partitions: Sequence[list[int]]) -> bool:
+    def _move_one_leadership(self, partitions: Sequence[list[int]]) -> bool:
         led: dict[int, list[int]] = {}
         for number, members in enumerate(partitions):
             led.setdefault(members[0], []).append(number)
@@ -140,7 +143,7 @@ class _Placement:
             while queue:
                 broker = queue.popleft()
                 if self._led[broker] <= self._led[start] - 2:
-                    self._hand_over(partitions, start, broker, came)
+                    self._move_leaderships_along_path(partitions, start, broker, came)
                     return True
                 for number in led.get(broker, ()):
                     for follower in partitions[number][1:]:
@@ -149,7 +152,7 @@ class _Placement:
                             queue.append(follower)
         return False
 
-    def _hand_over(
+    def _move_leaderships_along_path(
         self,
         partitions: Sequence[list[int]],
         start: int,

@@ -39,8 +39,8 @@ from millpond_broker.core.metadata.commands import (
     StopBroker,
     UnfenceBroker,
 )
-from millpond_broker.core.metadata.partition_transitions import next_leader, why_not_finished
-from millpond_broker.core.metadata.replicas import recoverable, running
+from millpond_broker.core.metadata.partition_transitions import next_leader, why_not_finish_reassignment
+from millpond_broker.core.metadata.replicas import recovery_candidates, running
 from millpond_broker.core.metadata.topic_changes import tally
 from millpond_broker.core.metadata.topics import EPOCH_MAX
 
@@ -83,12 +83,12 @@ def plan(
         return []
     if image.feature_level < REPLICATION_LEVEL:
         alive = frozenset(member for member in live if _is_running(image, member))
-        changes = list(_first_elections(image, alive))
+        changes = list(_level_1_elections(image, alive))
         return [*_raise_feature_level(image, live), *map(ChangePartitions, _chunks(changes))]
     unfences = _plan_unfencing(image, live, now_ms, options)
     if broker_changes := [*_plan_fencing(image, live), *unfences, *_plan_stops(image)]:
         return broker_changes
-    elections, finishes = _next_steps(_PlanInput(image, live, running(image), now_ms, options))
+    elections, finishes = _plan_partition_changes(_PlanInput(image, live, running(image), now_ms, options))
     time_ms = time_to_store(live, image, now_ms)
     return [
         *_raise_feature_level(image, live),
@@ -127,7 +127,7 @@ def _plan_fencing(image: MetadataImage, live: Mapping[int, Session]) -> list[Com
     return [
         FenceBroker(broker.broker_id, broker.epoch)
         for broker in image.brokers.values()
-        if not broker.is_lost and _session(broker, live) is None
+        if not broker.is_lost and _current_session(broker, live) is None
     ]
 
 
@@ -149,21 +149,23 @@ def _plan_unfencing(
         UnfenceBroker(broker.broker_id, broker.epoch)
         for broker in image.brokers.values()
         if broker.state is BrokerState.FENCED
-        and (session := _session(broker, live)) is not None
+        and (session := _current_session(broker, live)) is not None
         and session.is_heard
         and session.applied_index >= broker.since
         and has_the_time(session)
     ]
 
 
-def _session(broker: BrokerImage, live: Mapping[int, Session]) -> Session | None:
+def _current_session(broker: BrokerImage, live: Mapping[int, Session]) -> Session | None:
     """Return the open session of this incarnation of the broker, or None."""
     session = live.get(broker.broker_id)
     return session if session is not None and session.broker_epoch == broker.epoch else None
 
 
 def _plan_stops(image: MetadataImage) -> list[Command]:
-    """Repeat the stop of brokers that were a partition's last in-sync replica, once others are in sync."""
+    """Return another `StopBroker` for each stopping broker that stayed in an ISR as its last member, once a
+    running broker has joined that ISR.
+    """
     stopping = {key for key, broker in image.brokers.items() if broker.state is BrokerState.STOPPING}
     if not stopping:
         return []
@@ -189,13 +191,13 @@ class _PlanInput:
     options: PlanOptions
 
 
-def _next_steps(inputs: _PlanInput) -> tuple[list[Election], list[PartitionSeen]]:
-    """Return elections, and reassignments to finish: at most one change for each partition."""
+def _plan_partition_changes(inputs: _PlanInput) -> tuple[list[Election], list[PartitionSeen]]:
+    """Return the elections to hold and the reassignments to finish: at most one change per partition."""
     settled_at_ms = inputs.now_ms - inputs.options.rebalance_after_ms
     settled = {
         key for key in inputs.alive if key in inputs.live and inputs.live[key].opened_at_ms <= settled_at_ms
     }
-    off = _with_wrong_clocks(inputs)
+    off = _brokers_with_wrong_clocks(inputs)
     if not off and not tally(inputs.image).unsettled:
         return [], []
     settled -= off
@@ -214,23 +216,23 @@ def _next_steps(inputs: _PlanInput) -> tuple[list[Election], list[PartitionSeen]
             elif partition.leader in off and (relief := next_leader(partition, inputs.alive - off)):
                 elections.append(Election(topic_id, number, relief, seen, ElectionKind.RELIEVING))
             elif partition.adding or partition.removing:
-                if why_not_finished(partition, topic.min_insync_of(len(partition.target))) is None:
+                if why_not_finish_reassignment(partition, topic.min_insync_of(len(partition.target))) is None:
                     finishes.append(PartitionSeen(topic_id, number, seen))
-            elif moves_left and _could_prefer_other_leader(partition, settled):
+            elif moves_left and _can_elect_preferred_leader(partition, settled):
                 moves_left -= 1
                 preferred = partition.replicas[0]
                 elections.append(Election(topic_id, number, preferred, seen, ElectionKind.PREFERRED))
     return elections, finishes
 
 
-def _with_wrong_clocks(inputs: _PlanInput) -> set[int]:
+def _brokers_with_wrong_clocks(inputs: _PlanInput) -> set[int]:
     """Return the brokers with wrong clocks, which lead only if no other replica is in sync (rule 45)."""
     if inputs.image.feature_level < CLOCKS_LEVEL:
         return set()
     return {key for key, session in inputs.live.items() if session.clock is not None and session.clock.is_off}
 
 
-def _could_prefer_other_leader(partition: PartitionImage, settled: Container[int]) -> bool:
+def _can_elect_preferred_leader(partition: PartitionImage, settled: Container[int]) -> bool:
     """Whether the preferred leader could lead but does not."""
     preferred = partition.replicas[0]
     return partition.leader != preferred and preferred in partition.isr and preferred in settled
@@ -252,13 +254,16 @@ def _choose_leader(
         for member in others:
             if member in inputs.alive:
                 return member, ElectionKind.UNCLEAN
-        if others and not allows_unclean(topic):
+        if others and not allows_unclean_election(topic):
             return None
     if not partition.cuts or _is_grace_over(inputs, partition):
-        for member in recoverable(topic, partition):
+        for member in recovery_candidates(topic, partition):
             if member in inputs.alive:
                 return member, ElectionKind.RECOVERING
-    if allows_unclean(topic) and (leader := unclean_leader(topic, partition, inputs.alive)) is not None:
+    if (
+        allows_unclean_election(topic)
+        and (leader := unclean_leader(topic, partition, inputs.alive)) is not None
+    ):
         return leader, ElectionKind.UNCLEAN
     return None
 
@@ -275,7 +280,7 @@ def _is_grace_over(inputs: _PlanInput, partition: PartitionImage) -> bool:
     return bool(opened) and inputs.now_ms - max(opened) >= inputs.options.cut_grace_ms
 
 
-def allows_unclean(topic: TopicImage) -> bool:
+def allows_unclean_election(topic: TopicImage) -> bool:
     """Whether the topic prefers availability to keeping acknowledged records."""
     return ("unclean_election", "true") in topic.config_set
 
@@ -285,15 +290,19 @@ def unclean_leader(topic: TopicImage, partition: PartitionImage, alive: frozense
     left, then the last leader, then any. Replicas without records or with a damaged log come last.
     """
     ranked = sorted(partition.cuts, key=lambda cut: cut.rank, reverse=True)
-    preferred = [*recoverable(topic, partition), *(cut.broker_id for cut in ranked), partition.last_leader]
+    preferred = [
+        *recovery_candidates(topic, partition),
+        *(cut.broker_id for cut in ranked),
+        partition.last_leader,
+    ]
     worst = _members_that_lost_everything(partition).union(partition.elr if partition.is_offline else ())
     ordered = sorted((*preferred, *partition.replicas), key=lambda member: member in worst)
     return next((member for member in ordered if member in alive), None)
 
 
 def _members_that_lost_everything(partition: PartitionImage) -> frozenset[int]:
-    """Return the members that have reported the loss of everything. A log without batches that ends after
-    offset 0 does not count: it was trimmed to its end, and knows how far the partition got.
+    """Return the ELR members that have reported losing their whole log. An empty log that ends after offset 0
+    does not count: it was trimmed to its end, and knows how far the partition got.
     """
     return frozenset(cut.broker_id for cut in partition.cuts if cut.rank <= (-1, 0))
 
@@ -301,19 +310,19 @@ def _members_that_lost_everything(partition: PartitionImage) -> frozenset[int]:
 # --- partitions of a cluster of level 1 ------------------------------------------------------------------
 
 
-def _first_elections(image: MetadataImage, alive: frozenset[int]) -> Iterator[PartitionChange]:
+def _level_1_elections(image: MetadataImage, alive: frozenset[int]) -> Iterator[PartitionChange]:
     for topic in image.topics.values():
         for number, partition in enumerate(topic.partitions):
             if (
                 partition.leader is None
                 and max(partition.leader_epoch, partition.partition_epoch) < EPOCH_MAX
             ):
-                change = elect(topic, number, partition, alive)
+                change = plan_level_1_election(topic, number, partition, alive)
                 if change is not None:
                     yield change
 
 
-def elect(
+def plan_level_1_election(
     topic: TopicImage, number: int, partition: PartitionImage, alive: frozenset[int]
 ) -> PartitionChange | None:
     """Return the next leader in the order of rule 14 if the election is safe: from the ISR in the order of

@@ -29,18 +29,18 @@ class Rollout:
     def why_wait(self, image: MetadataImage) -> str | None:
         """Return why no other broker should be stopped now, or None."""
         behind = _count_lagging_replicas(image)
-        reason = _why_wait(image, behind, self._broker_id, is_new=self._is_new)
+        reason = _why_not_ready(image, behind, self._broker_id, is_new=self._is_new)
         if reason is None:
             self._is_new = False
             return None
         running = [each for each in sorted(image.brokers) if _is_running(image, each)]
         is_lowest = running[:1] == [self._broker_id]
-        if is_lowest and all(_why_wait(image, behind, each, is_new=True) for each in running):
+        if is_lowest and all(_why_not_ready(image, behind, each, is_new=True) for each in running):
             return None
         return reason
 
 
-def _why_wait(image: MetadataImage, behind: Counter[int], broker_id: int, *, is_new: bool) -> str | None:
+def _why_not_ready(image: MetadataImage, behind: Counter[int], broker_id: int, *, is_new: bool) -> str | None:
     lower = [each for each in sorted(image.brokers) if each < broker_id]
     # If the next broker is down already, an upgrade loses nothing by replacing it, and then waits for it.
     awaited = lower[:-1] if is_new and lower and _is_running(image, lower[-1]) else []

@@ -53,10 +53,7 @@ class SessionOptions:
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """The state that a broker reports. `applied_index` is the version of its metadata (rule 44).
-    `loop_lag_ms` is how late its event loop is, which would otherwise remain hidden if another thread sent
-    the heartbeats.
-    """
+    """A broker's periodic report to the controller. `applied_index` is its metadata version (rule 44)."""
 
     broker_id: int
     broker_epoch: int
@@ -68,7 +65,7 @@ class Heartbeat:
 
 
 class HeartbeatResult(enum.Enum):
-    """The answer to a heartbeat."""
+    """The controller's response to a broker's heartbeat."""
 
     EXTENDED = "extended"
     """The session was extended, and with it the lease, counted from when the heartbeat was sent."""
@@ -98,19 +95,21 @@ class Session:
 
 def time_of(live: Mapping[int, Session], image: MetadataImage, now_ms: int) -> ClusterTime | None:
     """Return the cluster's time at `now_ms`; None while there may be brokers that report no clock."""
-    reports = _clocks(live, image, now_ms)
+    reports = _clock_reports(live, image, now_ms)
     return cluster_time(reports, _expected_broker_count(image), image.agreed_at_ms) if reports else None
 
 
 def time_to_store(live: Mapping[int, Session], image: MetadataImage, now_ms: int) -> int | None:
-    """Return the time that most clocks agree on, if the one in the metadata is too far from it."""
-    time_ms = agreed_time(_clocks(live, image, now_ms), _expected_broker_count(image))
+    """Return the time that most broker clocks agree on, or None if they do not agree or the time in the
+    metadata is still close enough.
+    """
+    time_ms = agreed_time(_clock_reports(live, image, now_ms), _expected_broker_count(image))
     if time_ms is None or -SKEW_MS_MAX <= time_ms - image.agreed_at_ms < FLOOR_STEP_MS:
         return None
     return time_ms
 
 
-def _clocks(live: Mapping[int, Session], image: MetadataImage, now_ms: int) -> list[ClockReport]:
+def _clock_reports(live: Mapping[int, Session], image: MetadataImage, now_ms: int) -> list[ClockReport]:
     if image.feature_level < CLOCKS_LEVEL:
         return []
     return [session.clock.later(now_ms) for session in live.values() if session.clock is not None]
@@ -130,7 +129,7 @@ class Probe:
 
 
 @dataclass(slots=True)
-class _Known:
+class _TrackedBroker:
     """A registered incarnation of a broker. `session` is None unless the session is open."""
 
     broker: BrokerImage
@@ -151,13 +150,13 @@ class Sessions:
         """`allowance_ms` returns how much longer a probe of a broker takes because of its distance."""
         self._allowance_ms = allowance_ms
         self._options = options
-        self._known: dict[int, _Known] = {}
+        self._known: dict[int, _TrackedBroker] = {}
         self._now_ms = self._ticked_at_ms = now_ms
         self.follow(image, now_ms)
 
     def claimed(self, now_ms: int) -> tuple[Probe, ...]:
-        """Return the probes to make after the claim: one for each broker, because this controller does not
-        know how long they have been silent.
+        """Return the probes to make when this controller takes over: one for each broker with an open
+        session, because it does not know how long they have been silent.
         """
         probes = (self.connection_closed(broker_id, now_ms) for broker_id in list(self._known))
         return tuple(probe for probe in probes if probe is not None)
@@ -166,7 +165,7 @@ class Sessions:
         """Apply a newer image. A new incarnation of a broker gets a full session; one that was fenced since
         its registration must send a heartbeat first.
         """
-        self._advance(now_ms)
+        self._advance_clock(now_ms)
         self._known = {key: known for key, known in self._known.items() if key in image.brokers}
         for broker_id, broker in image.brokers.items():
             known = self._known.get(broker_id)
@@ -174,13 +173,13 @@ class Sessions:
                 known.broker = broker
                 continue
             session = None if broker.is_lost else Session(broker.epoch, now_ms)
-            self._known[broker_id] = _Known(broker, session, now_ms + self._options.session_ms)
+            self._known[broker_id] = _TrackedBroker(broker, session, now_ms + self._options.session_ms)
 
     def heard(self, heartbeat: Heartbeat, now_ms: int) -> HeartbeatResult:
         """Record a heartbeat. A session that has ended opens again only after the broker was fenced; a lease
         that was granted before would outlast its leadership.
         """
-        self._advance(now_ms)
+        self._advance_clock(now_ms)
         known = self._known.get(heartbeat.broker_id)
         if known is None or known.broker.epoch != heartbeat.broker_epoch:
             return HeartbeatResult.STRANGER
@@ -202,7 +201,7 @@ class Sessions:
         """A connection of a broker was closed. Return the probe to make, or None if the session is not open
         or a probe is in progress.
         """
-        self._advance(now_ms)
+        self._advance_clock(now_ms)
         known = self._known.get(broker_id)
         if known is None or known.session is None or known.probe_ends_at_ms is not None:
             return None
@@ -214,7 +213,7 @@ class Sessions:
         the expected one means that the registered process has ended. The right answer keeps the session open,
         but does not extend it.
         """
-        self._advance(now_ms)
+        self._advance_clock(now_ms)
         known = self._known.get(probe.broker_id)
         if known is None or known.broker.epoch != probe.broker_epoch or known.probe_ends_at_ms is None:
             return
@@ -223,8 +222,7 @@ class Sessions:
             known.session = None
 
     def tick(self, now_ms: int, arrived: Iterable[Heartbeat] = ()) -> tuple[int, ...]:
-        """Advance the time. `arrived` has heartbeats that were not recorded yet. Return the brokers whose
-        session has ended.
+        """Record the heartbeats in `arrived`, expire overdue sessions, and return the ids of their brokers.
 
         After a long gap between ticks, all deadlines are postponed by it, since no heartbeat could be
         received meanwhile.
@@ -232,7 +230,7 @@ class Sessions:
         gap_ms = now_ms - self._ticked_at_ms
         if gap_ms > self._options.tick_gap_ms_max:
             self._postpone_deadlines(gap_ms - self._options.tick_ms)
-        self._advance(now_ms)
+        self._advance_clock(now_ms)
         for heartbeat in arrived:
             self.heard(heartbeat, now_ms)
         ended = []
@@ -257,6 +255,6 @@ class Sessions:
             if known.probe_ends_at_ms is not None:
                 known.probe_ends_at_ms += by_ms
 
-    def _advance(self, now_ms: int) -> None:
+    def _advance_clock(self, now_ms: int) -> None:
         assert now_ms >= self._now_ms, "this clock only goes forward"
         self._now_ms = now_ms

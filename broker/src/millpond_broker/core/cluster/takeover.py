@@ -1,4 +1,4 @@
-"""The metadata with which the last broker of a cluster goes on alone (rule 47)."""
+"""Builds the metadata for a takeover, in which the last broker of a cluster continues alone (rule 47)."""
 
 from __future__ import annotations
 
@@ -13,8 +13,9 @@ from millpond_broker.core.metadata.image import BrokerState, MetadataImage, Part
 
 MARK_BYTES: Final = ID_BYTES // 2
 EPOCHS_SKIPPED: Final = 1000
-"""The others may have gone on without this broker. Its epochs have to be newer than those that clients or its
-own logs have seen."""
+"""How far a takeover raises leader and partition epochs. The other brokers may have continued without this
+one, and its epochs must be newer than any that clients or its own logs have seen.
+"""
 IDS_SKIPPED: Final = 1 << 32
 """How many producer ids a takeover skips, since the lost brokers may have handed them out."""
 
@@ -25,21 +26,23 @@ class Gap(NamedTuple):
     partition: str
     reason: str
     place: tuple[bytes, int] = (b"", 0)
-    """The id of its topic, and its number."""
+    """The partition's topic id and number."""
 
 
 def successor_id(cluster_id: bytes, random_id: bytes) -> bytes:
-    """Return a unique id for a cluster that takes over, which members of the old one recognize."""
+    """Return a new cluster id for a takeover. It begins with a hash of the old id, by which the old cluster's
+    brokers recognize it.
+    """
     return hashlib.blake2b(cluster_id, digest_size=MARK_BYTES).digest() + random_id[MARK_BYTES:]
 
 
 def supersedes(other_id: bytes, cluster_id: bytes) -> bool:
-    """Whether the other cluster has taken this one over."""
+    """Whether `other_id` belongs to a cluster that was made by a takeover of `cluster_id`."""
     return len(other_id) == ID_BYTES and other_id == successor_id(cluster_id, other_id)
 
 
 def gaps(image: MetadataImage, broker_id: int, logs: Container[tuple[bytes, int]]) -> Iterator[Gap]:
-    """Yield the partitions whose records this broker is not known to have. `logs` are those on its disk."""
+    """Yield the partitions that may lack records on this broker. `logs`: the partitions on its disk."""
     for topic_id, topic in image.topics.items():
         for number, state in enumerate(topic.partitions):
             name, holders = f"{shown_name(topic)}-{number}", ", ".join(map(str, state.isr or state.replicas))

@@ -12,7 +12,7 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 NAMED_MAX: Final = 3
-"""How many partitions a text names; the others are counted."""
+"""How many partitions a problem's description lists by name; the rest are only counted."""
 
 
 class TroubleKind(enum.StrEnum):
@@ -41,7 +41,7 @@ class Problem(NamedTuple):
 
 
 class Trouble(NamedTuple):
-    """All problems of one kind."""
+    """A summary of all of a broker's problems of one kind."""
 
     kind: TroubleKind
     partitions: int
@@ -72,10 +72,10 @@ def summary(found: Iterable[Problem]) -> tuple[Trouble, ...]:
     by_kind: dict[TroubleKind, list[Problem]] = {}
     for each in found:
         by_kind.setdefault(each.kind, []).append(each)
-    return tuple(_trouble(kind, by_kind[kind]) for kind in TroubleKind if kind in by_kind)
+    return tuple(_summarize_kind(kind, by_kind[kind]) for kind in TroubleKind if kind in by_kind)
 
 
-def _trouble(kind: TroubleKind, found: list[Problem]) -> Trouble:
+def _summarize_kind(kind: TroubleKind, found: list[Problem]) -> Trouble:
     names = sorted({each.partition for each in found if each.partition})
     first = min(found, key=lambda each: each.partition)
     text = _DESCRIPTIONS[kind]

@@ -140,11 +140,13 @@ LEVEL_OF: Final[dict[type, int]] = {
 _Handler = Callable[[MetadataImage, int, Any], tuple[MetadataImage, Applied]]
 
 
-def _undecodable(_image: MetadataImage, _index: int, command: Undecodable) -> tuple[MetadataImage, Applied]:
+def _refuse_undecodable(
+    _image: MetadataImage, _index: int, command: Undecodable
+) -> tuple[MetadataImage, Applied]:
     raise UnsupportedFormat(what=command.reason)
 
 
-def _barrier(image: MetadataImage, _index: int, _command: Barrier) -> tuple[MetadataImage, Applied]:
+def _apply_barrier(image: MetadataImage, _index: int, _command: Barrier) -> tuple[MetadataImage, Applied]:
     return image, Applied()
 
 
@@ -158,7 +160,7 @@ HANDLERS: Final[dict[type, _Handler]] = {
     AddPartitions: topics.add_partitions,
     SetTopicConfig: topics.set_topic_config,
     ChangePartitions: topics.change_partitions,
-    Barrier: _barrier,
+    Barrier: _apply_barrier,
     AddVoter: brokers.add_voter,
     RemoveVoter: brokers.remove_voter,
     RaiseFeatureLevel: brokers.raise_feature_level,
@@ -183,7 +185,7 @@ HANDLERS: Final[dict[type, _Handler]] = {
     SetLeaving: leaving.set_leaving,
     ForgetBroker: leaving.forget_broker,
     SetAgreedTime: brokers.set_agreed_time,
-    Undecodable: _undecodable,
+    Undecodable: _refuse_undecodable,
 }
 """The effect of each command. A handler raises a MillpondError to refuse a command, without having changed
 anything."""
@@ -199,8 +201,8 @@ def apply(image: MetadataImage, index: int, envelope: Envelope) -> tuple[Metadat
     if known is not None:
         return replace(image, version=index), known
     changed, result = _execute(image, index, envelope)
-    if not _leaves_no_trace(image, envelope.command, result):
-        changed = replace(changed, proposers=frozen(_remember(image, index, envelope, result)))
+    if not _should_not_remember(image, envelope.command, result):
+        changed = replace(changed, proposers=frozen(_proposers_with_result(image, index, envelope, result)))
     return replace(changed, version=index), result
 
 
@@ -230,9 +232,10 @@ def level_of(command: Command | Undecodable) -> int:
             return LEVEL_OF.get(type(command), 0)
 
 
-def _leaves_no_trace(image: MetadataImage, command: Command | Undecodable, result: CommandResult) -> bool:
-    """Whether a proposal is not remembered: undecodable ones, whose proposer may be damaged as well; and
-    refused levels, which other voters may not be able to read.
+def _should_not_remember(image: MetadataImage, command: Command | Undecodable, result: CommandResult) -> bool:
+    """Whether a proposal's result must not be stored for retries. That holds for undecodable commands, whose
+    proposer id may be damaged too, and at level 1 for a refused `RaiseFeatureLevel`, which other voters may
+    not be able to read.
     """
     is_refused_level = isinstance(command, RaiseFeatureLevel) and isinstance(result, Refused)
     return isinstance(command, Undecodable) or (is_refused_level and image.feature_level < REPLICATION_LEVEL)
@@ -278,7 +281,7 @@ def earlier_result(image: MetadataImage, envelope: Envelope) -> CommandResult | 
     return next((result for sequence, result in proposer.results if sequence == envelope.sequence), None)
 
 
-def _remember(
+def _proposers_with_result(
     image: MetadataImage, index: int, envelope: Envelope, result: CommandResult
 ) -> dict[bytes, ProposerImage]:
     proposers = dict(image.proposers)

@@ -35,8 +35,13 @@ from millpond_broker.core.metadata.image import (
     TopicImage,
     frozen,
 )
-from millpond_broker.core.metadata.partition_transitions import led_if_possible, registered, settled, without
-from millpond_broker.core.metadata.replicas import running, start_of, with_partitions
+from millpond_broker.core.metadata.partition_transitions import (
+    after_registration,
+    with_leader_if_possible,
+    with_losses_settled,
+    without_isr_member,
+)
+from millpond_broker.core.metadata.replicas import current_incarnation, map_partitions, running
 from millpond_broker.core.metadata.results import Applied
 from millpond_broker.core.metadata.topic_changes import with_topics
 
@@ -66,7 +71,7 @@ def init_cluster(image: MetadataImage, _index: int, command: InitCluster) -> tup
     if len(voters) != len(command.voters) or len(voters) > VOTERS_MAX:
         raise InvalidRequest(reason=f"{len(command.voters)} voters: each once, at most {VOTERS_MAX}")
     for voter in command.voters:
-        _check_broker(voter.broker_id, [voter.directory_id, voter.address])
+        _check_broker_fields(voter.broker_id, [voter.directory_id, voter.address])
     changed = replace(
         image,
         cluster_id=command.cluster_id,
@@ -129,7 +134,7 @@ def register_broker(
     it has caught up. The losses that it reports take effect now (rule 15).
     """
     texts = [command.directory_id, command.address, command.peer_address, command.rack, command.version]
-    _check_broker(command.broker_id, texts)
+    _check_broker_fields(command.broker_id, texts)
     if len(command.incarnation) != ID_BYTES:
         raise InvalidRequest(reason=f"an incarnation has {ID_BYTES} bytes")
     known = image.brokers.get(command.broker_id)
@@ -145,7 +150,7 @@ def register_broker(
     same = known if known is not None and known.incarnation == command.incarnation else None
     is_replicated = image.feature_level >= REPLICATION_LEVEL
     if is_replicated:
-        _check_start(image, command, None if same is not None else known)
+        _check_new_incarnation(image, command, None if same is not None else known)
     broker = BrokerImage(
         broker_id=command.broker_id,
         epoch=index if same is None else same.epoch,
@@ -166,11 +171,11 @@ def register_broker(
         image = _remove_previous_incarnation(image, command.broker_id)
     changed = with_broker(image, broker)
     if is_replicated and same is None and known is not None:
-        changed = _with_losses(changed, command, known)
+        changed = _with_reported_losses(changed, command, known)
     return changed, Applied(broker.epoch)
 
 
-def _check_start(image: MetadataImage, command: RegisterBroker, before: BrokerImage | None) -> None:
+def _check_new_incarnation(image: MetadataImage, command: RegisterBroker, before: BrokerImage | None) -> None:
     """Check that a new incarnation may register. `before` is the one that it replaces."""
     if command.feature_level < image.feature_level:
         raise UnsupportedFormat(
@@ -181,7 +186,9 @@ def _check_start(image: MetadataImage, command: RegisterBroker, before: BrokerIm
         raise BrokerNotReady(reason=f"another start of broker {command.broker_id} is {before.state.value}")
 
 
-def _with_losses(image: MetadataImage, command: RegisterBroker, before: BrokerImage) -> MetadataImage:
+def _with_reported_losses(
+    image: MetadataImage, command: RegisterBroker, before: BrokerImage
+) -> MetadataImage:
     """Apply rule 15 to all partitions that have the newly registered broker in their ISR or ELR."""
     reports = {(cut.topic_id, cut.partition): cut for cut in command.cuts}
     was_clean = command.previous_epoch == before.epoch
@@ -192,7 +199,7 @@ def _with_losses(image: MetadataImage, command: RegisterBroker, before: BrokerIm
         for number, old in enumerate(topic.partitions):
             report = reports.get((topic_id, number))
             lost_seat = may_lose_acknowledged and (report is not None or not was_clean)
-            partitions.append(registered(old, broker_id, report, image.brokers, lost_seat=lost_seat))
+            partitions.append(after_registration(old, broker_id, report, image.brokers, lost_seat=lost_seat))
         if any(new is not old for new, old in zip(partitions, topic.partitions, strict=True)):
             topics[topic_id] = replace(topic, partitions=tuple(partitions))
     return with_topics(image, topics.values())
@@ -200,7 +207,7 @@ def _with_losses(image: MetadataImage, command: RegisterBroker, before: BrokerIm
 
 def fence_broker(image: MetadataImage, index: int, command: FenceBroker) -> tuple[MetadataImage, Applied]:
     """Remove a broker from all ISRs, and elect new leaders for its partitions, in a single step (rule 12)."""
-    broker = start_of(image, command.broker_id, command.broker_epoch)
+    broker = current_incarnation(image, command.broker_id, command.broker_epoch)
     if broker.is_lost:
         return image, Applied()
     changed = with_broker(image, replace(broker, state=BrokerState.FENCED, since=index))
@@ -211,7 +218,7 @@ def unfence_broker(image: MetadataImage, index: int, command: UnfenceBroker) -> 
     """Let a broker lead again. In the same step, partitions that waited for it get a leader, and reported
     losses are settled.
     """
-    broker = start_of(image, command.broker_id, command.broker_epoch)
+    broker = current_incarnation(image, command.broker_id, command.broker_epoch)
     if broker.state is not BrokerState.FENCED:
         return image, Applied()
     changed = with_broker(image, replace(broker, state=BrokerState.RUNNING, since=index))
@@ -220,20 +227,20 @@ def unfence_broker(image: MetadataImage, index: int, command: UnfenceBroker) -> 
     def change(topic: TopicImage, old: PartitionImage) -> PartitionImage:
         if old.leader is not None or (broker_id not in old.isr and broker_id not in old.elr):
             return old
-        after = settled(old, brokers)
-        after = led_if_possible(after, alive, topic.min_insync_of(len(old.replicas)))
+        after = with_losses_settled(old, brokers)
+        after = with_leader_if_possible(after, alive, topic.min_insync_of(len(old.replicas)))
         if after.partition_epoch > old.partition_epoch + 1:  # several steps count as one change
             after = replace(after, partition_epoch=old.partition_epoch + 1)
         return after
 
-    return with_partitions(changed, change), Applied()
+    return map_partitions(changed, change), Applied()
 
 
 def stop_broker(image: MetadataImage, index: int, command: StopBroker) -> tuple[MetadataImage, Applied]:
     """Begin a controlled stop (rule 12). If repeated, it also hands over partitions for which others are in
     sync by now.
     """
-    broker = start_of(image, command.broker_id, command.broker_epoch)
+    broker = current_incarnation(image, command.broker_id, command.broker_epoch)
     if broker.state is BrokerState.FENCED:
         return image, Applied()
     if broker.state is BrokerState.RUNNING:
@@ -247,13 +254,13 @@ def _without_broker(image: MetadataImage, broker_id: int, *, keep_last: bool) ->
     def change(topic: TopicImage, old: PartitionImage) -> PartitionImage:
         if broker_id not in old.isr or (keep_last and not any(member in alive for member in old.isr)):
             return old
-        return without(old, broker_id, alive, topic.min_insync_of(len(old.replicas)))
+        return without_isr_member(old, broker_id, alive, topic.min_insync_of(len(old.replicas)))
 
-    return with_partitions(image, change)
+    return map_partitions(image, change)
 
 
 def with_broker(image: MetadataImage, broker: BrokerImage) -> MetadataImage:
-    """Return the image with this entry of a broker."""
+    """Return the image with this broker added or replaced."""
     return replace(image, brokers=frozen(dict(sorted({**image.brokers, broker.broker_id: broker}.items()))))
 
 
@@ -277,7 +284,7 @@ def raise_feature_level(
 
 
 def why_not_raise(image: MetadataImage, command: RaiseFeatureLevel) -> str | None:
-    """Return a reason that names a broker which has not reported support for the level, or None."""
+    """Return why the feature level cannot be raised (a broker has not reported support), or None."""
     reported = {start.broker_id: start.broker_epoch for start in command.supporters}
     for broker_id in sorted({*image.brokers, *image.voters}):
         broker = image.brokers.get(broker_id)
@@ -294,7 +301,7 @@ def claim_controller(
     """Make the claimed term the epoch of the controller."""
     if not image.controller_epoch < command.term < _TERM_END:
         raise FencedEpoch(epoch=command.term, current=image.controller_epoch)
-    _check_broker(command.broker_id, ())
+    _check_broker_fields(command.broker_id, ())
     changed = replace(image, controller_id=command.broker_id, controller_epoch=command.term)
     return changed, Applied(command.term)
 
@@ -316,7 +323,7 @@ def allocate_producer_ids(
     return replace(image, next_producer_id=first + command.count), Applied(first)
 
 
-def _check_broker(broker_id: int, texts: Iterable[str]) -> None:
+def _check_broker_fields(broker_id: int, texts: Iterable[str]) -> None:
     if not 1 <= broker_id <= BROKER_ID_MAX:
         raise InvalidRequest(reason=f"broker id {broker_id} is not within 1 to {BROKER_ID_MAX}")
     if any(len(text) > TEXT_CHARACTERS_MAX for text in texts):
@@ -328,7 +335,7 @@ def _remove_previous_incarnation(image: MetadataImage, broker_id: int) -> Metada
     changed = {}
     for topic_id, topic in image.topics.items():
         partitions = tuple(
-            fenced(partition, broker_id, min(topic.min_insync, len(partition.replicas)))
+            after_fencing(partition, broker_id, min(topic.min_insync, len(partition.replicas)))
             for partition in topic.partitions
         )
         if any(new is not old for new, old in zip(partitions, topic.partitions, strict=True)):
@@ -336,7 +343,7 @@ def _remove_previous_incarnation(image: MetadataImage, broker_id: int) -> Metada
     return with_topics(image, changed.values())
 
 
-def fenced(partition: PartitionImage, broker_id: int, min_insync: int) -> PartitionImage:
+def after_fencing(partition: PartitionImage, broker_id: int, min_insync: int) -> PartitionImage:
     """Return the partition without this broker as leader and in the ISR. The last member stays in the ISR,
     because no other replica has all acknowledged records. `min_insync` is the effective one (rule 13).
     """
@@ -359,5 +366,5 @@ def fenced(partition: PartitionImage, broker_id: int, min_insync: int) -> Partit
 def set_agreed_time(
     image: MetadataImage, _index: int, command: SetAgreedTime
 ) -> tuple[MetadataImage, Applied]:
-    """Store the time by which a clock that is behind is recognized after a restart (rule 45)."""
+    """Store the brokers' agreed time, against which a slow clock is detected after a restart (rule 45)."""
     return replace(image, agreed_at_ms=command.time_ms), Applied()

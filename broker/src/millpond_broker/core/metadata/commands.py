@@ -74,7 +74,9 @@ INTERVALS_LEVEL: Final = 7
 """The feature level from which schedules can have intervals, a time to live for each run, and dates as ids.
 """
 GROUP_BEGINNINGS_LEVEL: Final = 7
-"""The feature level from which groups remember how many partitions their topics have (rule G10)."""
+"""The feature level from which groups store their topics' partition counts, so that they read newer
+partitions from offset 0 (rule G10).
+"""
 CLOCKS_LEVEL: Final = 8
 """The feature level from which brokers compare clocks, and one with a wrong clock stops leading (rule 45)."""
 LEAVING_LEVEL: Final = 8
@@ -239,7 +241,7 @@ class AllocateProducerIds:
 
 @dataclass(frozen=True, slots=True)
 class Barrier:
-    """Changes nothing. Once it is applied, its proposer has seen everything before it."""
+    """A no-op command. Once it is applied, its proposer has seen all earlier commands."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -287,7 +289,7 @@ class RaiseFeatureLevel:
 
 @dataclass(frozen=True, slots=True)
 class FenceBroker:
-    """This incarnation's session has ended: in one step, it leaves all ISRs and stops leading (rule 12)."""
+    """Fences a broker whose session has ended: it leaves all ISRs and stops leading at once (rule 12)."""
 
     broker_id: int
     broker_epoch: int
@@ -295,8 +297,8 @@ class FenceBroker:
 
 @dataclass(frozen=True, slots=True)
 class UnfenceBroker:
-    """This incarnation is alive and has caught up: it may lead and join ISRs. Partitions that wait for it get
-    a leader at once.
+    """Unfences a broker that is alive and has current metadata: it may lead and join ISRs again. Partitions
+    that wait for it get a leader at once.
     """
 
     broker_id: int
@@ -349,9 +351,9 @@ class AlterPartitions:
 
 @dataclass(frozen=True, slots=True)
 class GiveUp:
-    """A replica gives up a partition. Without `leaves`, the leader resigns but keeps its log (rule 40). With
-    `leaves`, the replica has damaged records and leaves ISR and ELR; if it is the last member, it stays and
-    the partition goes offline (rule 15).
+    """A replica's request to stop serving a partition. With `leaves` False, the leader resigns but keeps its
+    log (rule 40). With `leaves` True, the replica has damaged records and leaves ISR and ELR; if it is the
+    last member, it stays and the partition goes offline (rule 15).
     """
 
     topic_id: bytes
@@ -423,7 +425,7 @@ class ReassignPartitions:
 
 @dataclass(frozen=True, slots=True)
 class PartitionSeen:
-    """A partition in the state on which a decision was based."""
+    """A partition, with the partition epoch on which a decision about it was based."""
 
     topic_id: bytes
     partition: int
@@ -544,14 +546,14 @@ class ChangeQuota:
 
 @dataclass(frozen=True, slots=True)
 class SetLeaving:
-    """Names the brokers that are leaving the cluster, and get no new replicas. All others stay."""
+    """Sets which brokers are leaving the cluster, and so get no new replicas. All others are unmarked."""
 
     broker_ids: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class ForgetBroker:
-    """Gives up the data directory of a fenced broker for good (rule 46).
+    """Permanently abandons the data directory of a fenced broker (rule 46).
 
     `successor` is an empty directory that takes its place under the same id. Without one, a broker that has
     neither replicas nor a vote is removed from the metadata. `loses_records` accepts that the directory may
@@ -623,7 +625,7 @@ Command = (
 
 @dataclass(frozen=True, slots=True)
 class Envelope:
-    """A command as it is replicated.
+    """A command with its proposer, sequence number and controller epoch, as stored in the metadata log.
 
     (proposer, sequence) identifies the proposal. A retry after an unknown outcome uses the same pair, and
     gets the result of the first attempt. `controller_epoch` is the epoch that the proposer has claimed.

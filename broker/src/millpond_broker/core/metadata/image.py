@@ -20,7 +20,7 @@ from millpond_broker.core.queues.settings import QueueSettings
 
 
 class BrokerState(enum.Enum):
-    """Whether a broker may lead and be in sync."""
+    """The state of a registered broker, which decides whether it may lead partitions and be in ISRs."""
 
     RUNNING = "running"
     FENCED = "fenced"
@@ -188,7 +188,7 @@ def frozen(mapping: dict[Any, Any]) -> Mapping[Any, Any]:
 
 @dataclass(frozen=True, slots=True)
 class Tally:
-    """Counts over the partitions of all topics."""
+    """Partition counts over all topics: in total, and per broker."""
 
     partitions: int
     unsettled: int
@@ -203,7 +203,7 @@ class Tally:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class TopicSummary:
-    """What is known of `topics` without a scan. Only `topic_changes` reads it."""
+    """Cached counts and recent changes of the topics, which save scans. Only `topic_changes` reads it."""
 
     topics: Mapping[bytes, TopicImage]
     tally: Tally

@@ -9,8 +9,8 @@ from millpond.wire.errors import InvalidRequest
 from millpond_broker.core.metadata.brokers import TEXT_CHARACTERS_MAX, with_broker
 from millpond_broker.core.metadata.commands import ForgetBroker, SetLeaving
 from millpond_broker.core.metadata.image import MetadataImage, frozen
-from millpond_broker.core.metadata.partition_transitions import has_last_copy, without_disk
-from millpond_broker.core.metadata.replicas import members, with_partitions
+from millpond_broker.core.metadata.partition_transitions import after_disk_loss, has_last_copy
+from millpond_broker.core.metadata.replicas import map_partitions, members
 from millpond_broker.core.metadata.results import Applied
 
 NAMED_MAX: Final = 3
@@ -28,7 +28,7 @@ def set_leaving(image: MetadataImage, _index: int, command: SetLeaving) -> tuple
 
 
 def forget_broker(image: MetadataImage, _index: int, command: ForgetBroker) -> tuple[MetadataImage, Applied]:
-    """Give up a data directory. It is refused from then on, because another may have replaced it."""
+    """Abandon a broker's data directory. It can never register again, as another may have replaced it."""
     broker_id, successor = command.broker_id, command.successor
     broker = image.brokers.get(broker_id)
     if broker is not None and successor and broker.directory_id == successor:
@@ -44,7 +44,7 @@ def forget_broker(image: MetadataImage, _index: int, command: ForgetBroker) -> t
         _check_nothing_is_lost(image, command)
     regains_vote = bool(successor) and (broker_id in image.voters or broker.regains_vote)
     image = with_broker(image, replace(broker, directory_id=successor, regains_vote=regains_vote))
-    return with_partitions(image, lambda _topic, old: without_disk(old, broker_id)), Applied()
+    return map_partitions(image, lambda _topic, old: after_disk_loss(old, broker_id)), Applied()
 
 
 def _check_nothing_is_lost(image: MetadataImage, command: ForgetBroker) -> None:

@@ -46,7 +46,7 @@ def _first_live_candidate(
     return None
 
 
-def led(old: PartitionImage, leader: int, min_insync: int) -> PartitionImage:
+def with_clean_leader(old: PartitionImage, leader: int, min_insync: int) -> PartitionImage:
     """Return the partition with a leader that has all acknowledged records, in the next leader epoch. Without
     an ISR, the leader becomes the ISR.
     """
@@ -63,7 +63,7 @@ def _with_new_leader(
         partition_epoch=partition_epoch,
         replicas=old.replicas,
         isr=isr,
-        elr=_eligible(old, isr, min_insync),
+        elr=_next_elr(old, isr, min_insync),
         recovering_epoch=old.recovering_epoch,
         adding=old.adding,
         removing=old.removing,
@@ -71,7 +71,7 @@ def _with_new_leader(
     )
 
 
-def led_in_recovery(old: PartitionImage, leader: int) -> PartitionImage:
+def with_recovering_leader(old: PartitionImage, leader: int) -> PartitionImage:
     """Return the partition with a leader that may lack acknowledged records. Its log becomes authoritative:
     the ELR is cleared, and reported losses are settled.
     """
@@ -88,29 +88,31 @@ def led_in_recovery(old: PartitionImage, leader: int) -> PartitionImage:
     )
 
 
-def led_if_possible(old: PartitionImage, alive: Container[int], min_insync: int) -> PartitionImage:
+def with_leader_if_possible(old: PartitionImage, alive: Container[int], min_insync: int) -> PartitionImage:
     """Return the partition with a leader if it has none and one can be elected."""
     leader = next_leader(old, alive) if old.leader is None else None
-    return old if leader is None else led(old, leader, min_insync)
+    return old if leader is None else with_clean_leader(old, leader, min_insync)
 
 
-def resigned(old: PartitionImage, broker_id: int, alive: Container[int], min_insync: int) -> PartitionImage:
-    """End the epoch of the leader (rule 40). Another replica leads, or the same one in the next epoch if
-    there is no other.
+def after_resignation(
+    old: PartitionImage, broker_id: int, alive: Container[int], min_insync: int
+) -> PartitionImage:
+    """Return the partition after its leader resigns (rule 40). Another replica leads, or the same one in the
+    next epoch if there is no other.
     """
     assert old.leader == broker_id, "who resigns leads"
     if next_leader(old, alive, but=broker_id) is not None:
         # Remove it from the ISR as well until its disk works again; otherwise it would be preferred at once.
-        return without(old, broker_id, alive, min_insync)
+        return without_isr_member(old, broker_id, alive, min_insync)
     if broker_id in alive:
-        return led(old, broker_id, min_insync)
+        return with_clean_leader(old, broker_id, min_insync)
     return replace(old, leader=None, last_leader=broker_id, partition_epoch=old.partition_epoch + 1)
 
 
 # --- members (rules 11 and 13) ---------------------------------------------------------------------------
 
 
-def _eligible(old: PartitionImage, isr: Members, min_insync: int, unseated: Members = ()) -> Members:
+def _next_elr(old: PartitionImage, isr: Members, min_insync: int, unseated: Members = ()) -> Members:
     """Return the new ELR (rule 13): empty if enough members are in sync, otherwise all other members of the
     old ISR and ELR.
     """
@@ -130,7 +132,7 @@ def with_isr(old: PartitionImage, isr: Members, unseated: Members, min_insync: i
     partition epoch, by which a leader invalidates its earlier requests (`InSync.answered`).
     """
     ordered = tuple([member for member in old.replicas if member in isr])
-    elr = _eligible(old, ordered, min_insync, unseated)
+    elr = _next_elr(old, ordered, min_insync, unseated)
     return PartitionImage(
         leader=old.leader,
         leader_epoch=old.leader_epoch,
@@ -145,7 +147,7 @@ def with_isr(old: PartitionImage, isr: Members, unseated: Members, min_insync: i
     )
 
 
-def without(
+def without_isr_member(
     old: PartitionImage, broker_id: int, alive: Container[int], min_insync: int, *, unseated: bool = False
 ) -> PartitionImage:
     """Remove a broker from the ISR, and elect another leader if it led. It stays eligible by rule 13. If it
@@ -156,9 +158,9 @@ def without(
     if broker_id not in old.isr and not (unseated and broker_id in old.replicas and (old.isr or old.elr)):
         return old
     isr = tuple([member for member in old.isr if member != broker_id])
-    elr = _eligible(old, isr, min_insync, (broker_id,) if unseated else ())
+    elr = _next_elr(old, isr, min_insync, (broker_id,) if unseated else ())
     if not isr and not elr and (broker_id in old.isr or broker_id in old.elr):
-        return _offline(old, broker_id)
+        return _taken_offline(old, broker_id)
     leader, epoch, last = old.leader, old.leader_epoch, old.last_leader
     if leader is None or leader == broker_id:
         last = last if leader is None else leader
@@ -180,7 +182,7 @@ def without(
         adding=old.adding,
         removing=old.removing,
         floors=_with_floors(old, (broker_id,)) if unseated else old.floors,
-        cuts=_cuts_of(old, elr) if leader is None else (),
+        cuts=_truncations_of(old, elr) if leader is None else (),
     )
 
 
@@ -190,7 +192,7 @@ def _with_floors(old: PartitionImage, members: Members) -> tuple[tuple[int, int]
     return tuple(sorted(floors.items()))
 
 
-def _offline(old: PartitionImage, broker_id: int) -> PartitionImage:
+def _taken_offline(old: PartitionImage, broker_id: int) -> PartitionImage:
     """Return the partition offline, with only this broker in the ELR, which cannot serve its log."""
     if old.is_offline:
         return old
@@ -206,7 +208,7 @@ def _offline(old: PartitionImage, broker_id: int) -> PartitionImage:
         adding=old.adding,
         removing=old.removing,
         floors=old.floors,
-        cuts=_cuts_of(old, (broker_id,)),
+        cuts=_truncations_of(old, (broker_id,)),
         is_offline=True,
     )
 
@@ -224,7 +226,7 @@ def with_cleared_elr(old: PartitionImage) -> PartitionImage:
 # --- losses at a start (rule 15) -------------------------------------------------------------------------
 
 
-def _cuts_of(old: PartitionImage, elr: Members) -> tuple[Truncation, ...]:
+def _truncations_of(old: PartitionImage, elr: Members) -> tuple[Truncation, ...]:
     return old.cuts and tuple(cut for cut in old.cuts if cut.broker_id in elr)
 
 
@@ -239,14 +241,14 @@ def _remove_from_elr(old: PartitionImage, members: Container[int]) -> PartitionI
     return replace(
         old,
         elr=elr,
-        cuts=_cuts_of(old, elr),
+        cuts=_truncations_of(old, elr),
         last_leader=last,
         is_offline=False,
         partition_epoch=old.partition_epoch + 1,
     )
 
 
-def registered(
+def after_registration(
     old: PartitionImage,
     broker_id: int,
     report: TruncationReport | None,
@@ -269,7 +271,7 @@ def registered(
         if old.cuts:
             others = [cut for cut in old.cuts if cut.broker_id != broker_id]
             cuts = tuple(sorted([*others, mine], key=lambda cut: cut.broker_id))
-    if cuts and (old.isr or _is_anybody_uncut(old, cuts, brokers)):
+    if cuts and (old.isr or _has_registered_intact_member(old, cuts, brokers)):
         return _remove_from_elr(old, [cut.broker_id for cut in cuts])
     if cuts == old.cuts and not old.is_offline:
         return old
@@ -290,10 +292,10 @@ def registered(
     )
 
 
-def _is_anybody_uncut(
+def _has_registered_intact_member(
     old: PartitionImage, cuts: tuple[Truncation, ...], brokers: Mapping[int, BrokerImage]
 ) -> bool:
-    """Whether an ELR member without losses has registered, and was not fenced since."""
+    """Whether an ELR member that lost no records has registered, and was not fenced since."""
     cut = [entry.broker_id for entry in cuts]
     for member in old.elr:
         if member not in cut and (broker := brokers.get(member)) is not None and not broker.is_lost:
@@ -301,9 +303,9 @@ def _is_anybody_uncut(
     return False
 
 
-def settled(old: PartitionImage, brokers: Mapping[int, BrokerImage]) -> PartitionImage:
-    """Remove members with losses from the ELR, once one without losses has registered and is not lost."""
-    if old.cuts and _is_anybody_uncut(old, old.cuts, brokers):
+def with_losses_settled(old: PartitionImage, brokers: Mapping[int, BrokerImage]) -> PartitionImage:
+    """Remove ELR members that lost records, once an intact one has registered and was not fenced since."""
+    if old.cuts and _has_registered_intact_member(old, old.cuts, brokers):
         return _remove_from_elr(old, [cut.broker_id for cut in old.cuts])
     return old
 
@@ -311,8 +313,8 @@ def settled(old: PartitionImage, brokers: Mapping[int, BrokerImage]) -> Partitio
 # --- lost disks (rule 46) --------------------------------------------------------------------------------
 
 
-def _is_waited_for(old: PartitionImage, broker_id: int) -> bool:
-    """Whether the partition has no leader, and is waiting for this fenced broker to bring its records."""
+def _waits_for_broker(old: PartitionImage, broker_id: int) -> bool:
+    """Whether the partition has no leader, and needs this fenced broker to return with its records."""
     if old.isr or broker_id not in old.replicas or Truncation(broker_id, None, 0) in old.cuts:
         return False
     return broker_id in old.elr if old.elr else old.last_leader == broker_id
@@ -320,14 +322,14 @@ def _is_waited_for(old: PartitionImage, broker_id: int) -> bool:
 
 def has_last_copy(old: PartitionImage, broker_id: int) -> bool:
     """Whether a fenced broker may have acknowledged records that no other replica has."""
-    return _is_waited_for(old, broker_id) and set(_untruncated_members(old, old.elr)) <= {broker_id}
+    return _waits_for_broker(old, broker_id) and set(_untruncated_members(old, old.elr)) <= {broker_id}
 
 
-def without_disk(old: PartitionImage, broker_id: int) -> PartitionImage:
-    """Return the partition after a fenced broker has lost everything. It leaves the ELR. As the last member,
-    it stays with a log that is known to be empty, so that any other replica is elected before it.
+def after_disk_loss(old: PartitionImage, broker_id: int) -> PartitionImage:
+    """Return the partition after a fenced broker has lost its disk. The broker leaves the ELR. As the last
+    member, it stays with a log that is known to be empty, so that any other replica is elected first.
     """
-    if not _is_waited_for(old, broker_id) or set(old.elr) - {broker_id}:
+    if not _waits_for_broker(old, broker_id) or set(old.elr) - {broker_id}:
         return _remove_from_elr(old, (broker_id,)) if old.isr or len(old.elr) > 1 else old
     return replace(
         old,
@@ -341,9 +343,9 @@ def without_disk(old: PartitionImage, broker_id: int) -> PartitionImage:
 # --- reassignment ----------------------------------------------------------------------------------------
 
 
-def reassigned(old: PartitionImage, target: Assignment) -> PartitionImage:
-    """Start a reassignment to the target. New replicas are added at once, and old ones stay until `finished`.
-    Replicas that an earlier reassignment added and that are not needed are removed at once.
+def with_reassignment_started(old: PartitionImage, target: Assignment) -> PartitionImage:
+    """Start a reassignment to the target. New replicas are added at once, and old ones stay until it is
+    finished. Replicas that an earlier reassignment added and that are not needed are removed at once.
     """
     base = [member for member in old.replicas if member not in old.adding]
     leaving = tuple(
@@ -370,7 +372,7 @@ def reassigned(old: PartitionImage, target: Assignment) -> PartitionImage:
     )
 
 
-def why_not_finished(old: PartitionImage, min_insync: int) -> str | None:
+def why_not_finish_reassignment(old: PartitionImage, min_insync: int) -> str | None:
     """Return the reason why a reassignment cannot be finished yet, or None. `min_insync` is the effective
     value for the target.
     """
@@ -384,9 +386,9 @@ def why_not_finished(old: PartitionImage, min_insync: int) -> str | None:
     return None
 
 
-def finished(old: PartitionImage, alive: Container[int], min_insync: int) -> PartitionImage:
+def with_reassignment_finished(old: PartitionImage, alive: Container[int], min_insync: int) -> PartitionImage:
     """Finish a reassignment. Enough target replicas are in sync, so the ELR is empty."""
-    assert why_not_finished(old, min_insync) is None, "asked before"
+    assert why_not_finish_reassignment(old, min_insync) is None, "asked before"
     target = old.target
     isr = tuple(member for member in target if member in old.isr)
     stays = old.leader if old.leader in isr else None

@@ -45,15 +45,15 @@ from millpond_broker.core.metadata.image import (
     TopicImage,
 )
 from millpond_broker.core.metadata.partition_transitions import (
-    finished,
-    led,
-    led_in_recovery,
+    after_resignation,
     next_leader,
-    reassigned,
-    resigned,
-    why_not_finished,
+    why_not_finish_reassignment,
+    with_clean_leader,
     with_isr,
-    without,
+    with_reassignment_finished,
+    with_reassignment_started,
+    with_recovering_leader,
+    without_isr_member,
 )
 from millpond_broker.core.metadata.results import Applied, Refused, RefusedItem
 from millpond_broker.core.metadata.topic_changes import tally, with_topics
@@ -81,7 +81,7 @@ def alter_partitions(
     image: MetadataImage, _index: int, command: AlterPartitions
 ) -> tuple[MetadataImage, Applied]:
     """Apply a leader's changes of ISRs (rule 11)."""
-    sender = start_of(image, command.broker_id, command.broker_epoch)
+    sender = current_incarnation(image, command.broker_id, command.broker_epoch)
 
     def change(topic: TopicImage, old: PartitionImage, item: InSyncChange) -> PartitionImage:
         isr = _checked_isr(image, sender, old, item)
@@ -91,8 +91,8 @@ def alter_partitions(
 
 
 def _check_leader_epochs(old: PartitionImage, item: InSyncChange) -> None:
-    """Make the first two checks of rule 11. If the sender knows newer epochs than this image, it must ask
-    again.
+    """Check the leader epoch and the partition epoch of an ISR change (the first two checks of rule 11). A
+    sender that knows newer epochs than this image must retry.
     """
     if item.leader_epoch > old.leader_epoch or item.partition_epoch_seen > old.partition_epoch:
         raise NotController
@@ -103,10 +103,10 @@ def _check_leader_epochs(old: PartitionImage, item: InSyncChange) -> None:
 def _checked_isr(
     image: MetadataImage, sender: BrokerImage, old: PartitionImage, item: InSyncChange
 ) -> tuple[int, ...]:
-    """Make the other checks of rule 11 in their order."""
+    """Validate the sender and the members of an ISR change (the rest of rule 11), and return the new ISR."""
     if sender.broker_id != old.leader:
         raise InvalidRequest(reason=f"broker {sender.broker_id} does not lead; {old.leader} does")
-    _check_seen(old, item)
+    _check_partition_epoch(old, item)
     isr = tuple([member.broker_id for member in item.isr])
     members = set(isr)
     if len(members) != len(isr) or not members.issubset(old.replicas) or sender.broker_id not in members:
@@ -116,7 +116,7 @@ def _checked_isr(
     for member in item.isr:
         if member.broker_id not in old.isr:
             _check_eligible(image, member.broker_id, member.broker_epoch)
-            _check_floor(old, member)
+            _check_position_not_stale(old, member)
     return isr
 
 
@@ -124,16 +124,16 @@ def give_up_partitions(
     image: MetadataImage, _index: int, command: GiveUpPartitions
 ) -> tuple[MetadataImage, Applied]:
     """Apply resignations of leaders, and withdrawals from ISR and ELR (rules 15 and 40)."""
-    broker_id = start_of(image, command.broker_id, command.broker_epoch).broker_id
+    broker_id = current_incarnation(image, command.broker_id, command.broker_epoch).broker_id
     alive = running(image)
 
     def change(topic: TopicImage, old: PartitionImage, item: GiveUp) -> PartitionImage:
         min_insync = topic.min_insync_of(len(old.replicas))
         if item.leaves:
-            return without(old, broker_id, alive, min_insync, unseated=True)
+            return without_isr_member(old, broker_id, alive, min_insync, unseated=True)
         if old.leader != broker_id:
             raise InvalidRequest(reason=f"broker {broker_id} does not lead; {old.leader} does")
-        return resigned(old, broker_id, alive, min_insync)
+        return after_resignation(old, broker_id, alive, min_insync)
 
     return _apply_each(image, command.partitions, change)
 
@@ -153,12 +153,12 @@ def elect_leaders(image: MetadataImage, _index: int, command: ElectLeaders) -> t
         if item.kind == ElectionKind.RELIEVING and image.feature_level >= CLOCKS_LEVEL:
             if old.leader in (None, leader) or leader not in old.isr:
                 raise InvalidRequest(reason=f"broker {leader} cannot relieve {old.leader}")
-            return led(old, leader, min_insync)
+            return with_clean_leader(old, leader, min_insync)
         if why := _why_not_elected(alive, topic, old, item):
             raise InvalidRequest(reason=why)
         if item.kind in (ElectionKind.CLEAN, ElectionKind.PREFERRED):
-            return led(old, leader, min_insync)
-        return led_in_recovery(old, leader)
+            return with_clean_leader(old, leader, min_insync)
+        return with_recovering_leader(old, leader)
 
     return _apply_each(image, command.elections, change)
 
@@ -183,14 +183,18 @@ def _why_not_elected(
         case ElectionKind.RECOVERING | ElectionKind.UNCLEAN if clean is not None:
             return f"broker {clean} has what was acknowledged"
         case ElectionKind.RECOVERING:
-            return None if leader in recoverable(topic, old) else f"broker {leader} is not the one to recover"
+            return (
+                None
+                if leader in recovery_candidates(topic, old)
+                else f"broker {leader} is not the one to recover"
+            )
         case ElectionKind.UNCLEAN:
             return None
         case _:
             return f"no kind of election has the number {item.kind}"
 
 
-def recoverable(topic: TopicImage, old: PartitionImage) -> tuple[int, ...]:
+def recovery_candidates(topic: TopicImage, old: PartitionImage) -> tuple[int, ...]:
     """Return the replicas that may lead in recovery. Without ISR and ELR, that is the last leader (rule 14).
     If all reachable members of the ELR have losses, those with the most records qualify, once as many have
     reported as the minimum ISR requires (rule 15). The controller decides whether to wait for more reports.
@@ -218,7 +222,7 @@ def reassign_partitions(
             raise InvalidRequest(reason=f"replicas {target[:REPLICAS_MAX]}: each once, at least one")
         if unknown := [member for member in target if member not in image.brokers]:
             raise InvalidRequest(reason=f"broker {unknown[0]} has not registered")
-        return reassigned(old, target)
+        return with_reassignment_started(old, target)
 
     return _apply_each(image, command.reassignments, change)
 
@@ -231,9 +235,9 @@ def finish_reassignments(
 
     def change(topic: TopicImage, old: PartitionImage, _item: PartitionSeen) -> PartitionImage:
         min_insync = topic.min_insync_of(len(old.target))
-        if why := why_not_finished(old, min_insync):
+        if why := why_not_finish_reassignment(old, min_insync):
             raise InvalidRequest(reason=why)
-        return finished(old, alive, min_insync)
+        return with_reassignment_finished(old, alive, min_insync)
 
     return _apply_each(image, command.partitions, change)
 
@@ -242,7 +246,7 @@ def finish_reassignments(
 
 
 def running(image: MetadataImage) -> frozenset[int]:
-    """Return the brokers that may lead and join an ISR."""
+    """Return the ids of the running brokers. Only they may lead and join an ISR."""
     return frozenset(key for key, broker in image.brokers.items() if broker.state is BrokerState.RUNNING)
 
 
@@ -254,12 +258,14 @@ def members(image: MetadataImage) -> frozenset[int]:
 
 
 def leaving(image: MetadataImage) -> frozenset[int]:
-    """Return the brokers that get no new replicas."""
+    """Return the ids of the brokers that are leaving the cluster, and so get no new replicas."""
     return frozenset(key for key, broker in image.brokers.items() if broker.is_leaving)
 
 
-def start_of(image: MetadataImage, broker_id: int, broker_epoch: int) -> BrokerImage:
-    """Return the broker if `broker_epoch` is its latest (rule 12). Raises InvalidRequest, FencedEpoch."""
+def current_incarnation(image: MetadataImage, broker_id: int, broker_epoch: int) -> BrokerImage:
+    """Return the broker, checking that `broker_epoch` is current (rule 12). Raises InvalidRequest,
+    FencedEpoch.
+    """
     broker = image.brokers.get(broker_id)
     if broker is None:
         raise InvalidRequest(reason=f"broker {broker_id} has not registered")
@@ -268,19 +274,19 @@ def start_of(image: MetadataImage, broker_id: int, broker_epoch: int) -> BrokerI
     return broker
 
 
-def with_partitions(
+def map_partitions(
     image: MetadataImage, change: Callable[[TopicImage, PartitionImage], PartitionImage]
 ) -> MetadataImage:
-    """Return the image with all partitions changed. Topics without changes stay the same objects."""
+    """Return the image with `change` applied to every partition. Unchanged topics stay the same objects."""
     changed = {}
     for topic_id, topic in image.topics.items():
         partitions = tuple([change(topic, old) for old in topic.partitions])
-        if any(map(_is_not, partitions, topic.partitions)):
+        if any(map(_is_other_object, partitions, topic.partitions)):
             changed[topic_id] = replace(topic, partitions=partitions)
     return with_topics(image, changed.values())
 
 
-def _is_not(one: object, other: object) -> bool:
+def _is_other_object(one: object, other: object) -> bool:
     return one is not other
 
 
@@ -296,15 +302,15 @@ def _check_eligible(image: MetadataImage, broker_id: int, broker_epoch: int | No
         raise IneligibleReplica(broker=broker_id, reason=reason)
 
 
-def _check_floor(old: PartitionImage, member: InSyncMember) -> None:
+def _check_position_not_stale(old: PartitionImage, member: InSyncMember) -> None:
     for broker_id, floor in old.floors:
         if broker_id == member.broker_id and member.stated_in < floor:
             reason = f"it stated its position in partition epoch {member.stated_in}, and has another log"
             raise IneligibleReplica(broker=broker_id, reason=f"{reason} since {floor}")
 
 
-def _check_seen(old: PartitionImage, item: _Item) -> None:
-    """Refuse a change that was based on another state of the partition (rule 12)."""
+def _check_partition_epoch(old: PartitionImage, item: _Item) -> None:
+    """Refuse a change that was based on another partition epoch than the current one (rule 12)."""
     if item.partition_epoch_seen > old.partition_epoch:
         raise NotController
     if item.partition_epoch_seen < old.partition_epoch:
@@ -331,16 +337,18 @@ def _apply_each(
             states = changed.setdefault(item.topic_id, {})
             old = states.get(item.partition) or _partition(topic, item.partition)
             if check is None:
-                _check_seen(old, item)
+                _check_partition_epoch(old, item)
             else:
                 check(old, item)
             states[item.partition] = change(topic, old, item)
         except MillpondError as error:
             refused.append(RefusedItem(position, Refused.of(error)))
-    return _with_states(image, changed), Applied(tuple(refused))
+    return _with_partition_states(image, changed), Applied(tuple(refused))
 
 
-def _with_states(image: MetadataImage, changed: dict[bytes, dict[int, PartitionImage]]) -> MetadataImage:
+def _with_partition_states(
+    image: MetadataImage, changed: dict[bytes, dict[int, PartitionImage]]
+) -> MetadataImage:
     topics = {}
     for topic_id, states in changed.items():
         there = image.topics[topic_id]

@@ -15,15 +15,15 @@ _FACT_CHARACTERS_MAX: Final = 256
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """The command changed nothing. The reason is an error code with its facts."""
+    """The result of a refused command, which changed nothing: an error code and that error's fields."""
 
     code: ErrorCode
     facts: tuple[tuple[str, Fact], ...]
 
     @classmethod
     def of(cls, error: MillpondError) -> Refused:
-        """Convert an error to a value."""
-        return cls(error.code, tuple((name, _fact(value)) for name, value in error.facts().items()))
+        """Convert an error to a result that can be stored."""
+        return cls(error.code, tuple((name, _storable_fact(value)) for name, value in error.facts().items()))
 
     @property
     def error(self) -> MillpondError:
@@ -32,7 +32,7 @@ class Refused:
         return ERRORS[self.code](**facts)
 
 
-def _fact(value: object) -> Fact:
+def _storable_fact(value: object) -> Fact:
     if value is None or type(value) is int:
         return value
     return str(value)[:_FACT_CHARACTERS_MAX]

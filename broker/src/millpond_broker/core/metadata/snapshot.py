@@ -45,7 +45,7 @@ def digest(image: MetadataImage) -> bytes:
 def to_snapshot(image: MetadataImage) -> dict[str, Any]:
     """Convert an image to plain values."""
     # Optional parts are left out when empty, so that the snapshot equals that of older versions.
-    later = _queues("queue_defaults", image.queue_defaults) | access.to_values(image.access)
+    later = _queue_values("queue_defaults", image.queue_defaults) | access.to_values(image.access)
     later |= {"agreed_at_ms": image.agreed_at_ms} if image.agreed_at_ms else {}
     return later | {
         "format": FORMAT if _is_replicated(image) else 1,
@@ -56,11 +56,11 @@ def to_snapshot(image: MetadataImage) -> dict[str, Any]:
         "controller_id": image.controller_id,
         "controller_epoch": image.controller_epoch,
         "brokers": {
-            str(key): _broker(broker, _is_replicated(image)) for key, broker in image.brokers.items()
+            str(key): _broker_values(broker, _is_replicated(image)) for key, broker in image.brokers.items()
         },
-        "topics": {key.hex(): _topic(topic) for key, topic in image.topics.items()},
+        "topics": {key.hex(): _topic_values(topic) for key, topic in image.topics.items()},
         "next_producer_id": image.next_producer_id,
-        "proposers": {key.hex(): _proposer(proposer) for key, proposer in image.proposers.items()},
+        "proposers": {key.hex(): _proposer_values(proposer) for key, proposer in image.proposers.items()},
     }
 
 
@@ -103,7 +103,7 @@ def _is_replicated(image: MetadataImage) -> bool:
     return image.feature_level >= REPLICATION_LEVEL
 
 
-def _broker(broker: BrokerImage, is_replicated: bool) -> dict[str, Any]:
+def _broker_values(broker: BrokerImage, is_replicated: bool) -> dict[str, Any]:
     later = {"feature_level": broker.feature_level, "since": broker.since} if is_replicated else {}
     later |= {name: True for name in ("is_leaving", "regains_vote") if getattr(broker, name)}
     return later | {
@@ -128,7 +128,7 @@ def _to_broker(broker_id: int, values: Mapping[str, Any]) -> BrokerImage:
     )
 
 
-def _queues(key: str, queues: Mapping[str, QueueSettings]) -> dict[str, Any]:
+def _queue_values(key: str, queues: Mapping[str, QueueSettings]) -> dict[str, Any]:
     """Return the queues under `key`, or an empty dict if there are none, as before level 4."""
     return {key: {name: dict(to_pairs(settings)) for name, settings in queues.items()}} if queues else {}
 
@@ -137,8 +137,8 @@ def _to_queues(values: Mapping[str, Mapping[str, str]]) -> Mapping[str, QueueSet
     return frozen({name: changed(DEFAULTS, tuple(values[name].items())) for name in sorted(values)})
 
 
-def _topic(topic: TopicImage) -> dict[str, Any]:
-    return _queues("queues", topic.queues) | {
+def _topic_values(topic: TopicImage) -> dict[str, Any]:
+    return _queue_values("queues", topic.queues) | {
         "name": topic.name,
         "replicas": topic.replicas,
         "min_insync": topic.min_insync,
@@ -201,11 +201,11 @@ def _to_partition(values: Sequence[Any]) -> PartitionImage:
     )
 
 
-def _proposer(proposer: ProposerImage) -> dict[str, Any]:
+def _proposer_values(proposer: ProposerImage) -> dict[str, Any]:
     return {
         "last_index": proposer.last_index,
         "forgotten_below": proposer.forgotten_below,
-        "results": [[sequence, _result(result)] for sequence, result in proposer.results],
+        "results": [[sequence, _result_values(result)] for sequence, result in proposer.results],
     }
 
 
@@ -214,8 +214,8 @@ def _to_proposer(values: Mapping[str, Any]) -> ProposerImage:
     return ProposerImage(values["last_index"], values["forgotten_below"], results)
 
 
-def _result(result: CommandResult) -> dict[str, Any]:
-    return {"applied": _value(result.value)} if isinstance(result, Applied) else _refusal_fields(result)
+def _result_values(result: CommandResult) -> dict[str, Any]:
+    return {"applied": _plain_value(result.value)} if isinstance(result, Applied) else _refusal_fields(result)
 
 
 def _to_result(values: Mapping[str, Any]) -> CommandResult:
@@ -230,7 +230,7 @@ def _to_refused(values: Mapping[str, Any]) -> Refused:
     return Refused(ErrorCode(values["refused"]), tuple((name, value) for name, value in values["facts"]))
 
 
-def _value(value: Value) -> Any:
+def _plain_value(value: Value) -> Any:
     match value:
         case bytes():
             return {"bytes": value.hex()}

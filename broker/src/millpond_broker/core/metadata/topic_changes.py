@@ -38,15 +38,15 @@ def with_topics(
         by_name.update((topic.name, key) for key, topic in new.items())
         topic_ids = frozen(by_name)
     topics.update(new)
-    before = _summary(image)
+    before = _matching_summary(image)
     steps = () if before is None else (*before.steps, (before.mark, ids))[-STEPS_MAX:]
     summary = TopicSummary(frozen(topics), _updated_tally(tally(image), new.values(), old), object(), steps)
     return replace(image, topics=summary.topics, topic_ids=topic_ids, summary=summary)
 
 
 def tally(image: MetadataImage) -> Tally:
-    """Return the counts over all partitions."""
-    summary = _summary(image)
+    """Return the partition counts of the whole cluster, from the cached summary if there is one."""
+    summary = _matching_summary(image)
     return (
         _updated_tally(Tally(0, 0, {}, {}), image.topics.values(), ()) if summary is None else summary.tally
     )
@@ -57,11 +57,11 @@ def changed_topics(before: MetadataImage, after: MetadataImage) -> list[bytes]:
     old, new = before.topics, after.topics
     if old is new:
         return []
-    return [key for key in _candidates(before, after) if old.get(key) is not new.get(key)]
+    return [key for key in _possibly_changed_ids(before, after) if old.get(key) is not new.get(key)]
 
 
-def _candidates(before: MetadataImage, after: MetadataImage) -> Iterable[bytes]:
-    old, new = _summary(before), _summary(after)
+def _possibly_changed_ids(before: MetadataImage, after: MetadataImage) -> Iterable[bytes]:
+    old, new = _matching_summary(before), _matching_summary(after)
     if old is not None and new is not None:
         for at in reversed(range(len(new.steps))):
             if new.steps[at][0] is old.mark:
@@ -69,7 +69,7 @@ def _candidates(before: MetadataImage, after: MetadataImage) -> Iterable[bytes]:
     return _copy(after.topics) | _copy(before.topics)
 
 
-def _summary(image: MetadataImage) -> TopicSummary | None:
+def _matching_summary(image: MetadataImage) -> TopicSummary | None:
     summary = image.summary
     return summary if summary is not None and summary.topics is image.topics else None
 

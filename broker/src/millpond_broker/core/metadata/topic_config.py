@@ -27,7 +27,7 @@ from millpond_broker.core.metadata.commands import (
 _DAY_MS: Final = 24 * 3600 * 1000
 
 
-def _integer(
+def _integer_field(
     default: int | None, minimum: int, maximum: int, *, unlimited: bool = False, level: int = 0
 ) -> Any:
     """Return a field with inclusive bounds. With `unlimited`, -1 in a configuration means None: no limit."""
@@ -35,7 +35,9 @@ def _integer(
     return dataclasses.field(default=default, metadata=metadata)
 
 
-def _choice(default: str, *choices: str, level: int = 0, aliases: Mapping[str, str] | None = None) -> Any:
+def _choice_field(
+    default: str, *choices: str, level: int = 0, aliases: Mapping[str, str] | None = None
+) -> Any:
     """Return a field that accepts one of the given words. `level` is that of all words but the default."""
     metadata = {"choices": choices, "aliases": aliases or {}, "level": level}
     return dataclasses.field(default=default, metadata=metadata)
@@ -45,27 +47,27 @@ def _choice(default: str, *choices: str, level: int = 0, aliases: Mapping[str, s
 class TopicConfig:
     """The settings of a topic. Times are in ms, sizes in bytes; None means no limit and is written as -1."""
 
-    flush: Literal["commit", "interval"] = _choice("commit", "commit", "interval")
+    flush: Literal["commit", "interval"] = _choice_field("commit", "commit", "interval")
     """When a record is acknowledged: with `commit`, after it was synced to disk; with `interval`, before
     that, so a power loss may take the records since the last sync. It cannot be changed after the topic was
     created."""
-    flush_interval_ms: int = _integer(1000, 10, 3_600_000)
+    flush_interval_ms: int = _integer_field(1000, 10, 3_600_000)
     """How often records are synced with `flush=interval`. A longer interval costs less work, but a power loss
     may take more records."""
-    retention_ms: int | None = _integer(7 * _DAY_MS, 1, 2**62, unlimited=True)
+    retention_ms: int | None = _integer_field(7 * _DAY_MS, 1, 2**62, unlimited=True)
     """How long records are kept, counted from their timestamp or from when they were written, whichever is
     later. Only whole segments are deleted."""
-    retention_bytes: int | None = _integer(None, 0, 2**62, unlimited=True)
+    retention_bytes: int | None = _integer_field(None, 0, 2**62, unlimited=True)
     """The size of each partition up to which records are kept. The oldest segment is deleted if the others
     still hold at least this much."""
-    segment_bytes: int = _integer(64 << 20, 1 << 12, 1 << 30)
+    segment_bytes: int = _integer_field(64 << 20, 1 << 12, 1 << 30)
     """The size at which a segment file is full and the next one begins. Retention deletes whole segments."""
-    segment_ms: int | None = _integer(7 * _DAY_MS, 1, 2**62, unlimited=True)
+    segment_ms: int | None = _integer_field(7 * _DAY_MS, 1, 2**62, unlimited=True)
     """The span of record timestamps at which the next segment begins, so that `retention_ms` can delete old
     ones."""
-    record_bytes_max: int = _integer(1 << 20, 1, BODY_BYTES_MAX // 2)
+    record_bytes_max: int = _integer_field(1 << 20, 1, BODY_BYTES_MAX // 2)
     """The largest size of a record's key, value and headers together. Every consumer needs memory for it."""
-    cleanup_policy: Literal["delete", "compact", "both"] = _choice(
+    cleanup_policy: Literal["delete", "compact", "both"] = _choice_field(
         "delete",
         "delete",
         "compact",
@@ -76,45 +78,51 @@ class TopicConfig:
     """`delete` deletes old segments. `compact` keeps the latest record of each key, for ever; a record
     without a value deletes its key, and records without a key are refused. `both` does both. A topic that was
     compacted cannot go back to `delete`."""
-    compaction_dirty_percent: int = _integer(50, 1, 99, level=TOPIC_SETTINGS_LEVEL)
+    compaction_dirty_percent: int = _integer_field(50, 1, 99, level=TOPIC_SETTINGS_LEVEL)
     """How much of a partition must have been written since it was last compacted for that to happen again.
     With less, it takes less space and can be read sooner; with more, less is written."""
-    compaction_lag_ms_min: int = _integer(0, 0, 2**62, level=TOPIC_SETTINGS_LEVEL)
+    compaction_lag_ms_min: int = _integer_field(0, 0, 2**62, level=TOPIC_SETTINGS_LEVEL)
     """How long a record stays at least, even if there is a later one with its key."""
-    compaction_lag_ms_max: int | None = _integer(
+    compaction_lag_ms_max: int | None = _integer_field(
         None, 1, 2**62, unlimited=True, level=COMPACTION_GUARDS_LEVEL
     )
     """How long a value that was overwritten or deleted stays on the disk of any running replica. Half of the
     time beyond `compaction_lag_ms_min` is left for the work, so allow some seconds at least. Only for topics
     that are compacted and have not grown."""
-    delete_retention_ms: int = _integer(_DAY_MS, 0, 2**62, level=TOPIC_SETTINGS_LEVEL)
+    delete_retention_ms: int = _integer_field(_DAY_MS, 0, 2**62, level=TOPIC_SETTINGS_LEVEL)
     """How long a record that deletes its key stays after it was first compacted. Readers that are further
     behind may miss it."""
-    has_grown: Literal["false", "true"] = _choice("false", "false", "true", level=COMPACTION_GUARDS_LEVEL)
+    has_grown: Literal["false", "true"] = _choice_field(
+        "false", "false", "true", level=COMPACTION_GUARDS_LEVEL
+    )
     """Set by brokers when the topic gets more partitions: a key may then have records in several. If it is
     compacted, records that delete their keys stay for ever, and tables compare timestamps. Reset it once no
     record from before is left."""
-    compression: Literal["producer", "none", "gzip", "lz4", "zstd"] = _choice(
+    compression: Literal["producer", "none", "gzip", "lz4", "zstd"] = _choice_field(
         "producer", "producer", "none", "gzip", "lz4", "zstd", level=TOPIC_SETTINGS_LEVEL
     )
     """How records are stored. `producer` leaves them as they were sent. For anything else, the leader
     compresses those again that were sent differently, which takes its time."""
-    timestamp_type: Literal["create", "append"] = _choice(
+    timestamp_type: Literal["create", "append"] = _choice_field(
         "create", "create", "append", level=TOPIC_SETTINGS_LEVEL
     )
     """Which time a record has: with `create`, the one that its producer gave it; with `append`, that of the
     leader when it was written."""
-    unclean_election: Literal["false", "true"] = _choice("false", "false", "true", level=TOPIC_SETTINGS_LEVEL)
+    unclean_election: Literal["false", "true"] = _choice_field(
+        "false", "false", "true", level=TOPIC_SETTINGS_LEVEL
+    )
     """`true` prefers availability: if no replica is left that has all acknowledged records, another one
     leads, and what it lacks is lost."""
-    schema: Literal["none", "id", "required"] = _choice("none", "none", "id", "required", level=SCHEMAS_LEVEL)
+    schema: Literal["none", "id", "required"] = _choice_field(
+        "none", "none", "id", "required", level=SCHEMAS_LEVEL
+    )
     """Which values the topic takes. With `id`, they have to name a schema that is registered; with
     `required`, one of the topic's own subject, and match it."""
-    catch_up_rate: int | None = _integer(None, 1, 2**62, unlimited=True, level=REBALANCE_LEVEL)
+    catch_up_rate: int | None = _integer_field(None, 1, 2**62, unlimited=True, level=REBALANCE_LEVEL)
     """How many bytes a second are copied of each partition to a replica that is new or was away. Set by
     `millpond cluster rebalance --throttle`.
     """
-    restoring: int = _integer(0, 0, 2**62, level=RESTORING_LEVEL)
+    restoring: int = _integer_field(0, 0, 2**62, level=RESTORING_LEVEL)
     """Set by `millpond restore` while it fills the topic: the number of the backup. Until it is 0 again,
     nobody else can write to the topic or read it.
     """
@@ -133,11 +141,11 @@ class TopicConfig:
         Raises InvalidConfig, which names the key, if a key is unknown, a value is invalid, or the feature of
         a key does not exist at this level. No setting is silently ignored.
         """
-        values: dict[str, Any] = {key: _parse(key, value, level) for key, value in settings.items()}
+        values: dict[str, Any] = {key: _parse_setting(key, value, level) for key, value in settings.items()}
         return dataclasses.replace(base or cls(), **values)
 
     def check_together(self) -> None:
-        """Raise InvalidConfig if other settings keep `compaction_lag_ms_max` from being honoured."""
+        """Raise InvalidConfig if `compaction_lag_ms_max` conflicts with other settings."""
         if self.compaction_lag_ms_max is None:
             return
         if self.cleanup_policy == "delete":
@@ -168,17 +176,17 @@ _RESERVED: Final = MappingProxyType(
 
 
 def needs_level(settings: Mapping[str, str | int]) -> int:
-    """Return the feature level that valid settings need."""
-    return max((_level(key, value) for key, value in settings.items()), default=0)
+    """Return the lowest feature level that supports all these settings, which must be valid."""
+    return max((_level_of_setting(key, value) for key, value in settings.items()), default=0)
 
 
-def _level(key: str, value: str | int) -> int:
+def _level_of_setting(key: str, value: str | int) -> int:
     # `cleanup_policy` existed before its values other than "delete" did.
     is_known = key == "cleanup_policy" and value == "delete"
     return 0 if is_known else int(_FIELDS[key].metadata["level"])
 
 
-def _parse(key: str, value: str | int, level: int) -> object:
+def _parse_setting(key: str, value: str | int, level: int) -> object:
     is_before = level < TOPIC_SETTINGS_LEVEL
     if is_before and key in _RESERVED:
         raise InvalidConfig(key=key, reason=f"belongs to {_RESERVED[key]}, which this version does not have")

@@ -66,7 +66,7 @@ def create_topic(image: MetadataImage, _index: int, command: CreateTopic) -> tup
         raise InvalidRequest(
             reason=f"{len(command.assignments)} partitions; 1 to {PARTITIONS_MAX} can be had"
         )
-    _check_total(image, len(command.assignments))
+    _check_partition_total(image, len(command.assignments))
     config_set = _merge_settings(image, (), command.config, ())
     topic = TopicImage(
         topic_id=command.topic_id,
@@ -101,7 +101,7 @@ def add_partitions(
         raise InvalidRequest(
             reason=f"{there + len(command.assignments)} partitions; up to {PARTITIONS_MAX} can be had"
         )
-    _check_total(image, len(command.assignments))
+    _check_partition_total(image, len(command.assignments))
     added = _new_partitions(image, command.assignments, topic.replicas)
     if image.feature_level >= COMPACTION_GUARDS_LEVEL:
         check_may_grow(topic)
@@ -111,7 +111,7 @@ def add_partitions(
 
 
 def check_may_grow(topic: TopicImage) -> None:
-    """Raise InvalidRequest for a topic that is compacted (rule 34)."""
+    """Raise InvalidRequest if the topic is compacted, and so cannot get more partitions (rule 34)."""
     if topic.config.cleanup_policy != "delete":
         raise InvalidRequest(
             reason=f"{topic.name!r} is compacted: with more partitions, most keys would go to another one,"
@@ -212,7 +212,7 @@ def _checked_partition_change(
             raise InvalidRequest(reason=f"partition epoch {change.partition_epoch_seen} is not there yet")
         raise FencedEpoch(epoch=change.partition_epoch_seen, current=old.partition_epoch)
     _check_leader_epoch(old, change)
-    _check_members(image, old, change)
+    _check_isr_and_elr(image, old, change)
     if max(old.leader_epoch, old.partition_epoch) >= EPOCH_MAX:
         raise InvalidRequest(reason="this partition has no epochs left")
     return PartitionImage(
@@ -241,7 +241,7 @@ def _check_leader_epoch(old: PartitionImage, change: PartitionChange) -> None:
     raise InvalidRequest(reason=f"leader {change.leader} in epoch {change.leader_epoch}, {before}")
 
 
-def _check_members(image: MetadataImage, old: PartitionImage, change: PartitionChange) -> None:
+def _check_isr_and_elr(image: MetadataImage, old: PartitionImage, change: PartitionChange) -> None:
     """Check that all members of the new ISR and ELR have the acknowledged records: only a leader that stays
     may add members to its ISR (rule 10), and only members of either are eligible (rule 13) or can be elected
     (rule 14).
@@ -280,7 +280,7 @@ def _is_running(image: MetadataImage, broker_id: int) -> bool:
     return broker is not None and broker.state is BrokerState.RUNNING
 
 
-def _check_total(image: MetadataImage, added: int) -> None:
+def _check_partition_total(image: MetadataImage, added: int) -> None:
     there = tally(image).partitions
     if there + added > PARTITIONS_TOTAL_MAX:
         raise InvalidRequest(
@@ -297,12 +297,12 @@ def _merge_settings(image: MetadataImage, there: Pairs, put: Pairs, unset: Seque
         if key in named:
             raise InvalidConfig(key=key, reason="is given twice")
         named.add(key)
-    TopicConfig.parse(_examples(unset), level=image.feature_level)
+    TopicConfig.parse(_default_values_of(unset), level=image.feature_level)
     values = {key: value for key, value in there if key not in named} | dict(put)
     return tuple(sorted(values.items()))
 
 
-def _examples(keys: Sequence[str]) -> Mapping[str, str]:
+def _default_values_of(keys: Sequence[str]) -> Mapping[str, str]:
     """Return each key with a valid value, so that only unknown keys are refused."""
     defaults = vars(TopicConfig())
     return {key: "-1" if defaults.get(key, 0) is None else str(defaults.get(key)) for key in keys}
