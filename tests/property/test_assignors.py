@@ -210,7 +210,7 @@ def keeps_topics_that_the_member_unsubscribed_from(self, partitions, current):
     for pool, free in enumerate(self._free):
         for partition in [partition for partition in free if current.get(partition) in self._load]:
             free.remove(partition)
-            self._give(current[partition], pool, [partition])
+            self._add_partitions(current[partition], pool, [partition])
 
 
 def moves_by_way_of_everybody(self, reached, target, count):
@@ -229,12 +229,12 @@ def follows_the_order_of_the_members(subscriptions, partitions):
     return of._replace(members=[[name for name in subscriptions if name in pool] for pool in of.members])
 
 
-_keep = assignors._Balance.keep
-_give = assignors._Balance._give
-_move = assignors._Balance._move
-_plan = assignors._Balance.plan
+_keep = assignors._BalancedAssignment.keep_current
+_give = assignors._BalancedAssignment._add_partitions
+_move = assignors._BalancedAssignment._move_along_path
+_plan = assignors._BalancedAssignment.plan
 
-_pools = assignors.pools
+_pools = assignors.group_into_pools
 
 
 class Bug(NamedTuple):
@@ -248,19 +248,39 @@ class Bug(NamedTuple):
 
 
 BUGS = [
-    Bug(assignors._Balance, "even_out", does_not_even_out, judge_uniform, "at most one partition apart"),
-    Bug(assignors._Balance, "keep", forgets_where_partitions_are, judge_uniform, "moves without need"),
-    Bug(assignors._Balance, "_move", moves_by_way_of_everybody, judge_uniform, "moves without need"),
-    Bug(assignors._Balance, "plan", loses_what_is_left_over, judge_uniform, "has one member"),
-    Bug(assignors, "pools", follows_the_order_of_the_members, judge_uniform, "gives the same plan"),
     Bug(
-        assignors._Balance,
-        "keep",
+        assignors._BalancedAssignment,
+        "even_out",
+        does_not_even_out,
+        judge_uniform,
+        "at most one partition apart",
+    ),
+    Bug(
+        assignors._BalancedAssignment,
+        "keep_current",
+        forgets_where_partitions_are,
+        judge_uniform,
+        "moves without need",
+    ),
+    Bug(
+        assignors._BalancedAssignment,
+        "_move_along_path",
+        moves_by_way_of_everybody,
+        judge_uniform,
+        "moves without need",
+    ),
+    Bug(assignors._BalancedAssignment, "plan", loses_what_is_left_over, judge_uniform, "has one member"),
+    Bug(
+        assignors, "group_into_pools", follows_the_order_of_the_members, judge_uniform, "gives the same plan"
+    ),
+    Bug(
+        assignors._BalancedAssignment,
+        "keep_current",
         keeps_topics_that_the_member_unsubscribed_from,
         judge_mixed,
         "which subscribes to it",
     ),
-    Bug(assignors._Balance, "even_out", does_not_even_out, judge_mixed, "no plan is more even"),
+    Bug(assignors._BalancedAssignment, "even_out", does_not_even_out, judge_mixed, "no plan is more even"),
 ]
 
 

@@ -31,7 +31,7 @@ def test_members_share_partitions_and_lose_no_position_under_faults():
 # --- planted bugs --------------------------------------------------------------------------------------
 
 _committed = Coordinator.committed
-_towards, _rebalance = _Moves.towards, machine.rebalance
+_towards, _rebalance = _Moves.move_to_member, machine.rebalance
 _renew, _sessions = Sessions.renew, Sessions.__init__
 
 
@@ -96,7 +96,7 @@ class Bug(NamedTuple):
 
 
 BUGS = [
-    Bug(_Moves, "towards", partitions_move_before_their_holder_confirms, "at once"),
+    Bug(_Moves, "move_to_member", partitions_move_before_their_holder_confirms, "at once"),
     Bug(Holding, "allows_confirmation", confirmations_count_whenever_they_arrive, "at once"),
     Bug(Holding, "allows_commit", commits_of_any_member_count, "late commit"),
     Bug(Holding, "allows_commit", commits_of_an_earlier_epoch_count, "late commit"),

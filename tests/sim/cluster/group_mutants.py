@@ -34,7 +34,7 @@ def _asks_everybody(self: Any, partition: Any, receiver: str, group: Any) -> Non
         _towards(self, partition, receiver, group)
 
 
-_towards: Final[Callable[..., None]] = rebalance._Moves.towards
+_towards: Final[Callable[..., None]] = rebalance._Moves.move_to_member
 
 
 def _counts_no_session(self: Any, state: Any, now_ms: int, options: Any = None) -> None:
@@ -68,7 +68,7 @@ MUTANTS: Final = (
     Mutant(
         "a partition is given away before it was confirmed (rule G3)",
         rebalance._Moves,
-        "towards",
+        "move_to_member",
         _gives_away_at_once,
         ("two-readers", "redelivered"),
         found_by=0,
@@ -90,7 +90,7 @@ MUTANTS: Final = (
     Mutant(
         "a member asks for all partitions again at each change (rule G4)",
         rebalance._Moves,
-        "towards",
+        "move_to_member",
         _asks_everybody,
         ("needless-revocation",),
         found_by=0,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 from millpond_broker.core.groups.state import CONSUMERS, Group, Member, Position
-from millpond_broker.groups.lag import _positions
+from millpond_broker.groups.lag import _read_positions
 
 TOPICS = SimpleNamespace(by_id={"a": ("orders", 2), "b": ("returns", 1)})
 
@@ -20,9 +20,9 @@ def group(*topics: str) -> Group:
 
 def test_a_group_is_not_behind_in_topics_that_its_members_have_left() -> None:
     """themoah/klag#92: the lag of a topic that nobody read any more grew for days."""
-    assert _positions(group("orders"), TOPICS) == {("a", 0): 5, ("a", 1): 0}
+    assert _read_positions(group("orders"), TOPICS) == {("a", 0): 5, ("a", 1): 0}
 
 
 def test_a_group_without_members_is_behind_in_all_that_it_has_read() -> None:
     """seglo/kafka-lag-exporter#36: the lag vanished with the last member, just when it mattered."""
-    assert _positions(group(), TOPICS) == {("a", 0): 5, ("a", 1): 0, ("b", 0): 7}
+    assert _read_positions(group(), TOPICS) == {("a", 0): 5, ("a", 1): 0, ("b", 0): 7}

@@ -24,18 +24,18 @@ def test_a_reassignment_lasts_until_every_partition_is_with_its_new_reader() -> 
     group = Group(CONSUMERS, None)
     groups, seconds = {"billing": group}, Histogram()
     reassignments = Reassignments(groups, Clock(), seconds)
-    reassignments.look("billing")
+    reassignments.update("billing")
     assert reassignments.counts == {}
     group.is_balanced = False
-    reassignments.look("billing")
+    reassignments.update("billing")
     group.is_balanced, group.revoked = True, {"a": {("t", 0): 1}}
-    reassignments.look("billing")
+    reassignments.update("billing")
     assert seconds.count == 0
     group.revoked = {}
-    reassignments.look("billing")
-    reassignments.look("billing")
+    reassignments.update("billing")
+    reassignments.update("billing")
     assert reassignments.counts == {"billing": 1}
     assert (seconds.count, seconds.sum_seconds) == (1, 2.0)
     groups.clear()
-    reassignments.look("")
+    reassignments.update("")
     assert reassignments.counts == {}

@@ -101,7 +101,7 @@ class KnownTopics:
 
 
 class GroupCoordinator:
-    """The groups of one partition of `__groups`. `run` is its task, and ends with the leadership."""
+    """Serves the consumer groups of one partition of `__groups`. `run` ends with the leadership."""
 
     def __init__(
         self,
@@ -148,7 +148,7 @@ class GroupCoordinator:
     # --- requests -------------------------------------------------------------------------------------
 
     def serve(self, caller: Caller | None, request: object, *, may_wait: bool = False) -> None:
-        """Carry out a request; the caller is answered later. If this raises, nothing was done.
+        """Submit a request; `caller` receives the reply later. If this raises, the request had no effect.
 
         `may_wait`: a commit may be stored at the next tick.
         """
@@ -161,7 +161,7 @@ class GroupCoordinator:
             return
         self._store_commits()
         self.host.serve([Call(caller, request)])
-        self.reassignments.look(getattr(request, "group", ""))
+        self.reassignments.update(getattr(request, "group", ""))
         if isinstance(request, ResetPositions):
             self._due.add(request.group)  # the group may not have read these topics before
         self._is_due.set()
@@ -183,12 +183,12 @@ class GroupCoordinator:
             self.host.serve(calls)
         except RecordTooLarge:
             for call in calls:
-                self._serve_alone(call)
+                self._serve_single_commit(call)
         except MillpondError as error:
             for call in calls:
                 call.caller.answer(error)  # type: ignore[attr-defined]  # commits have callers
 
-    def _serve_alone(self, call: Call) -> None:
+    def _serve_single_commit(self, call: Call) -> None:
         try:
             self.host.serve([call])
         except MillpondError as error:
@@ -253,7 +253,7 @@ class GroupCoordinator:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._gather_commits(), name="commits")
             tasks.create_task(self._rebalance(), name="rebalances")
-            tasks.create_task(chore(self._clock, self._expire), name="retention")
+            tasks.create_task(chore(self._clock, self._expire_empty_groups), name="retention")
             tasks.create_task(self._staged.run(), name="staged offsets")
             while True:
                 if self._machine.state.groups:
@@ -279,7 +279,7 @@ class GroupCoordinator:
         for group, members in self._live_sessions().tick(self._now_ms()).items():
             with suppress(MillpondError):  # the next tick reports these members again
                 self.serve(None, Leave(group, members))
-                self._staged.lost(group, members)
+                self._staged.note_expired_members(group, members)
                 event(_log, logging.INFO, "members_expired", group=group, members=len(members))
         groups = self._machine.state.groups
         if any(group.depends_on_topics for group in groups.values()):
@@ -300,21 +300,21 @@ class GroupCoordinator:
             for group in sorted(due):
                 request = Rebalance(group, self._topics(), self._feature_level() >= GROUP_BEGINNINGS_LEVEL)
                 try:
-                    self.host.serve([Call(_Rebalanced(self._due, group), request)])
-                    self.reassignments.look(group)
+                    self.host.serve([Call(_RebalanceRetrier(self._due, group), request)])
+                    self.reassignments.update(group)
                 except MillpondError:  # the next tick tries again
                     self._due.add(group)
                 await asyncio.sleep(0)
 
-    async def _expire(self) -> None:
+    async def _expire_empty_groups(self) -> None:
         while True:
             await asyncio.sleep(min(EXPIRE_SECONDS_MAX, self._retention_ms / 10_000))
             with suppress(MillpondError):  # the next check finds the groups again
                 self.serve(None, ExpireGroups(self._retention_ms))
 
 
-class _Rebalanced:
-    """A `Caller` that makes a group due for another rebalance if it had newer metadata than this broker."""
+class _RebalanceRetrier:
+    """Receives a rebalance's reply, and schedules a retry if this broker's metadata was too old."""
 
     def __init__(self, due: set[str], group: str) -> None:
         self._due = due
@@ -325,12 +325,12 @@ class _Rebalanced:
             self._due.add(self._group)
 
 
-async def _without_answer(inquiries: Sequence[Inquiry]) -> Sequence[None]:
+async def _no_outcomes(inquiries: Sequence[Inquiry]) -> Sequence[None]:
     return [None] * len(inquiries)
 
 
 class Groups:
-    """Consumer groups, as a broker serves them. `run` is its task."""
+    """The broker's entry point for consumer groups: runs their coordinators and routes requests to them."""
 
     def __init__(
         self,
@@ -345,7 +345,7 @@ class Groups:
     ) -> None:
         """`retention_ms`: how long a group without members is kept (rule G9)."""
         self.topics: Final = KnownTopics(metadata)
-        self.ask_about: Ask = _without_answer
+        self.ask_about: Ask = _no_outcomes
         """Asks for the outcome of transactions. Set this before `run`."""
 
         def ask_about(inquiries: Sequence[Inquiry]) -> Awaitable[Any]:
@@ -375,7 +375,7 @@ class Groups:
         )
 
     async def run(self) -> None:
-        """Coordinate until cancelled."""
+        """Run the group coordinators and the lag monitor until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._coordinators.run(), name="coordinators")
             tasks.create_task(self.lag.run(), name="lag")

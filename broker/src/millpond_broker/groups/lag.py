@@ -50,14 +50,14 @@ SILENCE_SECONDS: Final = 30.0
 """How long a broker that did not respond is not asked again."""
 
 
-class _Measured(NamedTuple):
-    """One group at the latest measurement."""
+class _GroupMeasurement(NamedTuple):
+    """A group's committed offsets and lag at the latest measurement."""
 
     coordinator: GroupCoordinator
     name: str
     group: Group
     positions: Mapping[Partition, int]
-    """See `_positions`."""
+    """The next offset to read in each of the group's partitions."""
     lags: dict[Partition, Lag]
     """The lag of each partition whose leader has responded."""
 
@@ -67,7 +67,7 @@ class _Measured(NamedTuple):
         return coordinator.host.is_leading and coordinator.groups.get(self.name) is self.group
 
 
-_Question = tuple[_Measured, Partition]
+_Question = tuple[_GroupMeasurement, Partition]
 
 
 class LagMonitor:
@@ -94,16 +94,16 @@ class LagMonitor:
         self._streams = streams
         self._clients: dict[int, ControlClient] = {}  # one for each broker that was ever asked
         self._silent_until: dict[int, float] = {}
-        self._measured: list[_Measured] = []
+        self._measured: list[_GroupMeasurement] = []
         self._unmeasured = 0
         self._stuck = StuckMembers()
 
     async def run(self) -> None:
-        """Measure until cancelled."""
+        """Measure the lag periodically, until cancelled."""
         try:
             while True:
                 try:
-                    await self.look()
+                    await self.measure_once()
                 except Exception as error:  # a fault in a measurement must not end the broker
                     event(_log, logging.ERROR, "lag_not_measured", error=repr(error), trace=error)
                 positions = sum(len(each.positions) for each in self._measured)
@@ -112,9 +112,9 @@ class LagMonitor:
             for client in self._clients.values():
                 await client.close()
 
-    async def look(self) -> None:
-        """Measure all groups once."""
-        measured = await self._choose()
+    async def measure_once(self) -> None:
+        """Measure the lag of the groups once, and log members that have become stuck."""
+        measured = await self._choose_groups()
         by_leader: dict[int, list[_Question]] = {}
         topics = self._metadata.image.topics
         for each in measured:
@@ -126,11 +126,11 @@ class LagMonitor:
             await asyncio.sleep(0)
         async with asyncio.TaskGroup() as tasks:
             for leader, questions in by_leader.items():
-                tasks.create_task(self._ask(leader, questions), name=f"lag at broker {leader}")
+                tasks.create_task(self._query_lags(leader, questions), name=f"lag at broker {leader}")
         self._measured = measured
-        self._find_stuck()
+        self._report_stuck_members()
 
-    async def _choose(self) -> list[_Measured]:
+    async def _choose_groups(self) -> list[_GroupMeasurement]:
         """Return the groups to measure, with their current positions."""
         found = [
             (not group.members, sum(map(len, group.positions.values())), name, coordinator)
@@ -139,23 +139,23 @@ class LagMonitor:
             if group.kind == CONSUMERS
         ]
         found.sort(key=lambda each: each[:3])
-        measured: list[_Measured] = []
+        measured: list[_GroupMeasurement] = []
         left = POSITIONS_MAX
         for *_, name, coordinator in found:
             group = coordinator.groups.get(name)
             if group is not None:  # the group may have been deleted meanwhile
-                positions = _positions(group, self._topics())
+                positions = _read_positions(group, self._topics())
                 left -= max(1, len(positions))
                 if left < 0:
                     break
-                measured.append(_Measured(coordinator, name, group, positions, {}))
+                measured.append(_GroupMeasurement(coordinator, name, group, positions, {}))
             await asyncio.sleep(0)
         self._unmeasured = len(found) - len(measured)
         return measured
 
     # --- asking the leaders ---------------------------------------------------------------------------
 
-    async def _ask(self, leader: int, questions: Sequence[_Question]) -> None:
+    async def _query_lags(self, leader: int, questions: Sequence[_Question]) -> None:
         for start in range(0, len(questions), QUERY_POSITIONS_MAX):
             some = questions[start : start + QUERY_POSITIONS_MAX]
             positions = [
@@ -165,12 +165,14 @@ class LagMonitor:
             if leader == self._broker_id:
                 lags: Sequence[Lag | None] = await self._reader.lags_at(positions)
             else:
-                lags = await self._ask_other(leader, positions)
+                lags = await self._query_remote_leader(leader, positions)
             for (each, partition), lag in zip(some, lags, strict=False):
                 if lag is not None:
                     each.lags[partition] = lag
 
-    async def _ask_other(self, leader: int, positions: Sequence[ReadPosition]) -> Sequence[Lag | None]:
+    async def _query_remote_leader(
+        self, leader: int, positions: Sequence[ReadPosition]
+    ) -> Sequence[Lag | None]:
         now = self._clock.monotonic()
         # An older broker would end the stream.
         is_supported = self._metadata.image.feature_level >= LAG_LEVEL
@@ -194,7 +196,7 @@ class LagMonitor:
 
     # --- stuck members --------------------------------------------------------------------------------
 
-    def _find_stuck(self) -> None:
+    def _report_stuck_members(self) -> None:
         progress: dict[MemberName, Progress] = {}
         known: dict[MemberName, Member] = {}
         for each in self._measured:
@@ -212,7 +214,7 @@ class LagMonitor:
                     each.coordinator.heard_at_ms(each.name, member),
                 )
         now_ms = int(self._clock.monotonic() * 1000)
-        for name in self._stuck.look(progress, now_ms):
+        for name in self._stuck.update(progress, now_ms):
             event(
                 _log,
                 logging.WARNING,
@@ -249,7 +251,7 @@ class LagMonitor:
                     yield "group_lag_seconds", labels, lag.seconds(now_ms)
 
 
-def _positions(group: Group, topics: Topics) -> dict[Partition, int]:
+def _read_positions(group: Group, topics: Topics) -> dict[Partition, int]:
     """Return the next offset in each partition of the topics that the group reads; 0 where it has committed
     nothing. A group without members counts as reading what it read before. Topics that its members have left
     are omitted.

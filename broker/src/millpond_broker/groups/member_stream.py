@@ -1,4 +1,4 @@
-"""One stream of a member of a consumer group, between the task that reads it and the one that writes it."""
+"""The stream between a consumer group member and its coordinator: requests in, responses and changes out."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ class Change(NamedTuple):
 
 
 class Response(NamedTuple):
-    """The answer to a request; with id 0, a `Change`."""
+    """A message to the member: the reply to a request, or a `Change` if `request_id` is 0."""
 
     request_id: int
     reply: object
 
 
 class Committed(NamedTuple):
-    """The answer to a commit."""
+    """The reply to an offset commit. `fenced`: the partitions whose offsets were refused."""
 
     fenced: tuple[Partition, ...]
     is_renewed: bool
@@ -92,10 +92,10 @@ class MemberStream:
             if self._coordinator.renew(group, member):
                 self._respond(Response(request_id, None))
         except MillpondError as error:
-            self._refused(request_id, error)
+            self._send_error(request_id, error)
 
     def commit(self, request_id: int, request: Commit, *, may_wait: bool) -> None:
-        """Store positions. That renews the session, too, which saves heartbeats."""
+        """Commit offsets. This also renews the session, which saves heartbeats."""
         assert self._coordinator is not None, "it has a name"
         is_renewed = False
         with suppress(MillpondError):  # the answer to the commit says why
@@ -110,7 +110,7 @@ class MemberStream:
         if self._error is not None:
             return  # the stream's error tells the client that the request was not carried out
         self._unanswered += 1
-        caller = _Caller(self, request_id, request, is_renewed=is_renewed)
+        caller = _StreamCaller(self, request_id, request, is_renewed=is_renewed)
         try:
             self._coordinator.serve(caller, request, may_wait=may_wait)
         except MillpondError as error:
@@ -125,7 +125,7 @@ class MemberStream:
                 self.wake()  # this may let the stream end
             return  # no answer is wanted
         if isinstance(reply, MillpondError):
-            self._refused(request_id, reply)
+            self._send_error(request_id, reply)
             return
         if isinstance(reply, Assignment) and not self._is_closed:
             assert self._coordinator is not None, "it has joined"
@@ -138,7 +138,7 @@ class MemberStream:
         self._respond(Response(request_id, reply))
         self._is_over |= isinstance(request, Leave)
 
-    def _refused(self, request_id: int, error: MillpondError) -> None:
+    def _send_error(self, request_id: int, error: MillpondError) -> None:
         if error.refresh_metadata:  # another broker coordinates the group
             self.fail(error)
         else:
@@ -178,11 +178,11 @@ class MemberStream:
     # --- the stream -----------------------------------------------------------------------------------
 
     def has_room(self) -> bool:
-        """Whether the next message may be read."""
+        """Whether another request may be read: fewer than UNANSWERED_MAX await their responses."""
         return self._unanswered < UNANSWERED_MAX
 
     async def room(self) -> None:
-        """Return when the next message may be read."""
+        """Wait until another request may be read."""
         while not self.has_room():
             self._has_room.clear()
             await self._has_room.wait()
@@ -208,8 +208,8 @@ class MemberStream:
             self._coordinator.detach(self)
 
 
-class _Caller:
-    """The `Caller` for one request on a stream."""
+class _StreamCaller:
+    """Passes the coordinator's reply to one request back to the member's stream."""
 
     __slots__ = ("_is_renewed", "_request", "_request_id", "_stream")
 

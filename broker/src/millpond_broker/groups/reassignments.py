@@ -24,7 +24,7 @@ class Reassignments:
         self._seconds = seconds
         self._began: dict[str, float] = {}
 
-    def look(self, name: str) -> None:
+    def update(self, name: str) -> None:
         """Check whether a reassignment of this group has begun or ended, and forget deleted groups."""
         group = self._groups.get(name)
         if group is None:

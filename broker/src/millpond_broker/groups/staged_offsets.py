@@ -30,7 +30,7 @@ class StagedOffsets:
         self._serve = serve
         self._lost: dict[tuple[str, str], None] = {}
 
-    def lost(self, group: str, members: Iterable[str]) -> None:
+    def note_expired_members(self, group: str, members: Iterable[str]) -> None:
         """Note that these members' sessions have ended: the offsets they staged block others needlessly."""
         if group in self._groups and self._groups[group].staged:
             self._lost |= {(group, member): None for member in members}

@@ -16,7 +16,7 @@ def times_found(*lags: int | None, commits: bool = False, is_heard: bool = True)
         now_ms = number * POLL_MS
         position = number if commits else 7
         progress = Progress({("t", 0): position}, lag, now_ms if is_heard else 0)
-        found += len(stuck.look({MEMBER: progress}, now_ms))
+        found += len(stuck.update({MEMBER: progress}, now_ms))
     assert (MEMBER[1] in stuck.of("billing")) == (found > 0)
     assert not stuck.of("other")
     return found
@@ -51,8 +51,8 @@ def test_a_look_without_an_answer_of_the_leader_neither_finds_nor_forgets_a_memb
 def test_a_member_that_commits_again_or_leaves_is_no_longer_stuck() -> None:
     stuck = StuckMembers()
     for next_look in ({MEMBER: Progress({("t", 0): 8}, 90, STUCK_MS)}, {}):
-        stuck.look({MEMBER: Progress({("t", 0): 7}, 1, 0)}, 0)
-        assert stuck.look({MEMBER: Progress({("t", 0): 7}, 2, STUCK_MS)}, STUCK_MS) == [MEMBER]
-        stuck.look(next_look, STUCK_MS + POLL_MS)
+        stuck.update({MEMBER: Progress({("t", 0): 7}, 1, 0)}, 0)
+        assert stuck.update({MEMBER: Progress({("t", 0): 7}, 2, STUCK_MS)}, STUCK_MS) == [MEMBER]
+        stuck.update(next_look, STUCK_MS + POLL_MS)
         assert not stuck.of("billing")
-        stuck.look({}, STUCK_MS + POLL_MS)
+        stuck.update({}, STUCK_MS + POLL_MS)

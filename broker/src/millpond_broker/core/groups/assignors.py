@@ -27,7 +27,9 @@ all subscribe to different topics need more; their loads stay less even than the
 
 
 class Pools(NamedTuple):
-    """Topics with the same subscribers, which are interchangeable, form a pool."""
+    """Topics grouped into pools. A pool's topics have the same subscribers, so its partitions are
+    interchangeable.
+    """
 
     members: Sequence[Sequence[str]]
     """The sorted members of each pool."""
@@ -35,7 +37,7 @@ class Pools(NamedTuple):
     """The pool of each topic, in the order in which the assignor was given the topics."""
 
 
-def pools(subscriptions: Mapping[str, Collection[str]], partitions: Mapping[str, int]) -> Pools:
+def group_into_pools(subscriptions: Mapping[str, Collection[str]], partitions: Mapping[str, int]) -> Pools:
     """Group topics into pools by their subscribers.
 
     Members with equal subscriptions, of which there may be hundreds, are examined once.
@@ -69,14 +71,14 @@ def balanced(
     If members subscribe to different topics, the loads are as even as the subscriptions allow, and few
     partitions move, not always the fewest.
     """
-    balance = _Balance(pools(subscriptions, partitions), subscriptions)
-    balance.keep(partitions, current)
-    balance.give_out()
+    balance = _BalancedAssignment(group_into_pools(subscriptions, partitions), subscriptions)
+    balance.keep_current(partitions, current)
+    balance.assign_free_partitions()
     balance.even_out()
     return balance.plan()
 
 
-class _Balance:
+class _BalancedAssignment:
     """The working state of the `balanced` assignor."""
 
     def __init__(self, of: Pools, subscriptions: Mapping[str, Collection[str]]) -> None:
@@ -89,7 +91,7 @@ class _Balance:
         self._free: list[list[Partition]] = [[] for _ in of.members]
         self._visits = 0
 
-    def keep(self, partitions: Mapping[str, int], current: Mapping[Partition, str]) -> None:
+    def keep_current(self, partitions: Mapping[str, int], current: Mapping[Partition, str]) -> None:
         """Keep partitions where they are, unless their member left or no longer subscribes to the topic."""
         may_read = [frozenset(members) for members in self._pools.members]
         for topic, pool in self._pools.by_topic.items():
@@ -98,22 +100,22 @@ class _Balance:
                 member = current.get(partition)
                 if member in may_read[pool]:
                     assert member is not None, "None subscribes to nothing"
-                    self._give(member, pool, [partition])
+                    self._add_partitions(member, pool, [partition])
                 else:
                     self._free[pool].append(partition)
 
-    def give_out(self) -> None:
+    def assign_free_partitions(self) -> None:
         """Give each free partition to the least loaded member, starting with pools that have few members."""
         for pool in sorted(range(len(self._free)), key=lambda pool: (len(self._pools.members[pool]), pool)):
             heap = [(self._load[member], member) for member in self._pools.members[pool]]
             heapq.heapify(heap)
             for partition in self._free[pool]:
                 load, member = heap[0]
-                self._give(member, pool, [partition])
+                self._add_partitions(member, pool, [partition])
                 heapq.heapreplace(heap, (load + 1, member))
 
     def even_out(self) -> None:
-        """Move partitions from the most loaded member to the least loaded one that they can reach.
+        """Move partitions from the most loaded member to the least loaded one that subscriptions allow.
 
         A move may pass through other members. If all reachable members have the same load or one partition
         less, the member is finished, and so are they: no later move touches them.
@@ -134,7 +136,7 @@ class _Balance:
             # Move as many at once as keep the source above the average and the target below: that many must
             # move anyway.
             count = max(1, min(self._load[source] - level - 1, level - self._load[target]))
-            self._move(reached, target, count)
+            self._move_along_path(reached, target, count)
 
     def _reachable_members(self, source: str, least: int) -> dict[str, tuple[str, int]]:
         """Find the members that a partition of `source` can reach, breadth first, starting with `source`.
@@ -158,7 +160,7 @@ class _Balance:
                         queue.append(other)
         return reached
 
-    def _move(self, reached: Mapping[str, tuple[str, int]], target: str, count: int) -> None:
+    def _move_along_path(self, reached: Mapping[str, tuple[str, int]], target: str, count: int) -> None:
         steps = []
         receiver = target
         while reached[receiver][0] != receiver:
@@ -171,9 +173,9 @@ class _Balance:
             moving = held[-count:]
             del held[-count:]
             self._load[giver] -= count
-            self._give(receiver, pool, moving)
+            self._add_partitions(receiver, pool, moving)
 
-    def _give(self, member: str, pool: int, partitions: Collection[Partition]) -> None:
+    def _add_partitions(self, member: str, pool: int, partitions: Collection[Partition]) -> None:
         self._held[member].setdefault(pool, []).extend(partitions)
         self._load[member] += len(partitions)
 
@@ -197,7 +199,7 @@ def ranges(
     In topics with the same subscribers, equal partition numbers go to the same member, so that it can join
     the topics. If a topic does not divide evenly, the first members get one more partition.
     """
-    of = pools(subscriptions, partitions)
+    of = group_into_pools(subscriptions, partitions)
     plan: Plan = {}
     for topic, pool in of.by_topic.items():
         members = of.members[pool]
@@ -216,7 +218,7 @@ def round_robin(
     _current: Mapping[Partition, str],
 ) -> Plan:
     """Deal partitions out round robin, across all topics that have the same subscribers."""
-    of = pools(subscriptions, partitions)
+    of = group_into_pools(subscriptions, partitions)
     dealt = [0] * len(of.members)
     plan: Plan = {}
     for topic, pool in of.by_topic.items():

@@ -1,4 +1,4 @@
-"""What can happen to consumer groups: the log of a coordinator consists of these.
+"""The events that a group coordinator stores in its log.
 
 Each event is about one group. Topics are named by their ids in hexadecimal, so that a topic that was deleted
 and recreated counts as a different topic. Fields are only added at the end, with a default that means what
@@ -17,7 +17,7 @@ AS_KNOWN: Final = -1
 
 
 class GroupCreated(NamedTuple):
-    """A name is claimed, by consumers or by workers. Only snapshots set the fields that have defaults."""
+    """A group was created, for consumers or for queue workers. Only snapshots set the optional fields."""
 
     group: str
     kind: str
@@ -46,7 +46,7 @@ class Joined(NamedTuple):
 
 
 class Left(NamedTuple):
-    """Members left, or their sessions ended; their partitions have no holder."""
+    """Members left the group or their sessions expired. Their partitions become unassigned."""
 
     group: str
     members: tuple[str, ...]
@@ -54,7 +54,7 @@ class Left(NamedTuple):
 
 
 class Assigned(NamedTuple):
-    """A member holds these partitions from this epoch on. The member is notified."""
+    """Partitions are assigned to a member from this epoch on. The member is notified."""
 
     group: str
     member: str
@@ -78,7 +78,7 @@ class Revoked(NamedTuple):
 
 
 class Released(NamedTuple):
-    """These partitions no longer have a holder.
+    """Partitions were taken from a member and are now unassigned.
 
     Either the member confirmed their revocation, or their topic was deleted and the member is notified.
     """
@@ -90,14 +90,14 @@ class Released(NamedTuple):
 
 
 class Rebalanced(NamedTuple):
-    """The assignment fits the members, and the topics in this version of the metadata."""
+    """A rebalance has fitted the assignment to the members and to the topics of this metadata version."""
 
     group: str
     metadata_version: int
 
 
 class Committed(NamedTuple):
-    """Positions committed in one topic, as parallel tuples."""
+    """Offsets were committed for partitions of one topic. The tuples are parallel."""
 
     group: str
     topic_id: str
@@ -110,7 +110,7 @@ class Committed(NamedTuple):
 
 
 class Staged(NamedTuple):
-    """Positions in one topic that a transaction commits. They take effect when the transaction commits."""
+    """Offsets in one topic were staged by a transaction. They take effect when the transaction commits."""
 
     group: str
     producer_id: int
@@ -124,7 +124,7 @@ class Staged(NamedTuple):
 
 
 class StagedEnded(NamedTuple):
-    """The transaction has ended: its positions take effect, or are dropped."""
+    """A transaction has ended: its staged offsets are committed with it, or dropped."""
 
     group: str
     producer_id: int
@@ -133,31 +133,31 @@ class StagedEnded(NamedTuple):
 
 
 class Counted(NamedTuple):
-    """The group has seen a topic with this many partitions. Later partitions are newer than the group."""
+    """Records a topic's partition count, so that partitions added later are known to be new to the group."""
 
     group: str
     topic_id: str
     partitions: int
-    """0: the topic is gone."""
+    """The partition count; 0 if the topic was deleted."""
     topic: str = ""
     """The topic's name. A later topic with the same name is also newer than the group."""
 
 
 class OffsetsDeleted(NamedTuple):
-    """The topic was deleted."""
+    """The group's committed offsets for a topic are dropped, because the topic was deleted."""
 
     group: str
     topic_id: str
 
 
 class GroupDeleted(NamedTuple):
-    """Everything about the group is gone, its name included."""
+    """The group and its offsets were deleted. Its name is free again."""
 
     group: str
 
 
 class EpochReached(NamedTuple):
-    """In a snapshot: epochs up to this one were used, maybe by groups that are deleted."""
+    """Only in snapshots: the highest group epoch used so far, including by deleted groups."""
 
     epoch: int
 

@@ -29,8 +29,8 @@ from millpond_broker.core.groups.state import (
     GroupsState,
     Member,
     Position,
-    committed,
-    stage,
+    committed_events,
+    staged_events,
 )
 
 MEMBERS_MAX: Final = 1000
@@ -51,7 +51,7 @@ SESSION_MS_MAX: Final = 30 * 60_000
 
 
 class GroupMachine:
-    """The groups of one partition of `__groups`. Implements `StateMachine`."""
+    """The state machine for the consumer groups of one partition of `__groups`."""
 
     codec = e.CODEC
 
@@ -79,7 +79,7 @@ class GroupMachine:
     def _join(self, request: r.Join, now_ms: int) -> Decision:
         _check_join(request)
         name = request.group
-        events = list(self._claim(r.ClaimName(name), now_ms).events)
+        events = list(self._claim_name(r.ClaimName(name), now_ms).events)
         group = self.state.groups.get(name) or Group(CONSUMERS, now_ms)
         known = group.members.get(request.member)
         if known is None and request.is_returning:
@@ -108,8 +108,8 @@ class GroupMachine:
         members = tuple(m for m in dict.fromkeys(request.members) if group is not None and m in group.members)
         return Decision([e.Left(request.group, members, now_ms)] if members else ())
 
-    def _confirm(self, request: r.Confirm, _now_ms: int) -> Decision:
-        group = self._group_with(request.group, request.member)
+    def _confirm_revocation(self, request: r.Confirm, _now_ms: int) -> Decision:
+        group = self._group_with_member(request.group, request.member)
         moving: dict[tuple[str, str], list[int]] = {}
         for partition in dict.fromkeys(request.partitions):
             holding = group.held.get(partition)
@@ -127,7 +127,7 @@ class GroupMachine:
         return Decision(events, effects=[event for event in events if isinstance(event, e.Assigned)])
 
     def _commit(self, request: r.Commit, _now_ms: int) -> Decision:
-        group = self._group_with(request.group, request.member)
+        group = self._group_with_member(request.group, request.member)
         _check_positions(request.positions)
         stored: dict[Partition, Position] = {}
         refused = []
@@ -139,8 +139,8 @@ class GroupMachine:
                 stored[partition] = position
         return Decision(_commit_events(request.group, stored), reply=tuple(refused))
 
-    def _stage(self, request: r.Stage, _now_ms: int) -> Decision:
-        group = self._group_with(request.group, request.member)
+    def _stage_positions(self, request: r.Stage, _now_ms: int) -> Decision:
+        group = self._group_with_member(request.group, request.member)
         _check_positions(request.positions)
         refused = tuple(
             partition
@@ -153,7 +153,7 @@ class GroupMachine:
         events = [
             event
             for topic_id, rows in _by_topic(request.positions).items()
-            for event in stage(request.group, request.transaction, request.member, topic_id, rows)
+            for event in staged_events(request.group, request.transaction, request.member, topic_id, rows)
         ]
         return Decision(events, reply=())
 
@@ -163,7 +163,7 @@ class GroupMachine:
             return Decision()  # a repeated request, or the group was deleted
         return Decision([e.StagedEnded(request.group, *request.transaction, request.is_committed)])
 
-    def _fetch(self, request: r.FetchPositions, _now_ms: int) -> Decision:
+    def _fetch_positions(self, request: r.FetchPositions, _now_ms: int) -> Decision:
         group = self.state.groups.get(request.group)
         if group is not None and group.is_staged(request.partitions):
             # Clients of every version retry this error after a moment.
@@ -174,7 +174,7 @@ class GroupMachine:
         )
         return Decision(reply={partition: position for partition, position in found if position is not None})
 
-    def _group_with(self, name: str, member: str) -> Group:
+    def _group_with_member(self, name: str, member: str) -> Group:
         group = self.state.groups.get(name)
         if group is None or member not in group.members:
             raise UnknownMember(group=name, member=member)
@@ -188,7 +188,7 @@ class GroupMachine:
             return Decision(reply=True)
         return rebalance(request, group, self.state.epoch + 1)
 
-    def _expire(self, request: r.ExpireGroups, now_ms: int) -> Decision:
+    def _expire_groups(self, request: r.ExpireGroups, now_ms: int) -> Decision:
         names = tuple(
             name
             for name, group in self.state.groups.items()
@@ -200,7 +200,7 @@ class GroupMachine:
 
     # --- administrators ------------------------------------------------------------------------------
 
-    def _claim(self, request: r.ClaimName, now_ms: int) -> Decision:
+    def _claim_name(self, request: r.ClaimName, now_ms: int) -> Decision:
         name, kind = request
         check_group_name(name)
         if kind not in (CONSUMERS, WORKERS):
@@ -212,12 +212,12 @@ class GroupMachine:
             raise InvalidRequest(reason=f"group {name!r} belongs to {group.kind}; {kind} need another name")
         return Decision()
 
-    def _release(self, request: r.ReleaseName, _now_ms: int) -> Decision:
+    def _release_name(self, request: r.ReleaseName, _now_ms: int) -> Decision:
         group = self.state.groups.get(request.group)
         is_workers = group is not None and group.kind == WORKERS
         return Decision([e.GroupDeleted(request.group)] if is_workers else ())
 
-    def _reset(self, request: r.ResetPositions, _now_ms: int) -> Decision:
+    def _reset_positions(self, request: r.ResetPositions, _now_ms: int) -> Decision:
         group = self._group_without_members(request.group)
         topics = request.topics
         if topics.version < group.metadata_version:
@@ -241,7 +241,7 @@ class GroupMachine:
         return Decision(reply=tuple(_summary(name, group) for name, group in self.state.groups.items()))
 
     def _describe(self, request: r.DescribeGroup, _now_ms: int) -> Decision:
-        group = self._existing(request.group)
+        group = self._existing_group(request.group)
         description = r.GroupDescription(
             summary=_summary(request.group, group),
             epoch=group.epoch,
@@ -258,14 +258,14 @@ class GroupMachine:
         )
         return Decision(reply=description)
 
-    def _existing(self, name: str) -> Group:
+    def _existing_group(self, name: str) -> Group:
         group = self.state.groups.get(name)
         if group is None:
             raise UnknownGroup(group=name)
         return group
 
     def _group_without_members(self, name: str) -> Group:
-        group = self._existing(name)
+        group = self._existing_group(name)
         if group.kind != CONSUMERS:
             raise InvalidRequest(reason=f"group {name!r} belongs to {group.kind}")
         if group.members:
@@ -280,16 +280,16 @@ class GroupMachine:
     _handlers: ClassVar[Mapping[type, Callable[[GroupMachine, Any, int], Decision]]] = {
         r.Join: _join,
         r.Leave: _leave,
-        r.Confirm: _confirm,
+        r.Confirm: _confirm_revocation,
         r.Commit: _commit,
-        r.Stage: _stage,
+        r.Stage: _stage_positions,
         r.EndStaged: _end_staged,
-        r.FetchPositions: _fetch,
+        r.FetchPositions: _fetch_positions,
         r.Rebalance: _rebalance,
-        r.ExpireGroups: _expire,
-        r.ClaimName: _claim,
-        r.ReleaseName: _release,
-        r.ResetPositions: _reset,
+        r.ExpireGroups: _expire_groups,
+        r.ClaimName: _claim_name,
+        r.ReleaseName: _release_name,
+        r.ResetPositions: _reset_positions,
         r.DeleteGroup: _delete,
         r.ListGroups: _list,
         r.DescribeGroup: _describe,
@@ -329,7 +329,7 @@ def _commit_events(
     return [
         event
         for topic_id, rows in _by_topic(positions).items()
-        for event in committed(group, topic_id, rows, metadata_version)
+        for event in committed_events(group, topic_id, rows, metadata_version)
     ]
 
 

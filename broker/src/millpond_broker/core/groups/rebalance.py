@@ -13,7 +13,7 @@ from millpond_broker.core.coordination import Decision, Event
 from millpond_broker.core.groups import events as e
 from millpond_broker.core.groups.assignors import ASSIGNORS, DEFAULT, Partition
 from millpond_broker.core.groups.requests import Rebalance, Topics
-from millpond_broker.core.groups.state import Group, Position, committed
+from millpond_broker.core.groups.state import Group, Position, committed_events
 
 
 def rebalance(request: Rebalance, group: Group, epoch: int) -> Decision:
@@ -22,23 +22,23 @@ def rebalance(request: Rebalance, group: Group, epoch: int) -> Decision:
     if topics.version < group.metadata_version:
         return Decision(reply=False)
     subscriptions = _subscriptions(group, topics)
-    partitions = _partitions(subscriptions, topics)
+    partitions = _partition_counts(subscriptions, topics)
     deleted = [topic_id for topic_id in {**group.positions, **group.counted} if topic_id not in topics.by_id]
     grown = (
         [*_start_new_partitions(name, group, topics, {**partitions, **group.positions})]
         if counts_partitions
         else []
     )
-    if group.is_balanced and not deleted and not grown and _holds_exactly(group, partitions):
+    if group.is_balanced and not deleted and not grown and _holds_exactly_these_partitions(group, partitions):
         return Decision(reply=True)
     current = {partition: holding.target for partition, holding in group.held.items()}
     plan = ASSIGNORS[assignor_of(group)](subscriptions, partitions, current)
     moves = _Moves(name, epoch)
     for partition, member in plan.items():
-        moves.towards(partition, member, group)
+        moves.move_to_member(partition, member, group)
     for partition in group.held:
         if partition not in plan:
-            moves.away(partition, group, topics)
+            moves.unassign(partition, group, topics)
     events, effects = moves.events()
     events = [*grown, *events, *(e.OffsetsDeleted(name, topic_id) for topic_id in deleted)]
     if events or not group.is_balanced:
@@ -61,7 +61,7 @@ def _start_new_partitions(
         is_anew = group.named.get(topic, topic_id) != topic_id
         if positions or is_anew:
             added = range(0 if is_anew else group.counted.get(topic_id, partitions), partitions)
-            yield from committed(
+            yield from committed_events(
                 name, topic_id, {each: Position(0) for each in added if each not in positions}
             )
         yield e.Counted(name, topic_id, partitions, topic)
@@ -80,7 +80,7 @@ def _subscriptions(group: Group, topics: Topics) -> dict[str, frozenset[str]]:
     return subscriptions
 
 
-def _partitions(subscriptions: Mapping[str, frozenset[str]], topics: Topics) -> dict[str, int]:
+def _partition_counts(subscriptions: Mapping[str, frozenset[str]], topics: Topics) -> dict[str, int]:
     """Return the partition count of each subscribed topic by topic id, in the order of the topics' names."""
     wanted: set[str] = set()
     for ids in {id(ids): ids for ids in subscriptions.values()}.values():
@@ -88,7 +88,7 @@ def _partitions(subscriptions: Mapping[str, frozenset[str]], topics: Topics) -> 
     return {topic_id: topics.by_id[topic_id][1] for topic_id in sorted(wanted, key=topics.by_id.__getitem__)}
 
 
-def _holds_exactly(group: Group, partitions: Mapping[str, int]) -> bool:
+def _holds_exactly_these_partitions(group: Group, partitions: Mapping[str, int]) -> bool:
     """Whether the members hold all partitions of these topics, and no others.
 
     The partitions held of a topic are numbered from 0 without gaps, so it is enough to check the total and
@@ -119,7 +119,7 @@ class _Moves:
         self._redirected: dict[tuple[str, str, str], list[int]] = {}
         self._released: dict[tuple[str, str], list[int]] = {}
 
-    def towards(self, partition: Partition, member: str, group: Group) -> None:
+    def move_to_member(self, partition: Partition, member: str, group: Group) -> None:
         """Record the step, if any, that moves `partition` towards `member`."""
         topic_id, number = partition
         holding = group.held.get(partition)
@@ -130,7 +130,7 @@ class _Moves:
             steps = self._redirected if holding.revoked_epoch else self._revoked
             steps.setdefault((holding.member, topic_id, member), []).append(number)
 
-    def away(self, partition: Partition, group: Group, topics: Topics) -> None:
+    def unassign(self, partition: Partition, group: Group, topics: Topics) -> None:
         """Record the step for a held partition that has no subscriber, or no longer exists."""
         topic_id, number = partition
         holding = group.held[partition]

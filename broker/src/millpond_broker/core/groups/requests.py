@@ -49,7 +49,7 @@ class Assignment(NamedTuple):
 
 
 class Stage(NamedTuple):
-    """A member commits positions as part of a transaction.
+    """A member commits offsets as part of a transaction.
 
     The reply lists the partitions that the member does not hold. If there are any, nothing is stored.
     """
@@ -62,7 +62,7 @@ class Stage(NamedTuple):
 
 
 class EndStaged(NamedTuple):
-    """The transaction has ended."""
+    """Commit or drop the offsets that a transaction has staged, now that it has ended."""
 
     group: str
     transaction: Transaction
@@ -70,14 +70,14 @@ class EndStaged(NamedTuple):
 
 
 class Leave(NamedTuple):
-    """Members leave, or their sessions ended. Unknown ones are ignored."""
+    """Remove members that leave the group or whose sessions expired. Unknown members are ignored."""
 
     group: str
     members: Sequence[str]
 
 
 class Confirm(NamedTuple):
-    """A member has finished and committed partitions that were revoked up to this epoch.
+    """A member confirms that it has released the partitions that were revoked up to this epoch.
 
     Other partitions are ignored: a late request must not give away one that the member has since got back.
     """
@@ -89,7 +89,7 @@ class Confirm(NamedTuple):
 
 
 class Commit(NamedTuple):
-    """A member commits positions (rule G6).
+    """A member commits offsets (rule G6).
 
     The reply is a tuple of the refused partitions: those that the member does not hold, or was assigned only
     after `epoch`. The other positions are stored.
@@ -112,7 +112,7 @@ class FetchPositions(NamedTuple):
 
 
 class Topic(NamedTuple):
-    """A topic in the metadata."""
+    """A topic's id and partition count, as a rebalance needs them."""
 
     topic_id: str
     partitions: int
@@ -120,7 +120,7 @@ class Topic(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Topics:
-    """All topics in one version of the metadata. The host makes one for all groups."""
+    """All topics in one metadata version. The broker builds one instance, which all groups share."""
 
     version: int
     by_name: Mapping[str, Topic]
@@ -159,7 +159,7 @@ class ExpireGroups(NamedTuple):
 
 
 class ClaimName(NamedTuple):
-    """Take a name for consumers or for workers, unless it belongs to the other kind (rule G2)."""
+    """Reserve a group name for consumers or for queue workers. Refused if the other kind has it (rule G2)."""
 
     group: str
     kind: str = CONSUMERS
@@ -172,7 +172,7 @@ class ReleaseName(NamedTuple):
 
 
 class ResetPositions(NamedTuple):
-    """Set positions of a group without members, in partitions that exist."""
+    """Set the committed offsets of a group that has no members. The partitions must exist."""
 
     group: str
     positions: Mapping[Partition, Position]
@@ -180,7 +180,7 @@ class ResetPositions(NamedTuple):
 
 
 class DeleteGroup(NamedTuple):
-    """Delete a group without members, its positions included."""
+    """Delete a group that has no members, with its committed offsets."""
 
     group: str
 
@@ -205,7 +205,7 @@ class DescribeGroup(NamedTuple):
 
 
 class GroupDescription(NamedTuple):
-    """Everything about a group, as of one instant."""
+    """A group's members, assignment and committed offsets at one instant."""
 
     summary: GroupSummary
     epoch: int

@@ -49,8 +49,8 @@ class Sessions:
         """When each revocation was first seen unconfirmed, by group, member and epoch."""
         for name, group in state.groups.items():
             for member_id, member in group.members.items():
-                self._session(name, member_id, member, now_ms + self._options.predecessor_ms)
-        self._note_revoked(now_ms)
+                self._get_or_start_session(name, member_id, member, now_ms + self._options.predecessor_ms)
+        self._track_revocations(now_ms)
 
     def renew(self, group: str, member: str, now_ms: int) -> bool:
         """Renew a member's session, and return whether to answer its heartbeat. Raises UnknownMember.
@@ -61,8 +61,8 @@ class Sessions:
         known = None if of is None else of.members.get(member)
         if of is None or known is None:
             raise UnknownMember(group=group, member=member)
-        session = self._session(group, member, known, now_ms)
-        if session.is_over or self._is_overdue(group, of, member, now_ms):
+        session = self._get_or_start_session(group, member, known, now_ms)
+        if session.is_over or self._is_confirmation_overdue(group, of, member, now_ms):
             return False
         session.expires_at_ms = max(session.expires_at_ms, now_ms + known.session_ms)
         session.renewed_at_ms = now_ms
@@ -80,20 +80,20 @@ class Sessions:
         if gap_ms > self._options.tick_gap_ms_max:
             for session in self._sessions.values():
                 session.expires_at_ms += gap_ms - self._options.tick_gap_ms_max
-        self._note_revoked(now_ms)
+        self._track_revocations(now_ms)
         ended: dict[str, list[str]] = {}
         before, self._sessions = self._sessions, {}
         for name, group in self._state.groups.items():
             for member_id, member in group.members.items():
                 if (name, member_id) in before:
                     self._sessions[name, member_id] = before[name, member_id]
-                session = self._session(name, member_id, member, now_ms)
+                session = self._get_or_start_session(name, member_id, member, now_ms)
                 if session.is_over or session.expires_at_ms <= now_ms:
                     session.is_over = True
                     ended.setdefault(name, []).append(member_id)
         return ended
 
-    def _session(self, group: str, member_id: str, member: Member, now_ms: int) -> _Session:
+    def _get_or_start_session(self, group: str, member_id: str, member: Member, now_ms: int) -> _Session:
         """Return the member's session, and start a new one if the member has just joined or rejoined."""
         session = self._sessions.get((group, member_id))
         if session is None or session.joined_epoch != member.joined_epoch:
@@ -101,7 +101,7 @@ class Sessions:
             self._sessions[group, member_id] = session
         return session
 
-    def _note_revoked(self, now_ms: int) -> None:
+    def _track_revocations(self, now_ms: int) -> None:
         before = self._revoked_at_ms
         self._revoked_at_ms = {
             key: before.get(key, now_ms)
@@ -110,7 +110,7 @@ class Sessions:
             for key in {(name, member, epoch) for epoch in revoked.values()}
         }
 
-    def _is_overdue(self, name: str, group: Group, member: str, now_ms: int) -> bool:
+    def _is_confirmation_overdue(self, name: str, group: Group, member: str, now_ms: int) -> bool:
         """Whether the member has failed to confirm a revocation in time (rule G4)."""
         return any(
             self._revoked_at_ms.get((name, member, epoch), now_ms) + self._options.confirm_ms <= now_ms

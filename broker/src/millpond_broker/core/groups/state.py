@@ -22,7 +22,7 @@ DELETED_NAMES_MAX: Final = 1000
 
 
 class Member(NamedTuple):
-    """One run of a consumer. With a pattern, `topics` is empty: see `Group.patterns`."""
+    """A group member's subscription and settings. With a pattern, `topics` is empty: see `Group.patterns`."""
 
     joined_epoch: int
     topics: tuple[str, ...]
@@ -41,7 +41,7 @@ class Matches(NamedTuple):
 
 
 class Holding(NamedTuple):
-    """A member's hold on a partition, which lasts until the member confirms its revocation (rule G3)."""
+    """A partition's assignment to a member, which lasts until it confirms a revocation (rule G3)."""
 
     member: str
     since_epoch: int
@@ -52,7 +52,7 @@ class Holding(NamedTuple):
 
     @property
     def target(self) -> str:
-        """The member that the partition is meant for."""
+        """The member that should get or keep the partition: the receiver if revoked, else the holder."""
         return self.receiver if self.revoked_epoch else self.member
 
     def allows_commit(self, member: str, epoch: int) -> bool:
@@ -65,7 +65,7 @@ class Holding(NamedTuple):
 
 
 class Position(NamedTuple):
-    """Where a group resumes reading a partition (rule G6).
+    """A committed offset: where a group resumes reading a partition (rule G6).
 
     `leader_epoch` is that of the last record read, or -1 if unknown. A consumer uses it to detect that the
     log has lost records that were already read.
@@ -78,7 +78,7 @@ class Position(NamedTuple):
 
 @dataclass(slots=True)
 class StagedPositions:
-    """What a transaction commits for a group, by topic id and partition."""
+    """The offsets that an open transaction has staged for a group, by topic id and partition."""
 
     member: str
     positions: dict[str, dict[int, Position]] = field(default_factory=dict)
@@ -86,7 +86,7 @@ class StagedPositions:
 
 @dataclass(slots=True)
 class Group:
-    """One group. Only `GroupsState` changes it."""
+    """A group's members, assignment and committed offsets. Only `GroupsState` changes it."""
 
     kind: str
     empty_since_ms: int | None
@@ -96,7 +96,7 @@ class Group:
     metadata_version: int = 0
     """No topic in this group's state is newer than this version. Older metadata prove nothing (rule G9)."""
     is_balanced: bool = True
-    """False: members changed, and `Rebalance` is due."""
+    """False from a change of members until the next rebalance."""
     members: dict[str, Member] = field(default_factory=dict)
     patterns: dict[str, Matches] = field(default_factory=dict)
     """The matches of the members' patterns. Members discover new topics at different moments; the newest list
@@ -110,7 +110,7 @@ class Group:
     counted: dict[str, int] = field(default_factory=dict)
     """By topic id, how many partitions the topic had when the group last saw it (rule G10)."""
     named: dict[str, str] = field(default_factory=dict)
-    """By name, the id of the topic that was counted last, also if it has been deleted since (rule G10)."""
+    """The latest topic id that the group has seen for each topic name, even if since deleted (rule G10)."""
     staged: dict[Transaction, StagedPositions] = field(default_factory=dict)
     """The positions of transactions that, as far as the group knows, are still open (rule 23)."""
 
@@ -131,8 +131,8 @@ class Group:
         """Return the names of the topics that a member subscribes to."""
         return self.patterns[member.pattern].topics if member.pattern else member.topics
 
-    def hold(self, partition: Partition, holding: Holding | None) -> None:
-        """Change the holder of one partition, and `revoked` with it."""
+    def set_holder(self, partition: Partition, holding: Holding | None) -> None:
+        """Assign a partition (None unassigns it), and keep `revoked` up to date."""
         before = self.held.pop(partition, None)
         if before is not None and before.revoked_epoch:
             revoked = self.revoked[before.member]
@@ -156,7 +156,7 @@ class GroupsState:
         """
 
     def apply(self, event: Event) -> None:
-        """Change the state as the event says."""
+        """Apply an event to the state."""
         self._handlers[type(event)](self, event)
 
     def _apply_created(self, event: e.GroupCreated) -> None:
@@ -181,9 +181,9 @@ class GroupsState:
             matches = group.patterns.get(event.pattern)
             if matches is None or matches.metadata_version <= event.metadata_version:
                 group.patterns[event.pattern] = Matches(event.metadata_version, event.topics)
-        self._forget_patterns(group)
+        self._drop_unused_patterns(group)
         group.empty_since_ms = None
-        self._members_changed(group, event.epoch)
+        self._mark_unbalanced(group, event.epoch)
 
     def _apply_left(self, event: e.Left) -> None:
         group = self.groups[event.group]
@@ -191,22 +191,22 @@ class GroupsState:
         for member in event.members:
             del group.members[member]
         for partition in [partition for partition, held in group.held.items() if held.member in gone]:
-            group.hold(partition, None)
-        self._forget_patterns(group)
+            group.set_holder(partition, None)
+        self._drop_unused_patterns(group)
         if not group.members:
             group.empty_since_ms = event.at_ms
-        self._members_changed(group, group.epoch)
+        self._mark_unbalanced(group, group.epoch)
 
-    def _forget_patterns(self, group: Group) -> None:
+    def _drop_unused_patterns(self, group: Group) -> None:
         if group.patterns:
             used = {member.pattern for member in group.members.values()}
             group.patterns = {pattern: of for pattern, of in group.patterns.items() if pattern in used}
 
-    def _members_changed(self, group: Group, epoch: int) -> None:
+    def _mark_unbalanced(self, group: Group, epoch: int) -> None:
         group.is_balanced = False
-        self._reached(group, epoch)
+        self._advance_epoch(group, epoch)
 
-    def _reached(self, group: Group, epoch: int) -> None:
+    def _advance_epoch(self, group: Group, epoch: int) -> None:
         group.epoch = max(group.epoch, epoch)
         self.epoch = max(self.epoch, epoch)
 
@@ -215,9 +215,9 @@ class GroupsState:
         partitions = [(event.topic_id, number) for number in event.partitions]
         if group.revoked:
             for partition in partitions:
-                group.hold(partition, None)
+                group.set_holder(partition, None)
         group.held.update(dict.fromkeys(partitions, Holding(event.member, event.epoch)))
-        self._reached(group, event.epoch)
+        self._advance_epoch(group, event.epoch)
 
     def _apply_revoked(self, event: e.Revoked) -> None:
         group = self.groups[event.group]
@@ -226,13 +226,13 @@ class GroupsState:
             held = group.held[partition]
             assert held.member == event.member, "only its holder is asked for a partition"
             since = held.revoked_epoch or event.epoch  # a new receiver does not restart the time to confirm
-            group.hold(partition, Holding(held.member, held.since_epoch, since, event.receiver))
-        self._reached(group, event.epoch)
+            group.set_holder(partition, Holding(held.member, held.since_epoch, since, event.receiver))
+        self._advance_epoch(group, event.epoch)
 
     def _apply_released(self, event: e.Released) -> None:
         group = self.groups[event.group]
         for number in event.partitions:
-            group.hold((event.topic_id, number), None)
+            group.set_holder((event.topic_id, number), None)
 
     def _apply_rebalanced(self, event: e.Rebalanced) -> None:
         group = self.groups[event.group]
@@ -326,10 +326,10 @@ class GroupsState:
             )
             for name, group in self.groups.items()
         ]
-        return _events(copies, self.epoch)
+        return _snapshot_events(copies, self.epoch)
 
 
-def _events(groups: list[tuple[str, Group]], epoch: int) -> Iterator[Event]:
+def _snapshot_events(groups: list[tuple[str, Group]], epoch: int) -> Iterator[Event]:
     yield e.EpochReached(epoch)
     for name, group in groups:
         yield e.GroupCreated(name, group.kind, group.empty_since_ms or 0, group.epoch, group.metadata_version)
@@ -347,21 +347,21 @@ def _events(groups: list[tuple[str, Group]], epoch: int) -> Iterator[Event]:
                 matches.metadata_version,
                 *member[3:],
             )
-        yield from _holdings(name, group.held)
+        yield from _assignment_events(name, group.held)
         if group.is_balanced:
             yield e.Rebalanced(name, group.metadata_version)
         for topic_id, positions in group.positions.items():
-            yield from committed(name, topic_id, positions)
+            yield from committed_events(name, topic_id, positions)
         for topic_id, partitions in group.counted.items():
             yield e.Counted(name, topic_id, partitions)
         for topic, topic_id in group.named.items():
             yield e.Counted(name, topic_id, group.counted.get(topic_id, 0), topic)
         for transaction, staged in group.staged.items():
             for topic_id, positions in staged.positions.items():
-                yield from stage(name, transaction, staged.member, topic_id, positions)
+                yield from staged_events(name, transaction, staged.member, topic_id, positions)
 
 
-def committed(
+def committed_events(
     group: str, topic_id: str, positions: Mapping[int, Position], metadata_version: int = 0
 ) -> Iterator[e.Committed]:
     """Yield the events that commit positions in one topic."""
@@ -371,11 +371,11 @@ def committed(
         yield e.Committed(group, topic_id, tuple(some), next_offsets, leader_epochs, notes, metadata_version)
 
 
-def stage(
+def staged_events(
     group: str, transaction: Transaction, member: str, topic_id: str, positions: Mapping[int, Position]
 ) -> Iterator[e.Staged]:
     """Yield the events that stage a transaction's positions in one topic."""
-    for event in committed(group, topic_id, positions):
+    for event in committed_events(group, topic_id, positions):
         yield e.Staged(
             group,
             *transaction,
@@ -388,7 +388,7 @@ def stage(
         )
 
 
-def _holdings(name: str, held: Mapping[Partition, Holding]) -> Iterator[Event]:
+def _assignment_events(name: str, held: Mapping[Partition, Holding]) -> Iterator[Event]:
     alike: dict[tuple[str, Holding], list[int]] = {}
     for (topic_id, number), holding in held.items():
         alike.setdefault((topic_id, holding), []).append(number)

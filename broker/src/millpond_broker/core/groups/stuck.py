@@ -16,7 +16,7 @@ MemberName = tuple[str, str]
 
 
 class Progress(NamedTuple):
-    """How far a member is in the partitions that it holds."""
+    """A member's committed offsets and total lag in its assigned partitions."""
 
     positions: Mapping[Partition, int]
     lag_records: int | None
@@ -27,7 +27,7 @@ class Progress(NamedTuple):
 
 @dataclass(slots=True)
 class _Stall:
-    """What has been observed, since its latest commit, of a member that has lag."""
+    """Tracks a lagging member whose committed offsets have not moved since `since_ms`."""
 
     positions: Mapping[Partition, int]
     since_ms: int
@@ -36,13 +36,13 @@ class _Stall:
 
 
 class StuckMembers:
-    """Compares the progress of all members from one check to the next."""
+    """Finds stuck members by comparing their offsets and lag from one check to the next."""
 
     def __init__(self) -> None:
         self._stalls: dict[MemberName, _Stall] = {}
         self._by_group: dict[str, frozenset[str]] = {}
 
-    def look(self, members: Mapping[MemberName, Progress], now_ms: int) -> list[MemberName]:
+    def update(self, members: Mapping[MemberName, Progress], now_ms: int) -> list[MemberName]:
         """Record the progress of all members, and return those that have newly become stuck."""
         found = []
         before, self._stalls = self._stalls, {}
