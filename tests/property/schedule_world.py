@@ -98,9 +98,9 @@ class World:
         known = self.random.choice(list(self.waiting.values()))
         message = known.message
         if message.id:
-            entry = self.machine.named(message.topic_id, message.id)
+            entry = self.machine.find_by_id(message.topic_id, message.id)
         else:
-            entry = self.machine.numbered(message.topic_id, message.due_ms, known.number)
+            entry = self.machine.find_by_number(message.topic_id, message.due_ms, known.number)
         if entry is None or entry.number != known.number:
             raise Violation(f"{known} is lost: found {entry}")
         if self.ask(Remove([entry], [len(self.log[entry.offset])])) != 1:
@@ -112,7 +112,7 @@ class World:
 
     def choose(self) -> None:
         """Open batches, for the targets that have none."""
-        while self.machine.pending.ripen(self.now_ms, 7):
+        while self.machine.pending.mark_due(self.now_ms, 7):
             pass
         busy = {self.machine.target_number(place) for place in self.machine.batches}
         for target in self.machine.pending.targets():
@@ -137,10 +137,10 @@ class World:
         pending = self.machine.pending
         for target in pending.targets():
             if self.random.random() < 0.5:
-                pending.take_back(target)
+                pending.retry_set_aside(target)
             for entry in pending.due(target, 1):
                 pending.set_aside(entry)
-                if not pending.is_aside(entry) or entry in pending.due(target, 100):
+                if not pending.is_set_aside(entry) or entry in pending.due(target, 100):
                     raise Violation(f"{entry} holds up others")
 
     def send(self) -> None:
@@ -167,7 +167,7 @@ class World:
         self.trims += 1
         end = min(self.log_end, self.log_start + self.random.randint(1, 30))
         values = [self.log[offset] for offset in range(self.log_start, end)]
-        self.ask(self.machine.still_needed(self.log_start, values, self.read))
+        self.ask(self.machine.rewrite_of_live_records(self.log_start, values, self.read))
         for offset in range(self.log_start, end):
             del self.log[offset]
         self.log_start = end
@@ -180,7 +180,7 @@ class World:
             raise Violation(f"{len(pending)} messages are pending, not {len(self.waiting)}")
         size = 0
         for number, (_, message) in self.waiting.items():
-            entry = self.machine.numbered(message.topic_id, message.due_ms, number)
+            entry = self.machine.find_by_number(message.topic_id, message.due_ms, number)
             if entry is None:
                 raise Violation(f"{number} is lost")
             data = self.log.get(entry.offset)
@@ -210,7 +210,7 @@ def run(seed: int, steps: int = 120) -> World:
     world.now_ms += 10_000
     while world.waiting or world.machine.batches:
         for target in world.machine.pending.targets():
-            world.machine.pending.take_back(target)
+            world.machine.pending.retry_set_aside(target)
         world.choose()
         world.send()
         world.check()

@@ -80,7 +80,7 @@ def test_a_million_messages_take_little_memory():
 
 # --- planted bugs --------------------------------------------------------------------------------------
 
-_rewrite, _ripen = ScheduleMachine._decide_rewrite, Pending.ripen
+_rewrite, _mark_due = ScheduleMachine._decide_rewrite, Pending.mark_due
 
 
 def copies_are_new_messages(data, _number):
@@ -104,7 +104,7 @@ def the_same_id_does_not_replace(self, name, named):
 
 
 def messages_are_due_a_little_early(self, now_ms, count):
-    return _ripen(self, now_ms + 20, count)
+    return _mark_due(self, now_ms + 20, count)
 
 
 def the_offset_stays_after_a_copy(self, when, number, _offset):
@@ -112,11 +112,11 @@ def the_offset_stays_after_a_copy(self, when, number, _offset):
 
 
 BUGS = [
-    (machines, "numbered", copies_are_new_messages, "pending|lost"),
+    (machines, "with_number", copies_are_new_messages, "pending|lost"),
     (ScheduleMachine, "_decide_rewrite", batches_are_written_again_without_their_event, "pending"),
     (ScheduleMachine, "_decide_rewrite", what_is_being_posted_is_not_written_again, "lost"),
-    (ScheduleMachine, "_name", the_same_id_does_not_replace, "pending"),
-    (Pending, "ripen", messages_are_due_a_little_early, "early"),
+    (ScheduleMachine, "_bind_id", the_same_id_does_not_replace, "pending"),
+    (Pending, "mark_due", messages_are_due_a_little_early, "early"),
     (Pending, "move", the_offset_stays_after_a_copy, "not at|lost"),
 ]
 

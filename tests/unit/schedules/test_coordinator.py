@@ -332,7 +332,7 @@ async def test_runs_that_were_missed_are_posted_once_and_the_next_one_is_stored_
         await made.until_posted(b"a")
         await made.fail_over()
         host = (await made.leading()).host
-        entry = host.messages.named(TARGET, "tick")
+        entry = host.messages.find_by_id(TARGET, "tick")
         assert made.clock.now_ms() < due_ms_of(entry.when) <= made.clock.now_ms() + 5 * 60_000
         assert await made.cancel("tick")
         with pytest.raises(RefusedMessage, match="needs an id"):
@@ -351,7 +351,7 @@ async def test_a_schedule_that_is_declared_again_keeps_a_run_that_is_due(monkeyp
             (again,) = await made.schedule(b"b", sequence=1, **cron)
             assert again.replaced
         await made.until_posted(b"b")
-        due_ms = due_ms_of((await made.leading()).host.messages.named(TARGET, "tick").when)
+        due_ms = due_ms_of((await made.leading()).host.messages.find_by_id(TARGET, "tick").when)
         (later,) = await made.schedule(b"c", sequence=2, **cron)
         assert later.due_ms == due_ms > made.clock.now_ms()
 
@@ -375,10 +375,10 @@ async def test_a_clock_that_was_days_ahead_leaves_no_schedule_behind(monkeypatch
             await until(
                 lambda messages=messages: all(
                     due_ms_of(entry.when) <= made.clock.now_ms() + 3 * day_ms
-                    for entry in messages.with_runs()
+                    for entry in messages.recurring_entries()
                 )
             )
-            assert len(messages.with_runs()) == 2
+            assert len(messages.recurring_entries()) == 2
             made.topics.posted.clear()
 
 
@@ -391,12 +391,12 @@ async def test_a_clock_that_is_hours_behind_repeats_no_run():
         made.clock.ahead_ms = 24 * 3_600_000
         await made.until_posted(b"a")
         coordinator = await made.leading()
-        (entry,) = coordinator.host.messages.with_runs()
+        (entry,) = coordinator.host.messages.recurring_entries()
         for hours in (3, 12, 24 * 365):
-            coordinator._correct(entry, made.clock.now_ms() - hours * 3_600_000)
-        assert coordinator.host.messages.with_runs() == [entry]
+            coordinator._correct_next_run(entry, made.clock.now_ms() - hours * 3_600_000)
+        assert coordinator.host.messages.recurring_entries() == [entry]
         await made.schedule(b"b", sequence=1, **cron)
-        (declared,) = coordinator.host.messages.with_runs()
+        (declared,) = coordinator.host.messages.recurring_entries()
         (listed,) = await coordinator.list(TARGET, 10)
         assert declared.when == entry.when
         assert 0 < listed.message.last_run_ms < listed.message.due_ms
@@ -414,7 +414,7 @@ async def test_messages_without_a_key_are_set_aside_once_their_topic_is_compacte
             made.cluster.propose(RaiseFeatureLevel(level, starts))
         made.cluster.propose(SetTopicConfig(TARGET, (("cleanup_policy", "compact"),), ()))
         pending = (await made.leading()).host.messages.pending
-        await until(lambda: pending.late(0).aside == 1)
+        await until(lambda: pending.backlog_of(0).aside == 1)
         made.topics.refusal = lambda _producer: None
         await made.until_posted(b"b")
         (listed,) = await (await made.leading()).list(TARGET, 10)

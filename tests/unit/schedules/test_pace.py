@@ -13,7 +13,7 @@ def backlog(messages: int) -> Pending:
     pending = Pending()
     for number in range(messages):
         pending.add(instant(1, 0), number, number)
-    while pending.ripen(1, messages):
+    while pending.mark_due(1, messages):
         pass
     return pending
 

@@ -1,4 +1,4 @@
-"""The coordinators of scheduled messages, as a broker serves them (rules S1 and S2)."""
+"""The coordinators of scheduled messages, and the broker's entry point to them (rules S1 and S2)."""
 
 from __future__ import annotations
 
@@ -25,14 +25,18 @@ from millpond_broker.core.schedules.cron import next_run
 from millpond_broker.core.schedules.events import CODEC, Cancelling
 from millpond_broker.core.schedules.machine import Post, Release, Remove, Schedule, ScheduleMachine
 from millpond_broker.core.schedules.messages import NEW, Message, decode_message, encode_message
-from millpond_broker.core.schedules.requests import NewMessage, accepted, check_known_to_all
+from millpond_broker.core.schedules.requests import (
+    NewMessage,
+    check_supported_by_all_brokers,
+    validated_message,
+)
 from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.observe.logs import event
 from millpond_broker.observe.metrics import Gauge
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.schedules.dispatcher import Dispatcher
-from millpond_broker.schedules.log import ScheduledLog, Stored
+from millpond_broker.schedules.log import ScheduledLog, StoredMessage
 from millpond_broker.schedules.pace import Pace
 from millpond_broker.system import Clock, chore
 
@@ -47,8 +51,8 @@ LIST_MAX: Final = 10_000
 """The maximum number of messages in one listing."""
 
 CLOCKS_DIFFER_MS: Final = 3_600_000
-"""How much clocks may differ. A clock was wrong if it chose a later run than a clock that is this far ahead
-would have.
+"""The tolerated difference between clocks. A schedule is corrected if its next run is later than even a clock
+this far ahead would have chosen.
 """
 CLOCK_POLL_SECONDS: Final = 1.0
 
@@ -58,7 +62,7 @@ Guard = Callable[[Message], None] | None
 
 
 class ScheduledId(NamedTuple):
-    """The answer for one message."""
+    """The result of scheduling one message: its id, its due time, and whether it replaced another."""
 
     id: str
     due_ms: int
@@ -66,7 +70,7 @@ class ScheduledId(NamedTuple):
 
 
 class Listed(NamedTuple):
-    """A waiting message. `reason`: why it has not been posted although it is due."""
+    """A scheduled message in a listing. `reason`: why it has not been posted although it is due."""
 
     id: str
     message: Message
@@ -74,7 +78,7 @@ class Listed(NamedTuple):
 
 
 class RefusedMessage(Exception):
-    """Nothing was scheduled, because of the message at this position."""
+    """Raised when the message at `position` is refused. None of the request's messages was scheduled."""
 
     def __init__(self, position: int, error: MillpondError) -> None:
         super().__init__(str(error))
@@ -83,7 +87,7 @@ class RefusedMessage(Exception):
 
 
 class ScheduleCoordinator:
-    """The messages of one partition of `__scheduled`. `run` is its task, and ends with the leadership."""
+    """Serves the scheduled messages of one partition of `__scheduled`. `run` ends with the leadership."""
 
     def __init__(
         self,
@@ -129,18 +133,18 @@ class ScheduleCoordinator:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(chore(self._clock, self._dispatcher.run), name="posting")
             tasks.create_task(chore(self._clock, self._watch_clock), name="clock")
-            tasks.create_task(self._release_forever(), name="releasing")
+            tasks.create_task(self._apply_committed_forever(), name="releasing")
 
-    async def _release_forever(self) -> None:
+    async def _apply_committed_forever(self) -> None:
         while True:
             try:
-                await self._release()
+                await self._apply_committed_batches()
             except MillpondError:  # such as too few in-sync replicas; the batch stays staged
                 await asyncio.sleep(RETRY_SECONDS)
             else:
-                await self.host.moved()
+                await self.host.wait_for_change()
 
-    async def _release(self) -> None:
+    async def _apply_committed_batches(self) -> None:
         """Apply what committed transactions have staged (rule S4). Every request waits for this, so that it
         sees earlier commits. Raises as `MachineHost.serve`.
         """
@@ -150,16 +154,16 @@ class ScheduleCoordinator:
             self.host.serve([Call(None, Release(transaction, offset, request))])
             self._released_to = self._machine.next_offset
             if isinstance(request, Schedule):
-                self._dispatcher.scheduled(min(message.due_ms for message in request.messages))
+                self._dispatcher.wake_if_sooner(min(message.due_ms for message in request.messages))
             await asyncio.sleep(0)
 
     def _request_for_staged(self, offset: int, records: Sequence[bytes]) -> Schedule | Remove:
         """Return the request that a staged batch amounts to in the current state."""
         if isinstance(first := CODEC.decode(records[0]), Cancelling):
-            entry = self._find(bytes.fromhex(first.topic_id), first.id)
-            if entry is None or self._message(entry).owner not in ("", first.owner):
+            entry = self._find_by_id(bytes.fromhex(first.topic_id), first.id)
+            if entry is None or self._read_message(entry).owner not in ("", first.owner):
                 return Remove([], [])
-            return self._removal(entry)
+            return self._remove_request(entry)
         now_ms = self._clock.now_ms()
         messages = [decode_message(data)._replace(number=at) for at, data in enumerate(records, offset)]
         return Schedule([self._merge_declaration(each, now_ms) if each.cron else each for each in messages])
@@ -173,22 +177,22 @@ class ScheduleCoordinator:
             now_ms = self._clock.now_ms()
             if now_ms < latest_ms - CLOCKS_DIFFER_MS:
                 with suppress(MillpondError):  # the next check tries again
-                    for entry in self._machine.with_runs():
-                        self._correct(entry, now_ms)
+                    for entry in self._machine.recurring_entries():
+                        self._correct_next_run(entry, now_ms)
                         await asyncio.sleep(0)
                     latest_ms = now_ms
             else:
                 latest_ms = max(latest_ms, now_ms)
             await asyncio.sleep(CLOCK_POLL_SECONDS)
 
-    def _correct(self, entry: Entry, now_ms: int) -> None:
+    def _correct_next_run(self, entry: Entry, now_ms: int) -> None:
         """Reschedule the next run if it is too late. It never moves before the last run, because this
         broker's clock may be the wrong one.
         """
         due_ms = due_ms_of(entry.when)
         if due_ms <= now_ms + CLOCKS_DIFFER_MS or self._machine.pending.find(*entry[:2]) is None:
             return
-        message = self._message(entry)
+        message = self._read_message(entry)
         try:
             last_ms = message.last_run_ms
             next_ms = next_run(message.cron, message.timezone, max(now_ms, last_ms))
@@ -199,7 +203,7 @@ class ScheduleCoordinator:
             where = {"log": str(self.host.partition.name), "id": message.id}
             event(_log, logging.WARNING, "schedule_corrected", **where, due_ms=due_ms, next_ms=next_ms)
             self.host.serve([Call(None, Schedule([message._replace(due_ms=next_ms, number=NEW)]))])
-            self._dispatcher.scheduled(next_ms)
+            self._dispatcher.wake_if_sooner(next_ms)
 
     async def schedule(
         self, producer: Producer, messages: Sequence[NewMessage], guard: Guard = None
@@ -207,8 +211,8 @@ class ScheduleCoordinator:
         """Schedule messages, and return once they are durable. A repeated request schedules nothing. Raises
         RefusedMessage, and as `ScheduledLog.schedule`.
         """
-        await self._release()
-        found = await self.host.repeated(producer, len(messages))
+        await self._apply_committed_batches()
+        found = await self.host.find_earlier_attempt(producer, len(messages))
         if found is None:
             now_ms = self._clock.now_ms()
             new = [
@@ -216,34 +220,38 @@ class ScheduleCoordinator:
                 for each in self._accept_messages(messages, guard)
             ]
             found = await self.host.schedule(producer, new)
-            self._dispatcher.scheduled(min(each.due_ms for each in found))
-        return self._ids(messages, found)
+            self._dispatcher.wake_if_sooner(min(each.due_ms for each in found))
+        return self._scheduled_ids(messages, found)
 
     async def stage(
         self, producer: Producer, messages: Sequence[NewMessage], guard: Guard = None
     ) -> list[ScheduledId]:
-        """As `schedule`, in the transaction that `producer` names. Also raises as `ScheduledLog.stage`."""
-        await self._release()
+        """Stage messages, or one cancellation, in the producer's transaction; they take effect when it
+        commits. Raises as `schedule` and `ScheduledLog.stage`.
+        """
+        await self._apply_committed_batches()
         if len(messages) == 1 and messages[0].is_cancellation:
             return [await self._stage_cancellation(producer, messages[0], guard)]
-        found = await self.host.repeated(producer, len(messages))
+        found = await self.host.find_earlier_attempt(producer, len(messages))
         if found is None:
             new = self._accept_messages(messages, guard)
-            replaces = [self._machine.named(each.topic_id, each.id) is not None for each in new]
+            replaces = [self._machine.find_by_id(each.topic_id, each.id) is not None for each in new]
             first = await self.host.stage(producer, [encode_message(each) for each in new])
-            found = [Stored(first + at, each.due_ms, replaces[at]) for at, each in enumerate(new)]
-        return self._ids(messages, found)
+            found = [StoredMessage(first + at, each.due_ms, replaces[at]) for at, each in enumerate(new)]
+        return self._scheduled_ids(messages, found)
 
     async def _stage_cancellation(self, producer: Producer, named: NewMessage, guard: Guard) -> ScheduledId:
-        is_there = self._find(named.topic_id, named.id) is not None
-        if await self.host.repeated(producer, 1) is None:
-            owner = self._checked_owner(self._find(named.topic_id, named.id), guard) or named.owner
+        is_there = self._find_by_id(named.topic_id, named.id) is not None
+        if await self.host.find_earlier_attempt(producer, 1) is None:
+            owner = self._checked_owner(self._find_by_id(named.topic_id, named.id), guard) or named.owner
             if self._metadata.image.feature_level < OWN_RIGHTS_LEVEL:
                 owner = ""
             await self.host.stage(producer, [CODEC.encode(Cancelling(named.topic_id.hex(), named.id, owner))])
         return ScheduledId(named.id, 0, is_there)
 
-    def _ids(self, messages: Sequence[NewMessage], found: Sequence[Stored]) -> list[ScheduledId]:
+    def _scheduled_ids(
+        self, messages: Sequence[NewMessage], found: Sequence[StoredMessage]
+    ) -> list[ScheduledId]:
         return [
             ScheduledId(
                 new.id or str(MadeId(self._number, each.number, each.due_ms)), each.due_ms, each.replaced
@@ -261,8 +269,10 @@ class ScheduleCoordinator:
                 topic = topic_of(self._metadata, new.topic_id)
                 if new.id and partition_of(topic.name, new.id) != self._number:
                     raise InvalidRequest(reason=f"id {new.id!r} does not belong to this partition")
-                stored.append(self._with_owner(accepted(new, topic, now_ms, limits.batch_bytes_max), guard))
-                check_known_to_all(stored[-1], self._metadata.image.feature_level)
+                stored.append(
+                    self._with_owner(validated_message(new, topic, now_ms, limits.batch_bytes_max), guard)
+                )
+                check_supported_by_all_brokers(stored[-1], self._metadata.image.feature_level)
             except MillpondError as error:
                 raise RefusedMessage(position, error) from None
         return stored
@@ -276,9 +286,9 @@ class ScheduleCoordinator:
         if guard is None:
             return message
         guard(message)
-        before = self._checked_owner(self._machine.named(message.topic_id, message.id), guard)
+        before = self._checked_owner(self._machine.find_by_id(message.topic_id, message.id), guard)
         # A staged message will replace whatever has its id at the commit, so the id is already taken.
-        claimant = self.host.claimant(message.topic_id, message.id) if message.id else ""
+        claimant = self.host.staged_owner(message.topic_id, message.id) if message.id else ""
         if claimant:
             guard(message._replace(owner=claimant))
         return message._replace(owner=before or claimant or message.owner)
@@ -287,22 +297,22 @@ class ScheduleCoordinator:
         """Return the owner of a message that is to be cancelled or replaced. Raises Forbidden."""
         if entry is None:
             return ""
-        message = self._message(entry)
+        message = self._read_message(entry)
         if guard is not None:
             guard(message)
         return message.owner
 
-    def _message(self, entry: Entry) -> Message:
+    def _read_message(self, entry: Entry) -> Message:
         return decode_message(self.host.records([entry.offset])[entry.offset])
 
     def _merge_declaration(self, message: Message, now_ms: int) -> Message:
         """Merge a cron schedule with its earlier declaration, keeping a run that is due and not yet posted.
         Programs declare their schedules when they start, which may be right after an outage.
         """
-        entry = self._machine.named(message.topic_id, message.id)
+        entry = self._machine.find_by_id(message.topic_id, message.id)
         if entry is None:
             return message
-        before = self._message(entry)
+        before = self._read_message(entry)
         if not before.cron:
             return message
         if before.last_run_ms:
@@ -318,12 +328,12 @@ class ScheduleCoordinator:
         """Cancel a message, and return whether there was one. For a `repeated` request, an earlier
         cancellation counts too. Raises Forbidden, and as `MachineHost.ask`.
         """
-        await self._release()
+        await self._apply_committed_batches()
         self.host.check_serving()
-        while (entry := self._find(topic_id, message_id)) is not None:
+        while (entry := self._find_by_id(topic_id, message_id)) is not None:
             if entry.offset < self.host.leader.high_watermark:
                 self._checked_owner(entry, guard)
-                return bool(await self.host.ask(self._removal(entry)))
+                return bool(await self.host.ask(self._remove_request(entry)))
             await self.host.committed(entry.offset + 1)
         made = made_id(message_id)
         name = topic_id + message_id.encode() if made is None else (made.due_ms, made.number)
@@ -332,28 +342,30 @@ class ScheduleCoordinator:
             return True
         return False
 
-    def _removal(self, entry: Entry) -> Remove:
+    def _remove_request(self, entry: Entry) -> Remove:
         return Remove([entry], [len(self.host.records([entry.offset])[entry.offset])])
 
-    def _find(self, topic_id: bytes, message_id: str) -> Entry | None:
+    def _find_by_id(self, topic_id: bytes, message_id: str) -> Entry | None:
         made = made_id(message_id)
         if made is None:
-            return self._machine.named(topic_id, message_id)
-        return self._machine.numbered(topic_id, made.due_ms, made.number)
+            return self._machine.find_by_id(topic_id, message_id)
+        return self._machine.find_by_number(topic_id, made.due_ms, made.number)
 
-    async def settled(self) -> None:
-        """Wait until all that was committed by now can be read. Raises as `MachineHost.ask`."""
-        await self._release()
+    async def wait_for_committed_transactions(self) -> None:
+        """Wait until the effects of all transactions committed so far can be read. Raises as
+        `MachineHost.ask`.
+        """
+        await self._apply_committed_batches()
         self.host.check_serving()
         await self.host.committed(self._released_to)
 
     async def list(self, topic_id: bytes, limit: int) -> list[Listed]:
         """Return a topic's first messages in order of due time, except those that are being posted."""
-        await self._release()
+        await self._apply_committed_batches()
         self.host.check_serving()
         found = []
         targets = self._machine.targets_of(topic_id)
-        for entry in self._machine.pending.of_targets(targets, limit):
+        for entry in self._machine.pending.entries_for_targets(targets, limit):
             offset = self._machine.pending.find(entry.when, entry.number)
             if offset is None or entry.number >= self.host.leader.high_watermark:
                 continue  # posted or cancelled meanwhile, or its first copy is not durable yet
@@ -367,7 +379,7 @@ class ScheduleCoordinator:
         """Add to `counts`, by topic id, how many messages wait and how long the first one has been due."""
         pending, targets = self._machine.pending, self._machine.targets
         for number, waiting in pending.counts.items():
-            late = pending.late(number)
+            late = pending.backlog_of(number)
             found = counts.setdefault(targets[number].topic_id, Counter())
             found["pending"] += waiting
             found["due"] += late.due
@@ -412,34 +424,36 @@ class Schedules:
         self._coordinators = Coordinators(SCHEDULED, partitions, metadata, start, broker_id)
 
     async def run(self) -> None:
-        """Coordinate until cancelled."""
+        """Run this broker's coordinators of scheduled messages until cancelled."""
         await self._coordinators.run()
 
     async def schedule(
         self, partition: int, producer: Producer, messages: Sequence[NewMessage], guard: Guard = None
     ) -> list[ScheduledId]:
-        """As `ScheduleCoordinator.schedule`, and raises as `Coordinators.at`."""
-        _check_count(messages)
+        """Schedule messages. Raises as `ScheduleCoordinator.schedule` and `Coordinators.at`."""
+        _check_message_count(messages)
         return await self._coordinator_at(partition).schedule(producer, messages, guard)
 
     async def stage(
         self, partition: int, producer: Producer, messages: Sequence[NewMessage], guard: Guard = None
     ) -> list[ScheduledId]:
-        """As `ScheduleCoordinator.stage`, and raises as `Coordinators.at`."""
-        _check_count(messages)
+        """Stage messages in a transaction. Raises as `ScheduleCoordinator.stage` and `Coordinators.at`."""
+        _check_message_count(messages)
         check_can_stage(self._metadata.image)
         return await self._coordinator_at(partition).stage(producer, messages, guard)
 
     async def cancel(
         self, partition: int, topic_id: bytes, message_id: str, *, repeated: bool, guard: Guard = None
     ) -> bool:
-        """As `ScheduleCoordinator.cancel`, and raises as `Coordinators.at`."""
+        """Cancel a message, and return whether it existed. Raises as `ScheduleCoordinator.cancel` and
+        `Coordinators.at`.
+        """
         return await self._coordinator_at(partition).cancel(
             topic_id, message_id, repeated=repeated, guard=guard
         )
 
     async def list(self, topic_id: bytes, limit: int) -> list[Listed]:
-        """Return a topic's first messages, of those that this broker coordinates."""
+        """Return a topic's `limit` earliest scheduled messages, of those that this broker coordinates."""
         topic_of(self._metadata, topic_id)
         if not 1 <= limit <= LIST_MAX:
             raise InvalidRequest(reason=f"the limit must be from 1 to {LIST_MAX}, not {limit}")
@@ -449,9 +463,11 @@ class Schedules:
         return sorted(found, key=lambda each: (each.message.due_ms, each.id))[:limit]
 
     async def waiting(self, partition: int, offset: int | None) -> tuple[dict[int, Message], int | None]:
-        """As `ScheduledLog.waiting`, and raises as `Coordinators.at`."""
+        """Return one page of a partition's unposted messages by number, and the next page's offset (None
+        after the last). Raises as `ScheduledLog.waiting` and `Coordinators.at`.
+        """
         coordinator = self._coordinator_at(partition)
-        await coordinator.settled()
+        await coordinator.wait_for_committed_transactions()
         return coordinator.host.waiting(offset)
 
     def gauges(self) -> Iterator[Gauge]:
@@ -484,7 +500,7 @@ def check_can_stage(image: MetadataImage) -> None:
         raise BrokerNotReady(reason="transactions can schedule messages once all brokers have been upgraded")
 
 
-def _check_count(messages: Sequence[NewMessage]) -> None:
+def _check_message_count(messages: Sequence[NewMessage]) -> None:
     if not 1 <= len(messages) <= REQUEST_MESSAGES_MAX:
         count = f"{len(messages)} messages in a request"
         raise InvalidRequest(reason=f"{count}; 1 to {REQUEST_MESSAGES_MAX} are allowed")

@@ -23,7 +23,7 @@ TICK_MS: Final = 100
 """Messages are posted at multiples of this, so that all coordinators send theirs together."""
 POLL_SECONDS_MAX: Final = 1.0
 """The longest time between two readings of the clock, which may jump."""
-RIPEN_MESSAGES: Final = 2000
+MARK_DUE_MESSAGES: Final = 2000
 """How many messages are marked as due in one step: a few milliseconds' work."""
 
 
@@ -52,7 +52,7 @@ class Dispatcher:
         self._next_check_ms = 0
         self._is_sooner = asyncio.Event()
 
-    def scheduled(self, due_ms: int) -> None:
+    def wake_if_sooner(self, due_ms: int) -> None:
         """Note a new message, and wake up if it is due before the next check."""
         if due_ms < self._next_check_ms:
             self._is_sooner.set()
@@ -94,11 +94,11 @@ class Dispatcher:
     async def _collect_due(self) -> None:
         """Find all messages that are due. For a few messages the lock `Pace.turn` is not needed."""
         pending, total = self._log.messages.pending, 0
-        while found := pending.ripen(self._clock.now_ms(), TOGETHER_MESSAGES):
+        while found := pending.mark_due(self._clock.now_ms(), TOGETHER_MESSAGES):
             total += found
             while found and total > TOGETHER_MESSAGES:
                 async with self._pace.turn:
-                    found = pending.ripen(self._clock.now_ms(), RIPEN_MESSAGES)
+                    found = pending.mark_due(self._clock.now_ms(), MARK_DUE_MESSAGES)
                     await asyncio.sleep(0)
 
     def _new_writer(self, target: Target, number: int) -> TargetWriter:

@@ -49,8 +49,8 @@ the same time, and removing some megabytes stalls every broker that has a replic
 """
 
 
-class Stored(NamedTuple):
-    """A scheduled message. `due_ms` is 0 if it is not in the log any more."""
+class StoredMessage(NamedTuple):
+    """The result of storing one scheduled message. `due_ms` is 0 if it is no longer in the log."""
 
     number: int
     due_ms: int
@@ -83,8 +83,10 @@ class ScheduledLog(MachineHost):
 
     # --- writing --------------------------------------------------------------------------------------
 
-    async def schedule(self, producer: Producer, messages: Sequence[Message]) -> list[Stored]:
-        """Store messages for which `repeated` returned None. Raises as `ask`, and OutOfOrderSequence."""
+    async def schedule(self, producer: Producer, messages: Sequence[Message]) -> list[StoredMessage]:
+        """Store new messages. The caller has checked with `find_earlier_attempt` that this is no retry.
+        Raises as `ask`, and OutOfOrderSequence.
+        """
         reply = Reply()
         self._producer = producer
         try:
@@ -95,12 +97,12 @@ class ScheduledLog(MachineHost):
         replaced = await reply.wait()
         assert isinstance(replaced, list), "there is an answer for each message"
         rows = enumerate(zip(messages, replaced, strict=True), first)
-        return [Stored(number, message.due_ms, was_there) for number, (message, was_there) in rows]
+        return [StoredMessage(number, message.due_ms, was_there) for number, (message, was_there) in rows]
 
     async def stage(self, producer: Producer, records: Sequence[bytes]) -> int:
-        """Store records, for which `repeated` returned None, as a batch of a transaction that has no effect
-        yet. Return the offset of the first. Raises as `schedule`, RecordTooLarge, and ProducerFenced if the
-        transaction has ended.
+        """Store new records as a transaction's batch, which has no effect yet, and return the first offset.
+        The caller has checked with `find_earlier_attempt` that this is no retry. Raises as `schedule`,
+        RecordTooLarge, and ProducerFenced if the transaction has ended.
         """
         self.check_serving()
         size_bytes, limit = sum(map(len, records)), self.partition.options.limits.batch_bytes_max
@@ -109,11 +111,11 @@ class ScheduledLog(MachineHost):
         now_ms = self._clock.now_ms()
         batch = encode_batch(records, now_ms, producer=producer, codec=Codec.LZ4, is_transactional=True)
         appended = self.partition.produce(bytes(batch.data), Acks.ALL, None)
-        self._note_staged(batch.header._replace(base_offset=appended.base_offset), records)
+        self._track_staged_batch(batch.header._replace(base_offset=appended.base_offset), records)
         await self.ask(Post())
         return appended.base_offset
 
-    def _note_staged(self, header: BatchHeader, records: Sequence[bytes]) -> None:
+    def _track_staged_batch(self, header: BatchHeader, records: Sequence[bytes]) -> None:
         transaction, staged = Transaction(header.producer_id, header.producer_epoch), self.messages.staged
         if transaction not in staged:
             self._claims = {each: self._claims[each] for each in staged} | {transaction: {}}
@@ -121,7 +123,7 @@ class ScheduledLog(MachineHost):
         messages = (decode_message(data) for data in records if data[0] == MESSAGE)
         self._claims[transaction] |= {(each.topic_id, each.id): each.owner for each in messages if each.id}
 
-    def claimant(self, topic_id: bytes, message_id: str) -> str:
+    def staged_owner(self, topic_id: bytes, message_id: str) -> str:
         """Return the owner of a staged message with this id; empty if there is none."""
         owners = (self._claims[each].get((topic_id, message_id)) for each in self.messages.staged)
         return next(filter(None, owners), "")
@@ -132,14 +134,14 @@ class ScheduledLog(MachineHost):
         """
         self.check_serving()
         transactions, staged = self.partition.leading()[0].producers.transactions, self.messages.staged
-        while (transaction := self.messages.next_ended(transactions.open)) is not None:
+        while (transaction := self.messages.next_ended_transaction(transactions.open)) is not None:
             offset = staged[transaction][0]
             if offset not in transactions.aborted:
                 return transaction, offset, _values(self._batch_at(offset))
             del staged[transaction]
         return None
 
-    async def repeated(self, producer: Producer, count: int) -> list[Stored] | None:
+    async def find_earlier_attempt(self, producer: Producer, count: int) -> list[StoredMessage] | None:
         """Return what an earlier attempt with the same producer id and sequence has stored, or None if there
         was no such attempt (rule S1). Its response may have been lost. Raises as `ask`.
         """
@@ -152,12 +154,12 @@ class ScheduledLog(MachineHost):
                 return self._look_up_offsets(range(seen.base_offset, seen.base_offset + count))
         return None
 
-    def _look_up_offsets(self, offsets: range) -> list[Stored]:
+    def _look_up_offsets(self, offsets: range) -> list[StoredMessage]:
         """Return what is known of the messages at these offsets, which may have been posted since."""
         log_start = self.partition.bounds().log_start
         there = self.records(offset for offset in offsets if offset >= log_start)
         dues = {offset: decode_head(data).due_ms for offset, data in there.items() if data[0] == MESSAGE}
-        return [Stored(offset, dues.get(offset, 0), replaced=False) for offset in offsets]
+        return [StoredMessage(offset, dues.get(offset, 0), replaced=False) for offset in offsets]
 
     def _append(self, events: Sequence[bytes]) -> int:
         log, leader = self.partition.leading()
@@ -165,12 +167,12 @@ class ScheduledLog(MachineHost):
         if events:
             # Compressed, because topic ids and times take as much as a small message.
             batch = encode_batch(events, self._clock.now_ms(), producer=self._producer, codec=Codec.LZ4)
-            self._count(events, batch)
+            self._count_bytes(events, batch)
             self.partition.produce(bytes(batch.data), Acks.ALL, None)
             self.messages.next_offset = log.log_end - len(events)
         return log.log_end
 
-    def _count(self, records: Sequence[bytes], batch: Batch) -> None:
+    def _count_bytes(self, records: Sequence[bytes], batch: Batch) -> None:
         self._record_bytes += sum(map(len, records))
         self._stored_bytes += len(batch.data)
 
@@ -183,7 +185,7 @@ class ScheduledLog(MachineHost):
                 raise NotLeader(topic=self.partition.name.topic, partition=self.partition.name.partition)
             await self._change()
 
-    async def moved(self) -> None:
+    async def wait_for_change(self) -> None:
         """Wait until the high watermark moves, or the leadership ends."""
         await self._change()
 
@@ -191,9 +193,9 @@ class ScheduledLog(MachineHost):
         """Return the records at these offsets, which must not be trimmed. They are committed, or are copies
         of committed records. Raises as `Partition.read`.
         """
-        return dict(each for batch in self.batches_of(offsets) for each in batch)
+        return dict(each for batch in self.records_by_batch(offsets) for each in batch)
 
-    def batches_of(self, offsets: Iterable[int]) -> Iterator[list[tuple[int, bytes]]]:
+    def records_by_batch(self, offsets: Iterable[int]) -> Iterator[list[tuple[int, bytes]]]:
         """Like `records`, but yield (offset, record) pairs, one batch of the log at a time."""
         wanted, at = sorted(offsets), 0
         while at < len(wanted):
@@ -218,7 +220,7 @@ class ScheduledLog(MachineHost):
         found: dict[int, Message] = {}
         stored = self.partition.read(offset, READ_BYTES)
         for each in stored:
-            needed = self.messages.still_needed(offset, _values(each.batch), self.records)
+            needed = self.messages.rewrite_of_live_records(offset, _values(each.batch), self.records)
             for at, data in chain(needed.records, *needed.batches.values()):
                 message = decode_message(data)
                 found[at if message.number == NEW else message.number] = message
@@ -243,9 +245,9 @@ class ScheduledLog(MachineHost):
                     machine.next_offset = header.base_offset
                     records = _values(found.batch)
                     machine.load(records)
-                    self._count(records, found.batch)
+                    self._count_bytes(records, found.batch)
                 elif header.record_count:  # else the batch is a marker
-                    self._note_staged(header, _values(found.batch))
+                    self._track_staged_batch(header, _values(found.batch))
                 offset = self._restored_to = header.next_offset
                 await turn.over()
         return self.is_leading
@@ -294,17 +296,17 @@ class ScheduledLog(MachineHost):
         if not self.messages.pending and not self.messages.batches:
             offset = end  # nothing is live, so nothing has to be read
         while done < TRIM_BYTES and offset < min(end, self.leader.high_watermark):
-            offset, size = self._rewrite(offset)
+            offset, size = self._rewrite_chunk(offset)
             done += size
             await asyncio.sleep(0)
         await self.committed(self.partition.leading()[0].log_end)
         self.partition.trim(min(offset, end))
 
-    def _rewrite(self, offset: int) -> tuple[int, int]:
+    def _rewrite_chunk(self, offset: int) -> tuple[int, int]:
         """Append the live records of one chunk again. Return the next chunk's offset, and the bytes read."""
         size = 0
         for found in self.partition.read(offset, READ_BYTES):
-            needed = self.messages.still_needed(offset, _values(found.batch), self.records)
+            needed = self.messages.rewrite_of_live_records(offset, _values(found.batch), self.records)
             if needed.records:
                 self.serve([Call(None, needed._replace(batches={}))])
             if needed.batches:  # separately, because each may be as large as a whole batch

@@ -19,7 +19,9 @@ RATE_MIN: Final = 25_000
 
 
 class Pace:
-    """The pace that all coordinators on this broker share. Whoever works on many messages holds `turn`."""
+    """The posting rate that a broker's coordinators share. Tasks hold the lock `turn` for work on many
+    messages.
+    """
 
     def __init__(self) -> None:
         self.turn: Final = asyncio.Lock()

@@ -59,7 +59,7 @@ PAUSE_SECONDS: Final = (0.05, 0.1, 0.2, 0.5, 1.0)
 """The pauses after successive failures. The last one repeats."""
 
 
-class Due(NamedTuple):
+class DueMessage(NamedTuple):
     """A message that is to be posted now. `size` is that of its record in the coordinator's log."""
 
     entry: Entry
@@ -109,7 +109,7 @@ class TargetWriter:
 
     def reason(self, entry: Entry, message: Message) -> str:
         """Return why a due message has not been posted; empty if nothing is wrong."""
-        if self._log.messages.pending.is_aside(entry):
+        if self._log.messages.pending.is_set_aside(entry):
             return self._why_not_postable(message)
         return self._reason
 
@@ -138,24 +138,24 @@ class TargetWriter:
         try:
             while True:
                 try:
-                    if not await self._step(is_idle=is_idle):
+                    if not await self._post_one_round(is_idle=is_idle):
                         return
                     failures = 0
                 except (MillpondError, TimeoutError) as error:
                     # The change may or may not have been committed: the state machine knows.
                     self._producer_id = None
-                    await self._pause(error, failures)
+                    await self._back_off(error, failures)
                     failures += 1
         finally:
             self.is_running = False
             self._read = {}
 
-    async def _pause(self, error: Exception, failures: int) -> None:
+    async def _back_off(self, error: Exception, failures: int) -> None:
         self._reason = str(error) or "the replicas did not answer in time"
         event(_log, logging.DEBUG, "not_posted", log=str(self._log.partition.name), error=self._reason)
         await asyncio.sleep(PAUSE_SECONDS[min(failures, len(PAUSE_SECONDS) - 1)])
 
-    async def _step(self, *, is_idle: bool) -> bool:
+    async def _post_one_round(self, *, is_idle: bool) -> bool:
         """Send the open batches, and choose the next ones. Return whether there was anything to do."""
         messages = self._log.messages
         if self._producer_id is None:
@@ -175,7 +175,7 @@ class TargetWriter:
             if first[0].offset not in self._read:
                 await self._read_ahead()
         async with self._pace_work(len(messages.pending.due(self._number, TOGETHER_MESSAGES + 1))):
-            chosen = self._choose(is_idle=is_idle)
+            chosen = self._open_next_batches(is_idle=is_idle)
         if chosen is not None:
             await chosen.wait()
         return chosen is not None or self._has_set_aside
@@ -208,7 +208,7 @@ class TargetWriter:
         self._read = {}
         if len(entries) <= MESSAGES_MAX:
             return
-        parts = self._log.batches_of(entry.offset for entry in entries if entry.offset < end)
+        parts = self._log.records_by_batch(entry.offset for entry in entries if entry.offset < end)
         with suppress(OffsetOutOfRange):  # the log was trimmed meanwhile, and the records have moved
             for number, part in enumerate(parts, 1):
                 self._read.update(part)
@@ -222,11 +222,11 @@ class TargetWriter:
 
     # --- choosing batches -----------------------------------------------------------------------------
 
-    def _choose(self, *, is_idle: bool) -> Reply | None:
-        """Append that the last batches have arrived, and which ones follow, in one step, so that no message
-        is cancelled in between. Return None if there is nothing to append.
+    def _open_next_batches(self, *, is_idle: bool) -> Reply | None:
+        """Append the arrival of the sent batches and the choice of the next ones in one step, so that no
+        message is cancelled in between. Return None if there is nothing to append.
         """
-        topic = self._topic()
+        topic = self._destination_topic()
         due = self._next_due_messages(topic)
         self._chosen.clear()
         if not due and not (is_idle and self._sent):
@@ -243,21 +243,21 @@ class TargetWriter:
         self._sent.clear()
         return reply
 
-    def _next_due_messages(self, topic: TopicImage | None) -> list[Due]:
+    def _next_due_messages(self, topic: TopicImage | None) -> list[DueMessage]:
         """Return the next messages to post. Messages that the topic does not accept are set aside."""
         pending, limit, needs_keys = self._log.messages.pending, 0, False
         if topic is not None:
             limit, needs_keys = topic.config.record_bytes_max, topic.config.cleanup_policy != "delete"
         if (limit, needs_keys) != (self._record_bytes_max, self._needs_keys):
             self._record_bytes_max, self._needs_keys = limit, needs_keys
-            pending.take_back(self._number)
+            pending.retry_set_aside(self._number)
         end = self._log.leader.high_watermark
         bytes_max = min(BYTES_MAX, self._log.partition.options.limits.batch_bytes_max // 4)
         count = max(1, min(MESSAGES_MAX, bytes_max // self._average_bytes))
         entries = [entry for entry in pending.due(self._number, count) if entry.offset < end]
         ahead = self._read
         records = self._log.records(entry.offset for entry in entries if entry.offset not in ahead)
-        found: list[Due] = []
+        found: list[DueMessage] = []
         size, aside, reason = 0, 0, ""
         for entry in entries:
             data = ahead[entry.offset] if entry.offset in ahead else records[entry.offset]
@@ -271,7 +271,7 @@ class TargetWriter:
                 pending.set_aside(entry)
                 aside, reason = aside + 1, why
             else:
-                found.append(Due(entry, message, len(data)))
+                found.append(DueMessage(entry, message, len(data)))
         self._has_set_aside = aside > 0
         if topic is not None and aside:
             event(
@@ -279,7 +279,7 @@ class TargetWriter:
             )
         return found
 
-    def _topic(self) -> TopicImage | None:
+    def _destination_topic(self) -> TopicImage | None:
         """Return the destination: the companion topic for the target's priority if there is one, else the
         named topic. None if the topic was deleted.
         """
@@ -290,7 +290,7 @@ class TargetWriter:
         found = image.topic_ids.get(companion(named.name, PRIORITIES[self._target.priority]))
         return image.topics[found] if found and companion_id(found, named.topic_id) == found else named
 
-    def _next_runs(self, due: Sequence[Due]) -> list[Message]:
+    def _next_runs(self, due: Sequence[DueMessage]) -> list[Message]:
         """Return the next runs of these messages (rule S3). Missed runs are skipped."""
         return [
             message.after(message.due_ms)._replace(due_ms=self._next_run(message), number=NEW)
@@ -302,13 +302,13 @@ class TargetWriter:
         """Return the time of a cron message's next run. Raises InvalidRequest."""
         return next_run(message.cron, message.timezone, max(self._clock.now_ms(), message.due_ms))
 
-    def _plan_batches(self, topic: TopicImage, due: Sequence[Due]) -> list[Opened]:
+    def _plan_batches(self, topic: TopicImage, due: Sequence[DueMessage]) -> list[Opened]:
         """Return a batch for each partition that gets some of the due messages."""
         assert self._producer_id is not None, "it was taken before"
         # The clock picks the partition, so writers with few messages agree on one without communicating.
         self._rounds += len(due) > TOGETHER_MESSAGES
         count, spread = len(topic.partitions), self._rounds + self._clock.now_ms() // SPREAD_MS
-        by_partition: dict[int, list[Due]] = {}
+        by_partition: dict[int, list[DueMessage]] = {}
         for each in due:
             key = each.message.key
             partition = spread % count if key is None else partition_for(key, count)
@@ -344,7 +344,7 @@ class TargetWriter:
         while True:
             try:
                 if is_refused:
-                    await self._give_back(batch)
+                    await self._return_to_pending(batch)
                     return
                 if not is_known:
                     batch, is_known = await self._reopen_with_new_producer_id(batch), True
@@ -365,14 +365,14 @@ class TargetWriter:
                     # batch anyway, so it keeps its sequence, by which a duplicate is recognised.
                     latest_ms = error.timestamp_max
                 is_refused = isinstance(error, InvalidRecord) and error.keyless_in is not None
-                await self._pause(error, failures)
+                await self._back_off(error, failures)
                 failures += 1
             else:
                 self._reason = ""
                 self._log.posted[self._target.topic_id] += len(batch.offsets)
                 return
 
-    async def _give_back(self, batch: Batch) -> None:
+    async def _return_to_pending(self, batch: Batch) -> None:
         """Make the messages of a batch pending again, because the topic now requires keys and has refused it.
         The messages without a key are then set aside.
         """

@@ -14,7 +14,7 @@ from millpond_broker.core.schedules.messages import (
     decode_head,
     decode_message,
     encode_message,
-    numbered,
+    with_number,
 )
 
 MESSAGES = st.builds(
@@ -41,7 +41,7 @@ def test_a_message_is_read_as_it_was_written_also_when_it_is_written_again(messa
     assert head[:4] == (message.due_ms, message.topic_id, message.priority, message.number)
     assert head.id.decode() == message.id
     number = offset if message.number == NEW else message.number
-    assert decode_message(numbered(data, offset)) == message._replace(number=number)
+    assert decode_message(with_number(data, offset)) == message._replace(number=number)
     assert CODEC.decode(CODEC.encode(Scheduled(data))) == Scheduled(data)
 
 

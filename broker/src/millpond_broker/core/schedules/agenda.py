@@ -29,17 +29,17 @@ def instant(due_ms: int, target: int) -> int:
 
 
 def due_ms_of(when: int) -> int:
-    """Return the due time of an instant."""
+    """Return the due time from a sort key that `instant` has packed."""
     return when >> TARGET_BITS
 
 
 def target_of(when: int) -> int:
-    """Return the target of an instant."""
+    """Return the target's number from a sort key that `instant` has packed."""
     return when & (TARGETS_MAX - 1)
 
 
 class Entry(NamedTuple):
-    """One message: its instant, its number, and the current offset of its bytes."""
+    """A message in the index: its instant (due time and target), its number, and its current log offset."""
 
     when: int
     number: int
@@ -116,7 +116,7 @@ _FIRST: Final = (-1, -1)
 
 
 class Agenda:
-    """Messages sorted by instant, then by number."""
+    """An index of scheduled messages, sorted by instant (due time and target), then by number."""
 
     def __init__(self) -> None:
         self._leaves = [_Leaf(array("Q"), array("Q"), None)]
@@ -133,7 +133,7 @@ class Agenda:
         return sum(leaf.size_bytes for leaf in self._leaves)
 
     def add(self, when: int, number: int, offset: int) -> None:
-        """Add a message that is not there yet."""
+        """Add a message, which must not be in the index yet."""
         index = bisect_right(self._starts, (when, number)) - 1
         leaf = self._leaves[index]
         # Inlined for speed: a broker that takes over may add a million messages.
@@ -225,7 +225,7 @@ class Agenda:
         return leaf
 
     def put(self, leaf: _Leaf) -> None:
-        """Add the messages that `take` returned from another agenda."""
+        """Add a leaf of messages that `take` has removed from another agenda."""
         last = self._leaves[-1]
         if last.whens and (last.whens[-1], last.numbers[-1]) < (leaf.whens[0], leaf.numbers[0]):
             self._leaves.append(leaf)
@@ -256,7 +256,7 @@ class Agenda:
             self._starts[0] = _FIRST
 
 
-class Late(NamedTuple):
+class TargetBacklog(NamedTuple):
     """A target's backlog: how many messages are due, the earliest due time, and how many are set aside."""
 
     due: int
@@ -303,7 +303,7 @@ class Pending:
             del self.counts[target]
 
     def add(self, when: int, number: int, offset: int) -> None:
-        """Add a message that is not there yet."""
+        """Add a message, which must not be in the index yet."""
         self.later.add(when, number, offset)
         self.counts[target_of(when)] += 1
 
@@ -341,7 +341,7 @@ class Pending:
         found = (agenda.pop(when, number) for agenda in self._agendas_for(target))
         return next((offset for offset in found if offset is not None), None)
 
-    def ripen(self, now_ms: int, count: int) -> int:
+    def mark_due(self, now_ms: int, count: int) -> int:
         """Mark up to `count` messages whose time has come as due, and return how many.
 
         They stay due even if the clock goes back.
@@ -368,16 +368,16 @@ class Pending:
 
     @property
     def backlog(self) -> int:
-        """How many messages are due, to all targets."""
+        """The number of due messages, summed over all targets."""
         return sum(map(len, self._due.values()))
 
-    def late(self, target: int) -> Late:
+    def backlog_of(self, target: int) -> TargetBacklog:
         """Return the target's backlog."""
         due, aside = self._due.get(target), self._aside.get(target)
         first = None if due is None else due.first()
-        return Late(len(due or ()), None if first is None else due_ms_of(first), len(aside or ()))
+        return TargetBacklog(len(due or ()), None if first is None else due_ms_of(first), len(aside or ()))
 
-    def of_targets(self, targets: Collection[int], count: int) -> list[Entry]:
+    def entries_for_targets(self, targets: Collection[int], count: int) -> list[Entry]:
         """Return up to `count` messages for any of these targets, the due ones first."""
         count = min(count, sum(self.counts[target] for target in targets))
         due = (
@@ -398,12 +398,12 @@ class Pending:
         self._aside.setdefault(target, Agenda()).add(entry.when, entry.number, offset)
         self._drop_empty_agendas(target)
 
-    def is_aside(self, entry: Entry) -> bool:
-        """Whether a message was set aside."""
+    def is_set_aside(self, entry: Entry) -> bool:
+        """Whether a message was set aside because its target does not accept it."""
         aside = self._aside.get(target_of(entry.when))
         return aside is not None and aside.find(entry.when, entry.number) is not None
 
-    def take_back(self, target: int) -> None:
+    def retry_set_aside(self, target: int) -> None:
         """Make the target's messages that were set aside due again."""
         if (aside := self._aside.pop(target, None)) is not None:
             due = self._due.setdefault(target, Agenda())

@@ -1,4 +1,4 @@
-"""What is stored of scheduled messages: the events of a coordinator's log that concern them.
+"""The events that a coordinator of scheduled messages stores in its log.
 
 Topics are named by their ids in hexadecimal. Fields are only added at the end, with a default that means what
 their absence did.
@@ -31,7 +31,9 @@ class Removed(NamedTuple):
 
 
 class Opened(NamedTuple):
-    """These messages are being posted, as one batch. They can no longer be cancelled (rule S1)."""
+    """A batch of due messages is about to be written to their topic. They can no longer be cancelled (rule
+    S1).
+    """
 
     topic_id: str
     priority: int
@@ -65,7 +67,7 @@ class Cancelling(NamedTuple):
 
 
 class Released(NamedTuple):
-    """A committed transaction's batch at this offset has taken effect (rule S4)."""
+    """The batch that a committed transaction staged at this offset has been applied (rule S4)."""
 
     producer_id: int
     epoch: int

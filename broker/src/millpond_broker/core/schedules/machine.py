@@ -24,9 +24,9 @@ from millpond_broker.core.schedules.messages import (
     decode_head,
     decode_message,
     encode_message,
-    has_runs,
-    numbered,
+    is_recurring,
     plain_head,
+    with_number,
 )
 from millpond_broker.core.transactions.log import Transaction
 
@@ -35,14 +35,14 @@ REMOVED_MAX: Final = 10_000
 
 
 class Target(NamedTuple):
-    """Where messages go: the topic that was named, and the priority there."""
+    """The destination of scheduled messages: a topic, and a priority in it."""
 
     topic_id: bytes
     priority: int
 
 
 class Place(NamedTuple):
-    """A partition of a target. One batch at a time is posted there."""
+    """One partition of a destination topic. At most one batch is being posted to it at a time."""
 
     topic_id: str
     priority: int
@@ -69,7 +69,9 @@ class Remove(NamedTuple):
 
 
 class Post(NamedTuple):
-    """Close batches that were written, and open new ones. `again`: the next runs of recurring messages."""
+    """Close the batches that have reached their topics, and open new ones. `again`: messages to schedule
+    anew, such as the next runs of recurring ones.
+    """
 
     closed: Sequence[Place] = ()
     opened: Sequence[e.Opened] = ()
@@ -87,7 +89,7 @@ class Rewrite(NamedTuple):
 
 
 class Release(NamedTuple):
-    """Carry out the request in a committed transaction's batch (rule S4). Its messages have numbers."""
+    """Apply the request that a committed transaction staged (rule S4). Its messages have numbers."""
 
     transaction: Transaction
     offset: int
@@ -96,7 +98,7 @@ class Release(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """A batch that is being posted. `offsets`: the log offsets of its messages, by number."""
+    """A batch on its way to its topic. `offsets`: its messages' offsets in `__scheduled`, by number."""
 
     opened: e.Opened
     offsets: dict[int, int]
@@ -107,14 +109,14 @@ class Batch:
         return Place(self.opened.topic_id, self.opened.priority, self.opened.partition)
 
 
-class _Named(NamedTuple):
+class _NamedMessage(NamedTuple):
     when: int
     number: int
     size: int
 
 
 class ScheduleMachine:
-    """The scheduled messages of one coordinator partition. Implements `StateMachine`.
+    """The state machine for the scheduled messages of one partition of `__scheduled`.
 
     `next_offset` is the offset of the next event to apply, and is set by the host.
     """
@@ -135,18 +137,18 @@ class ScheduleMachine:
         self._target_numbers: dict[tuple[bytes, int], int] = {}
         self._posting: dict[int, Batch] = {}
         # Messages with user-chosen ids, by topic id and id; and the reverse mapping, from their numbers.
-        self._named: dict[bytes, _Named] = {}
+        self._named: dict[bytes, _NamedMessage] = {}
         self._names: dict[int, bytes] = {}
         # The numbers of the named messages that recur.
         self._recurring: dict[int, None] = {}
         self._recently_removed: dict[Name, None] = {}
 
     def decide(self, request: Any, _now_ms: int) -> Decision:
-        """See `coordination.StateMachine`."""
+        """Return the events and the reply for a request, without changing the state."""
         return self._deciders[type(request)](self, request)
 
     def apply(self, event: Event) -> None:
-        """See `coordination.StateMachine`."""
+        """Apply the event at `next_offset`, and advance that offset."""
         self._appliers[type(event)](self, event)
         self.next_offset += 1
 
@@ -171,27 +173,27 @@ class ScheduleMachine:
 
     # --- reading --------------------------------------------------------------------------------------
 
-    def named(self, topic_id: bytes, chosen: str) -> Entry | None:
+    def find_by_id(self, topic_id: bytes, chosen: str) -> Entry | None:
         """Return the message with this user-chosen id, or None if none can still be cancelled."""
         found = self._named.get(topic_id + chosen.encode())
-        return None if found is None else self._entry(found.when, found.number)
+        return None if found is None else self._find_entry(found.when, found.number)
 
-    def with_runs(self) -> list[Entry]:
-        """Return the next runs of all cron schedules."""
+    def recurring_entries(self) -> list[Entry]:
+        """Return the pending next run of each recurring schedule."""
         named = (self._named[self._names[number]] for number in self._recurring)
-        found = (self._entry(each.when, each.number) for each in named)
+        found = (self._find_entry(each.when, each.number) for each in named)
         return [entry for entry in found if entry is not None]
 
-    def numbered(self, topic_id: bytes, due_ms: int, number: int) -> Entry | None:
-        """Like `named`, for a message that is identified by its due time and number."""
-        found = (self._entry(instant(due_ms, target), number) for target in self.targets_of(topic_id))
+    def find_by_number(self, topic_id: bytes, due_ms: int, number: int) -> Entry | None:
+        """Return the pending message with this due time and number, or None."""
+        found = (self._find_entry(instant(due_ms, target), number) for target in self.targets_of(topic_id))
         return next((entry for entry in found if entry is not None), None)
 
-    def _entry(self, when: int, number: int) -> Entry | None:
+    def _find_entry(self, when: int, number: int) -> Entry | None:
         offset = self.pending.find(when, number)
         return None if offset is None else Entry(when, number, offset)
 
-    def next_ended(self, still_open: Container[Transaction]) -> Transaction | None:
+    def next_ended_transaction(self, still_open: Container[Transaction]) -> Transaction | None:
         """Return the next staged transaction that has ended, and whose producer has no earlier one open."""
         waiting = set()
         for transaction in self.staged:
@@ -210,11 +212,12 @@ class ScheduleMachine:
         return [number for number, target in enumerate(self.targets) if target.topic_id == topic_id]
 
     def target_number(self, place: Place) -> int:
-        """Return the number that stands for a known target in instants."""
+        """Return the index in `targets` of the partition's target, which must be known."""
         return self._target_numbers[Target(bytes.fromhex(place.topic_id), place.priority)]
 
-    def still_needed(self, offset: int, values: Sequence[bytes], read: Read) -> Rewrite:
-        """Return what must be rewritten of the records `values`, which begin at `offset`.
+    def rewrite_of_live_records(self, offset: int, values: Sequence[bytes], read: Read) -> Rewrite:
+        """Return the request that copies the live records among `values`, which begin at `offset`, to the
+        log's end.
 
         These are the messages that are still to be posted and have no later copy.
         """
@@ -273,7 +276,7 @@ class ScheduleMachine:
         return Decision([*events, e.Released(*request.transaction, request.offset)])
 
     def _decide_rewrite(self, request: Rewrite) -> Decision:
-        events: list[Event] = [e.Scheduled(numbered(data, offset)) for offset, data in request.records]
+        events: list[Event] = [e.Scheduled(with_number(data, offset)) for offset, data in request.records]
         for place, records in request.batches.items():
             sizes = {}
             for offset, data in records:
@@ -300,7 +303,9 @@ class ScheduleMachine:
     def _apply_scheduled(self, event: e.Scheduled) -> None:
         head, offset, size = decode_head(event.data), self.next_offset, len(event.data)
         number = offset if head.number == NEW else head.number
-        target = self._target(head)  # also for an open batch: its first records may have been trimmed away
+        target = self._register_target(
+            head
+        )  # also for an open batch: its first records may have been trimmed away
         if (batch := self._posting.get(number)) is not None:
             batch.offsets[number] = offset
             return
@@ -310,16 +315,16 @@ class ScheduleMachine:
             if before == number:
                 self.live_bytes += NUMBER_BYTES  # the first record did not store the number
             if head.id:
-                self._named[head.topic_id + head.id] = _Named(when, number, size)
+                self._named[head.topic_id + head.id] = _NamedMessage(when, number, size)
             return
         if head.id:
-            self._name(head.topic_id + head.id, _Named(when, number, size))
-            if has_runs(event.data):
+            self._bind_id(head.topic_id + head.id, _NamedMessage(when, number, size))
+            if is_recurring(event.data):
                 self._recurring[number] = None
         self.pending.add(when, number, offset)
         self.live_bytes += size
 
-    def _target(self, head: Head) -> int:
+    def _register_target(self, head: Head) -> int:
         number = self._target_numbers.get((head.topic_id, head.priority))
         if number is None:
             target = Target(head.topic_id, head.priority)
@@ -327,14 +332,14 @@ class ScheduleMachine:
             self.targets.append(target)
         return number
 
-    def _name(self, name: bytes, named: _Named) -> None:
+    def _bind_id(self, name: bytes, named: _NamedMessage) -> None:
         if (before := self._named.get(name)) is not None:
             self.pending.pop(before.when, before.number)
-            self._forget(before.number, before.size)
+            self._forget_message(before.number, before.size)
         self._named[name] = named
         self._names[named.number] = name
 
-    def _take_all(self, event: e.Removed | e.Opened) -> dict[int, int]:
+    def _pop_messages(self, event: e.Removed | e.Opened) -> dict[int, int]:
         """Remove the event's messages, and return their offsets by number.
 
         Events at the start of the log may refer to messages that were trimmed away.
@@ -350,10 +355,10 @@ class ScheduleMachine:
         for number, size, offset in zip(event.numbers, event.sizes, self.pending.pop_all(keys), strict=True):
             if offset is not None:
                 offsets[number] = offset
-                self._forget(number, size)
+                self._forget_message(number, size)
         return offsets
 
-    def _forget(self, number: int, size: int) -> None:
+    def _forget_message(self, number: int, size: int) -> None:
         """Drop the size and the name of a message that is no longer pending."""
         self.live_bytes -= size
         if (name := self._names.pop(number, None)) is not None:
@@ -363,13 +368,13 @@ class ScheduleMachine:
     def _apply_removed(self, event: e.Removed) -> None:
         dues = dict(zip(event.numbers, event.due_ms, strict=True))
         names = {number: self._names.get(number, (dues[number], number)) for number in event.numbers}
-        for number in self._take_all(event):
+        for number in self._pop_messages(event):
             self._recently_removed[names[number]] = None
         while len(self._recently_removed) > REMOVED_MAX:
             del self._recently_removed[next(iter(self._recently_removed))]
 
     def _apply_opened(self, event: e.Opened) -> None:
-        batch = Batch(event, self._take_all(event))
+        batch = Batch(event, self._pop_messages(event))
         before = self.batches.get(batch.place)
         if before is not None:  # the batch was rewritten, or is posted under another producer id
             assert before.opened.numbers == event.numbers, "one batch is open for each partition"

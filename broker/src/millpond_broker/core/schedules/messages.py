@@ -1,4 +1,4 @@
-"""The stored format of a scheduled message: a fixed head, the parts that its flags announce, the value.
+"""The stored format of a scheduled message: a fixed header, optional fields marked by flags, and the value.
 
 Loading reads only the head, and the id if there is one.
 """
@@ -38,7 +38,7 @@ RUN_TTL: Final = "millpond-run-ttl"
 
 
 class Message(NamedTuple):
-    """A message, and when and where it is to be posted."""
+    """A scheduled message, with its due time and destination topic."""
 
     due_ms: int
     topic_id: bytes
@@ -77,7 +77,7 @@ class Message(NamedTuple):
 
     @property
     def given_headers(self) -> tuple[tuple[str, bytes], ...]:
-        """The headers without `RUN_TTL`."""
+        """The headers that the client has set, without the internal `RUN_TTL`."""
         return tuple(header for header in self.headers if header[0] != RUN_TTL) if self.cron else self.headers
 
     @property
@@ -94,7 +94,7 @@ class Message(NamedTuple):
 
 
 class Head(NamedTuple):
-    """The fields of a message that loading needs."""
+    """The fields of a stored message that are needed to rebuild the index from the log."""
 
     due_ms: int
     topic_id: bytes
@@ -111,37 +111,37 @@ def encode_message(message: Message) -> bytes:
         parts.append(_NUMBER.pack(message.number))
     if message.id:
         flags |= _HAS_ID
-        parts += _with_length(_SHORT, message.id.encode())
+        parts += _length_prefixed(_SHORT, message.id.encode())
     if message.priority != NORMAL:
         flags |= _HAS_PRIORITY
         parts.append(bytes((message.priority,)))
     if message.cron:
         flags |= _HAS_CRON
-        parts += _with_length(_SHORT, message.cron.encode())
-        parts += _with_length(_SHORT, message.timezone.encode())
+        parts += _length_prefixed(_SHORT, message.cron.encode())
+        parts += _length_prefixed(_SHORT, message.timezone.encode())
     if message.key is not None:
         flags |= _HAS_KEY
-        parts += _with_length(_LONG, message.key)
+        parts += _length_prefixed(_LONG, message.key)
     if message.headers:
         flags |= _HAS_HEADERS
         parts.append(_LONG.pack(len(message.headers)))
         for name, value in message.headers:
-            parts += _with_length(_LONG, name.encode())
-            parts += _with_length(_LONG, value)
+            parts += _length_prefixed(_LONG, name.encode())
+            parts += _length_prefixed(_LONG, value)
     if message.owner:
         flags |= _HAS_OWNER
-        parts += _with_length(_SHORT, message.owner.encode())
+        parts += _length_prefixed(_SHORT, message.owner.encode())
     if message.value is not None:
         flags |= _HAS_VALUE
         parts.append(message.value)
     return b"".join((_HEAD.pack(MESSAGE, flags, message.due_ms, message.topic_id), *parts))
 
 
-def _with_length(length: struct.Struct, data: bytes) -> tuple[bytes, bytes]:
+def _length_prefixed(length: struct.Struct, data: bytes) -> tuple[bytes, bytes]:
     return length.pack(len(data)), data
 
 
-def numbered(data: bytes, number: int) -> bytes:
+def with_number(data: bytes, number: int) -> bytes:
     """Return an encoded message with its number added, so that it keeps the number when it is rewritten."""
     _, flags, *others = _HEAD.unpack_from(data)
     if flags & _HAS_NUMBER:
@@ -150,7 +150,7 @@ def numbered(data: bytes, number: int) -> bytes:
     return b"".join((head, _NUMBER.pack(number), memoryview(data)[_HEAD.size :]))
 
 
-def has_runs(data: bytes) -> bool:
+def is_recurring(data: bytes) -> bool:
     """Whether an encoded message recurs."""
     return bool(data[1] & _HAS_CRON)
 
@@ -164,7 +164,7 @@ def plain_head(data: bytes) -> tuple[int, bytes] | None:
 
 
 def decode_head(data: bytes) -> Head:
-    """Decode only the fields that loading needs."""
+    """Decode only the fields that the index needs, skipping key, headers and value."""
     _, flags, due_ms, topic_id = _HEAD.unpack_from(data)
     if not flags & _UNUSUAL:
         return Head(due_ms, topic_id, NORMAL, NEW, b"")
@@ -181,12 +181,14 @@ def decode_message(data: bytes) -> Message:
     reader = _Reader(data, flags)
     number, chosen, priority = reader.number(), reader.id(), reader.priority()
     has_cron = flags & _HAS_CRON
-    cron = reader.sized(_SHORT).decode() if has_cron else ""
-    timezone = reader.sized(_SHORT).decode() if has_cron else ""
-    key = reader.sized(_LONG) if flags & _HAS_KEY else None
-    count = reader.take(_LONG) if flags & _HAS_HEADERS else 0
-    headers = tuple((reader.sized(_LONG).decode(), reader.sized(_LONG)) for _ in range(count))
-    owner = reader.sized(_SHORT).decode() if flags & _HAS_OWNER else ""
+    cron = reader.length_prefixed(_SHORT).decode() if has_cron else ""
+    timezone = reader.length_prefixed(_SHORT).decode() if has_cron else ""
+    key = reader.length_prefixed(_LONG) if flags & _HAS_KEY else None
+    count = reader.integer(_LONG) if flags & _HAS_HEADERS else 0
+    headers = tuple(
+        (reader.length_prefixed(_LONG).decode(), reader.length_prefixed(_LONG)) for _ in range(count)
+    )
+    owner = reader.length_prefixed(_SHORT).decode() if flags & _HAS_OWNER else ""
     value = data[reader.at :] if flags & _HAS_VALUE else None
     return Message(
         due_ms, topic_id, value, key, headers, chosen.decode(), priority, cron, timezone, number, owner
@@ -194,7 +196,7 @@ def decode_message(data: bytes) -> Message:
 
 
 class _Reader:
-    """Reads what follows the head, in order."""
+    """Reads the optional fields after a stored message's fixed header, in order."""
 
     def __init__(self, data: bytes, flags: int) -> None:
         self._data = data
@@ -202,10 +204,10 @@ class _Reader:
         self.at = _HEAD.size
 
     def number(self) -> int:
-        return self.take(_NUMBER) if self._flags & _HAS_NUMBER else NEW
+        return self.integer(_NUMBER) if self._flags & _HAS_NUMBER else NEW
 
     def id(self) -> bytes:
-        return self.sized(_SHORT) if self._flags & _HAS_ID else b""
+        return self.length_prefixed(_SHORT) if self._flags & _HAS_ID else b""
 
     def priority(self) -> int:
         if not self._flags & _HAS_PRIORITY:
@@ -213,13 +215,13 @@ class _Reader:
         self.at += 1
         return self._data[self.at - 1]
 
-    def take(self, kind: struct.Struct) -> int:
+    def integer(self, kind: struct.Struct) -> int:
         (found,) = kind.unpack_from(self._data, self.at)
         self.at += kind.size
         assert isinstance(found, int), "all kinds are whole numbers"
         return found
 
-    def sized(self, length: struct.Struct) -> bytes:
-        size = self.take(length)
+    def length_prefixed(self, length: struct.Struct) -> bytes:
+        size = self.integer(length)
         self.at += size
         return self._data[self.at - size : self.at]

@@ -19,7 +19,7 @@ MILLISECONDS_FROM: Final = 10**11
 TTL_MS_MAX: Final = 100 * YEAR_MS
 ID_BYTES_MAX: Final = 200
 BESIDE_MESSAGE_BYTES: Final = 4096
-"""Room in a batch for everything but the key, value and headers of a message, even after a rewrite."""
+"""Bytes of a batch reserved for all but a message's key, value and headers, even after a rewrite."""
 
 
 class NewMessage(NamedTuple):
@@ -43,7 +43,7 @@ class NewMessage(NamedTuple):
     """The principal that schedules the message; empty without security."""
 
 
-def accepted(new: NewMessage, topic: TopicImage, now_ms: int, batch_bytes_max: int) -> Message:
+def validated_message(new: NewMessage, topic: TopicImage, now_ms: int, batch_bytes_max: int) -> Message:
     """Validate a new message, and return it as it is to be stored.
 
     Raises InvalidRequest, InvalidRecord and RecordTooLarge.
@@ -83,7 +83,7 @@ def accepted(new: NewMessage, topic: TopicImage, now_ms: int, batch_bytes_max: i
     return message
 
 
-def check_known_to_all(message: Message, feature_level: int) -> None:
+def check_supported_by_all_brokers(message: Message, feature_level: int) -> None:
     """Raise InvalidRequest for a message that an older broker would mishandle if it took over."""
     if feature_level < INTERVALS_LEVEL and (
         message.ttl_ms or interval_ms_of(message.cron) is not None or confuses_older_brokers(message.id)
