@@ -1,1 +1,1 @@
-"""Decisions about schemas: which versions a subject has, and which ones may follow."""
+"""The schema registry's decisions: the versions of each subject, and which new ones are accepted."""

@@ -1,4 +1,4 @@
-"""What can happen to schemas: the log of their coordinator consists of these.
+"""The events that the schema registry stores in its log.
 
 Fields are only added at the end, with a default that means what their absence did.
 """
@@ -24,7 +24,7 @@ class SchemaAdded(NamedTuple):
 
 
 class VersionAdded(NamedTuple):
-    """A version of a subject. In a snapshot it may be one that was deleted."""
+    """A version was added to a subject. In a snapshot, it may be a soft-deleted one."""
 
     subject: str
     version: int
@@ -52,7 +52,7 @@ class SettingsChanged(NamedTuple):
 
 
 class IdReached(NamedTuple):
-    """In a snapshot: ids up to this one were used, maybe by schemas that are gone."""
+    """Only in snapshots: the highest schema id used so far, including by removed schemas."""
 
     id: int
 

@@ -14,7 +14,7 @@ from millpond.wire.errors import InvalidRequest, InvalidSchema, MillpondError, S
 from millpond.wire.schemas import ID_MAX, KINDS, LEVELS, MODES
 from millpond_broker.core.coordination import Decision, Event
 from millpond_broker.core.schemas import events as e
-from millpond_broker.core.schemas.state import Basis, Found, Schema, Schemas, Settings, added
+from millpond_broker.core.schemas.state import Basis, Found, Schema, Schemas, Settings, schema_added_event
 
 NAME_CHARACTERS_MAX: Final = 500
 """The maximum length of a subject, and of the name of a reference."""
@@ -47,7 +47,7 @@ class Delete(NamedTuple):
 
     subject: str
     version: int | None
-    """0: the latest. None: all."""
+    """The version to delete: 0 for the latest, or None for the whole subject."""
     permanent: bool
 
 
@@ -70,7 +70,7 @@ class Read(NamedTuple):
 
 
 class SchemaMachine:
-    """The schema registry. Implements `StateMachine`."""
+    """The state machine of the schema registry: registers, deletes, configures and looks up schemas."""
 
     codec = e.CODEC
 
@@ -157,7 +157,7 @@ class SchemaMachine:
             schema_id = schema_id or state.last_id + 1
             if schema_id > ID_MAX:
                 raise InvalidSchema(reason=f"there is no id left: the last one is {ID_MAX}")
-            events.append(added(schema_id, schema))
+            events.append(schema_added_event(schema_id, schema))
             if (size := len(self.codec.encode(events[0]))) > EVENT_BYTES_MAX:
                 raise InvalidSchema(reason=f"it takes {size} bytes, more than {EVENT_BYTES_MAX}")
         events.append(e.VersionAdded(subject, version, schema_id))
@@ -172,7 +172,7 @@ class SchemaMachine:
         if state.mode(subject) == "READONLY":
             raise SchemaProtected(by="mode", reason=f"subject {subject!r} is read-only")
         if request.version is None:
-            numbers = self._all_of(subject, permanent=permanent)
+            numbers = self._versions_to_delete(subject, permanent=permanent)
         else:
             found = state.version(subject, request.version, deleted=request.version != 0)
             if found.deleted != permanent:
@@ -193,7 +193,7 @@ class SchemaMachine:
             events.append(e.SettingsChanged(subject, "", ""))
         return Decision(events, reply=numbers)
 
-    def _all_of(self, subject: str, *, permanent: bool) -> tuple[int, ...]:
+    def _versions_to_delete(self, subject: str, *, permanent: bool) -> tuple[int, ...]:
         """Return the versions that deleting the whole subject affects. Raises SchemaProtected."""
         versions = self.state.subjects[subject]
         live = tuple(sorted(number for number, version in versions.items() if not version.deleted))

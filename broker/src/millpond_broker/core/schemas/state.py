@@ -32,14 +32,14 @@ class Schema(NamedTuple):
 
 
 class Version(NamedTuple):
-    """A version of a subject."""
+    """The schema id of one version of a subject, and whether that version is soft-deleted."""
 
     id: int
     deleted: bool
 
 
 class Found(NamedTuple):
-    """A version of a subject, with its schema."""
+    """A version of a subject together with its schema, as lookups return it."""
 
     subject: str
     version: int
@@ -59,13 +59,13 @@ DEFAULTS: Final = Settings("BACKWARD", "READWRITE")
 
 
 class Basis(NamedTuple):
-    """What a new version of a subject has to be compatible with."""
+    """The compatibility level, and the existing versions against which a new version must be checked."""
 
     compatibility: str
     versions: tuple[Found, ...]
 
 
-def key_of(schema: Schema) -> bytes:
+def fingerprint_of(schema: Schema) -> bytes:
     """Return a hash that is equal for equal schemas. For Protobuf, spaces and comments do not count."""
     parts = [schema.kind, schema.descriptor or schema.text]
     parts += [str(part) for reference in schema.references for part in reference]
@@ -84,25 +84,25 @@ class Schemas:
         self._schemas: dict[int, Schema] = {}
         self._ids: dict[bytes, int] = {}
         self._keys: dict[int, bytes] = {}
-        """The `key_of` each schema, by its id."""
+        """The `fingerprint_of` each schema, by its id."""
         self._uses: dict[int, int] = {}
         """By schema id, how many versions have that schema."""
 
     # --- changes ----------------------------------------------------------------------------------------
 
     def apply(self, event: Event) -> None:
-        """Change the state."""
+        """Apply an event to the state."""
         if isinstance(event, e.SchemaAdded):
-            self._add(event)
+            self._add_schema(event)
         elif isinstance(event, e.VersionAdded):
             versions = self.subjects.setdefault(event.subject, {})
             before = versions.get(event.version)
             versions[event.version] = Version(event.id, event.deleted)
             self._uses[event.id] += 1
             if before is not None:
-                self._release(before.id)
+                self._drop_schema_use(before.id)
         elif isinstance(event, e.VersionsDeleted):
-            self._delete(event)
+            self._delete_versions(event)
         elif isinstance(event, e.SettingsChanged):
             settings = Settings(event.compatibility, event.mode)
             self.settings.pop(event.subject, None)
@@ -112,34 +112,34 @@ class Schemas:
             assert isinstance(event, e.IdReached), "there are no others"
             self.last_id = max(self.last_id, event.id)
 
-    def _add(self, event: e.SchemaAdded) -> None:
+    def _add_schema(self, event: e.SchemaAdded) -> None:
         parts = iter(event.references)
         references = tuple(Reference(*each) for each in zip(parts, parts, parts, strict=True))  # type: ignore[arg-type]  # as they were stored
         schema = Schema(event.kind, event.text, references, event.descriptor)
         self._schemas[event.id] = schema
-        self._keys[event.id] = key = key_of(schema)
+        self._keys[event.id] = key = fingerprint_of(schema)
         self._ids.setdefault(key, event.id)
         self._uses[event.id] = 0
         self.last_id = max(self.last_id, event.id)
         self.size_bytes += _size(schema)
 
-    def _delete(self, event: e.VersionsDeleted) -> None:
+    def _delete_versions(self, event: e.VersionsDeleted) -> None:
         versions = self.subjects[event.subject]
         for number in event.versions:
             if not event.permanent:
                 versions[number] = versions[number]._replace(deleted=True)
                 continue
-            self._release(versions.pop(number).id)
+            self._drop_schema_use(versions.pop(number).id)
         if not versions:
             del self.subjects[event.subject]
 
-    def _release(self, schema_id: int) -> None:
-        """Count one use of a schema less, and forget the schema if no version has it any more."""
+    def _drop_schema_use(self, schema_id: int) -> None:
+        """Decrement a schema's reference count, and remove the schema if no version uses it any more."""
         self._uses[schema_id] -= 1
         if not self._uses[schema_id]:
-            self._forget(schema_id)
+            self._remove_schema(schema_id)
 
-    def _forget(self, schema_id: int) -> None:
+    def _remove_schema(self, schema_id: int) -> None:
         schema = self._schemas.pop(schema_id)
         del self._uses[schema_id]
         if self._ids.get(key := self._keys.pop(schema_id)) == schema_id:
@@ -150,19 +150,19 @@ class Schemas:
         """Return events that rebuild this state."""
         settings, schemas = dict(self.settings), dict(self._schemas)
         subjects = {subject: dict(versions) for subject, versions in self.subjects.items()}
-        return _snapshot(self.last_id, settings, schemas, subjects)
+        return _snapshot_events(self.last_id, settings, schemas, subjects)
 
     # --- questions --------------------------------------------------------------------------------------
 
     def compatibility(self, subject: str) -> str:
         """Return the compatibility level that applies to the subject's new versions."""
-        return self._setting(subject).compatibility
+        return self._effective_settings(subject).compatibility
 
     def mode(self, subject: str) -> str:
         """Return the mode that applies to the subject, which says whether it may be changed."""
-        return self._setting(subject).mode
+        return self._effective_settings(subject).mode
 
-    def _setting(self, subject: str) -> Settings:
+    def _effective_settings(self, subject: str) -> Settings:
         own, common = self.settings.get(subject, Settings()), self.settings.get("", Settings())
         return Settings(
             *(mine or all_ or last for mine, all_, last in zip(own, common, DEFAULTS, strict=True))
@@ -190,7 +190,7 @@ class Schemas:
 
     def id_of(self, schema: Schema) -> int | None:
         """Return the id of an equal schema that is already stored, or None."""
-        return self._ids.get(key_of(schema))
+        return self._ids.get(fingerprint_of(schema))
 
     def versions(self, subject: str, *, deleted: bool = False) -> list[Found]:
         """Return a subject's versions in order, including soft-deleted ones if `deleted`."""
@@ -220,7 +220,7 @@ class Schemas:
     def find(self, subject: str, schema: Schema, *, deleted: bool = False) -> Found:
         """Return the latest version of a subject with this schema. Raises UnknownSchema."""
         self.version(subject, 0, deleted=deleted)
-        key = key_of(schema)
+        key = fingerprint_of(schema)
         for found in reversed(self.versions(subject, deleted=deleted)):
             if self._keys[found.id] == key:
                 return found
@@ -286,13 +286,13 @@ def _size(schema: Schema) -> int:
     return len(schema.text) + len(schema.descriptor)
 
 
-def added(schema_id: int, schema: Schema) -> e.SchemaAdded:
+def schema_added_event(schema_id: int, schema: Schema) -> e.SchemaAdded:
     """Return the event that stores a schema."""
     references = tuple(part for reference in schema.references for part in reference)
     return e.SchemaAdded(schema_id, schema.kind, schema.text, references, schema.descriptor)
 
 
-def _snapshot(
+def _snapshot_events(
     last_id: int,
     settings: dict[str, Settings],
     schemas: dict[int, Schema],
@@ -302,7 +302,7 @@ def _snapshot(
     for subject, (compatibility, mode) in settings.items():
         yield e.SettingsChanged(subject, compatibility, mode)
     for schema_id, schema in schemas.items():
-        yield added(schema_id, schema)
+        yield schema_added_event(schema_id, schema)
     for subject, versions in subjects.items():
         for number, version in versions.items():
             yield e.VersionAdded(subject, number, *version)
