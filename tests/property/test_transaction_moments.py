@@ -74,7 +74,7 @@ class Scene:
             held.extend(left)
             return left
 
-        self._patch.setattr(Markers, "write_here", lambda *_: False)
+        self._patch.setattr(Markers, "try_write_locally", lambda *_: False)
         self._patch.setattr(Markers, "write", fail)
         self._may_commit = True
         self.until(lambda: any(marker.is_committed for marker in held))

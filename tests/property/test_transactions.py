@@ -67,7 +67,7 @@ def every_end_gets_an_answer(self: TransactionMachine, request: r.End, now_ms: i
     return _end(self, request, now_ms)
 
 
-_end = TransactionMachine._end
+_end = TransactionMachine._end_transaction
 
 
 def nobody_is_fenced(self: TransactionMachine, request: r.Take, now_ms: int) -> Any:
@@ -78,7 +78,7 @@ def nobody_is_fenced(self: TransactionMachine, request: r.Take, now_ms: int) -> 
     return machine.Decision(reply=holder.transaction)
 
 
-_take = TransactionMachine._take
+_take = TransactionMachine._claim_id
 
 
 @pytest.mark.parametrize(
@@ -88,7 +88,7 @@ _take = TransactionMachine._take
         (Producers, "_is_writing", retries_are_forgotten_while_a_transaction_is_open),
         (LogTransactions, "stable_end", open_transactions_are_read),
         (LogTransactions, "is_aborted", aborted_records_are_read),
-        (machine, "_outcome", late_batches_are_committed_with_the_others),
+        (machine, "_outcome_for_inquiry", late_batches_are_committed_with_the_others),
         (TransactionMachine, r.End, every_end_gets_an_answer),
         (TransactionMachine, r.Take, nobody_is_fenced),
     ],

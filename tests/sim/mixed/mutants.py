@@ -129,7 +129,7 @@ TRANSACTIONS: Final = (
     Mutant(
         "a transaction keeps one partition of each queue",
         ("job-twice",),
-        ((state, "merged", _last_of_each),),
+        ((state, "merge_parts", _last_of_each),),
         story("transactions", "queues", seconds=5, partitions=3, then=coordinators_die_as_they_decide),
     ),
     Mutant(

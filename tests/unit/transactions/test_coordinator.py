@@ -64,7 +64,7 @@ class NotedMarkers:
     def __init__(self) -> None:
         self.written: list[Marker] = []
 
-    def write_here(self, *_: object) -> bool:
+    def try_write_locally(self, *_: object) -> bool:
         return False
 
     async def write(self, markers: Iterable[Marker], _metadata_version: int) -> list[Marker]:

@@ -1,4 +1,4 @@
-"""The coordinators of transactions, as a broker serves them (rules 20 and 22).
+"""The transaction coordinators, and the broker's entry point to them (rules 20 and 22).
 
 The coordinator of a transactional id leads partition `murmur3(id) % 16` of `__transactions`. The producer ids
 that it assigns have the same remainder, so a broker that finds a transaction knows which coordinator to ask.
@@ -35,7 +35,7 @@ from millpond_broker.peers.port import PeerStreams
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.system import Clock
-from millpond_broker.transactions.markers import EndMessages, Marker, Markers, decoded
+from millpond_broker.transactions.markers import EndMessages, Marker, Markers, decode_markers
 from millpond_broker.transactions.open_transactions import OpenTransactions
 
 TELL_SECONDS_MAX: Final = 3.0
@@ -49,8 +49,8 @@ consumers.
 RETRY_SECONDS: Final = (0.02, 0.05, 0.1, 0.2, 0.5, 1.0)
 """The pauses before markers are sent again. The last one repeats."""
 STORE_SECONDS: Final = 1.0
-"""The time after which it is stored that all participants know an outcome, if no other transaction ends
-before.
+"""How often the coordinator stores which outcomes all participants have received, if no ending transaction
+has carried that along.
 """
 TOLD_MAX: Final = 500
 """The most transactions in one `Told` event."""
@@ -60,16 +60,14 @@ IDLE_MS_MAX: Final = 7 * 24 * 3_600_000
 """How long an unused transactional id is kept."""
 ASK_SECONDS_MAX: Final = 3.0
 INQUIRE_SECONDS_MAX: Final = 2.0
-"""Shorter than the time that the caller waits for the answer."""
-TellGroup = Callable[[str, Decision], Awaitable[bool]]
+"""How long an inquiry waits for markers to be written: less than its sender waits for the answer."""
+NotifyGroup = Callable[[str, Decision], Awaitable[bool]]
 PRODUCER_ID_BITS: Final = 58
 """How many bits of a producer id are random. The rest selects the id's partition of `__transactions`."""
 
 
 class TransactionCoordinator:
-    """The transactional ids of one partition of `__transactions`. `run` is its task, and ends with the
-    leadership.
-    """
+    """Serves the transactional ids of one partition of `__transactions`. `run` ends with the leadership."""
 
     def __init__(
         self,
@@ -80,7 +78,7 @@ class TransactionCoordinator:
         has_lease: Callable[[], bool],
         feature_level: Callable[[], int],
         has_ended: Callable[[int], asyncio.Task[None]],
-        tell_group: TellGroup,
+        tell_group: NotifyGroup,
     ) -> None:
         """`has_ended`: called with a producer that may have left a transaction open in unknown partitions;
         its task is done when all brokers have checked. `tell_group`: sends an outcome to a consumer group,
@@ -120,34 +118,36 @@ class TransactionCoordinator:
             try:
                 for decision in await self._unannounced_decisions():
                     self._tell(decision)
-                tasks.create_task(self._forget(), name="retention")
+                tasks.create_task(self._forget_idle_ids(), name="retention")
                 while True:
                     await asyncio.sleep(STORE_SECONDS)
                     untold = self._machine.state.untold
                     self._asked = {one: None for one in self._asked if one in untold or self._is_open(one)}
                     with suppress(MillpondError):  # tried again later
-                        while (told := self._take_told()).transactions:
+                        while (told := self._next_announced()).transactions:
                             await self._ask(told)
                             await asyncio.sleep(0)
             finally:
                 self._tasks = None  # the group accepts no more tasks
 
     async def _unannounced_decisions(self) -> tuple[Decision, ...]:
-        """Return transactions that an earlier coordinator ended, but a participant may think open."""
+        """Return the transactions that an earlier coordinator ended, but whose outcome a participant may
+        lack.
+        """
         while True:
             try:
-                found: tuple[Decision, ...] = await self._ask(r.Untold())
+                found: tuple[Decision, ...] = await self._ask(r.ListUnannounced())
             except MillpondError:  # such as no lease; if another broker leads, the host cancels this
                 await asyncio.sleep(RETRY_SECONDS[0])
             else:
                 return found
 
-    async def _forget(self) -> None:
+    async def _forget_idle_ids(self) -> None:
         while True:
             await asyncio.sleep(FORGET_SECONDS)
             used, self._used = frozenset(self._used), {}
             with suppress(MillpondError):  # the next check finds the ids again
-                await self._ask(r.Forget(IDLE_MS_MAX, used))
+                await self._ask(r.ForgetIdleIds(IDLE_MS_MAX, used))
 
     async def _ask(self, request: object) -> Any:
         return await self.host.ask(request)
@@ -155,12 +155,14 @@ class TransactionCoordinator:
     # --- requests -------------------------------------------------------------------------------------
 
     async def take(self, request: r.Take) -> Transaction:
-        """See `Take`."""
+        """Claim a transactional id, fencing its previous producer, and return the first transaction."""
         self._used[request.name] = None
         return await self._ask_and_await_check(request)
 
     async def abort(self, request: r.Abort) -> None:
-        """See `Abort`."""
+        """Abort the open transaction of a transactional id for an administrator, without fencing its
+        producer.
+        """
         await self._ask_and_await_check(request)
 
     async def _ask_and_await_check(self, request: r.Take | r.Abort) -> Transaction:
@@ -173,21 +175,23 @@ class TransactionCoordinator:
         return following
 
     async def end(self, request: r.End) -> Transaction | None:
-        """See `End`. Returns once all partitions know, or TELL_SECONDS_MAX after the decision."""
+        """Commit or abort a transaction, and return the next one (None if another producer has claimed the
+        id). Waits up to TELL_SECONDS_MAX for markers that are not written directly on this broker.
+        """
         self._used[request.name] = None
-        following: Transaction | None = await self._ask(request._replace(told=self._take_told()))
+        following: Transaction | None = await self._ask(request._replace(told=self._next_announced()))
         if (telling := self._announcing.get(request.transaction)) is not None:
             await asyncio.wait([telling], timeout=TELL_SECONDS_MAX)
         return following
 
     async def list(self) -> Sequence[r.Listed]:
-        """See `List`."""
+        """Return the transactional ids of this coordinator."""
         found: Sequence[r.Listed] = await self._ask(r.List())
         return found
 
     async def inquire(self, request: r.Inquire) -> Sequence[r.Outcome]:
-        """See `Inquire`. Partitions that ask about a committed transaction are told before this returns, or
-        INQUIRE_SECONDS_MAX later.
+        """Return the outcome of each transaction that a participant still has open. For committed ones, first
+        wait up to INQUIRE_SECONDS_MAX until the asking partitions have their markers.
         """
         # Read the decisions at the instant the request is decided. By the time of the reply, the state may
         # have later decisions, which are not stored yet, or are aborts.
@@ -222,11 +226,11 @@ class TransactionCoordinator:
     def _apply_effects(self, effects: Sequence[object]) -> None:
         for effect in effects:
             if isinstance(effect, Transaction):
-                self._start_check(effect.producer_id)
+                self._start_check_on_brokers(effect.producer_id)
             elif isinstance(effect, Decision) and self._tasks is not None:  # else `_serve` finds the decision
                 self._tell(effect)
 
-    def _start_check(self, producer_id: int) -> None:
+    def _start_check_on_brokers(self, producer_id: int) -> None:
         self._checks[producer_id] = looking = self._has_ended(producer_id)
 
         def looked(_done: object) -> None:
@@ -239,11 +243,11 @@ class TransactionCoordinator:
         if decision.transaction in self._announcing:
             return
         if decision.reason:  # not aborted by its producer, which alone knows the partitions
-            self._start_check(decision.transaction.producer_id)
+            self._start_check_on_brokers(decision.transaction.producer_id)
         markers = self._markers.of(decision)
         if not decision.groups and decision.transaction not in self._asked:
-            told = _Replicated(len(markers), partial(self._on_markers_written, decision))
-            if self._markers.write_here(markers, told):
+            told = _MarkerCountdown(len(markers), partial(self._on_markers_written, decision))
+            if self._markers.try_write_locally(markers, told):
                 return
         self._announce_later(decision)
 
@@ -274,15 +278,15 @@ class TransactionCoordinator:
         self._told[decision.transaction] = None
         self._announcing.pop(decision.transaction).set_result(None)
 
-    def _take_told(self) -> r.Told:
+    def _next_announced(self) -> r.Told:
         """Return up to TOLD_MAX transactions whose participants know the outcome, which is not yet stored."""
         untold = self._machine.state.untold
         self._told = {transaction: None for transaction in self._told if transaction in untold}
         return r.Told(tuple(islice(self._told, TOLD_MAX)))
 
 
-class _Replicated:
-    """An `AckReceiver` for the markers of one transaction."""
+class _MarkerCountdown:
+    """Counts the acknowledgements of one transaction's markers, and calls back after the last."""
 
     def __init__(self, markers: int, over: Callable[[bool], None]) -> None:
         """`over`: called after the last marker, with whether any of them has failed."""
@@ -298,7 +302,7 @@ class _Replicated:
 
 
 class Transactions:
-    """Transactions on this broker. `run` is its task."""
+    """The broker's entry point for transactions: runs coordinators, writes markers, and answers peers."""
 
     def __init__(
         self,
@@ -342,7 +346,7 @@ class Transactions:
         self._coordinators = Coordinators(TRANSACTIONS, partitions, metadata, start, broker_id)
 
     async def run(self) -> None:
-        """Coordinate until cancelled."""
+        """Run the coordinators, the marker writer and the scan for open transactions, until cancelled."""
         try:
             async with asyncio.TaskGroup() as self._tasks:
                 self._tasks.create_task(self._markers.run(), name="markers")
@@ -374,7 +378,9 @@ class Transactions:
     async def acknowledged(
         self, topic_id: bytes, number: int, transaction: Transaction, records: int
     ) -> None:
-        """See `OpenTransactions`. Raises NotLeader if the partition is on another broker."""
+        """Wait until a partition has acknowledged this many records of a transaction, or the transaction has
+        ended there. Raises NotLeader if another broker leads the partition.
+        """
         await self.open.acknowledged(self._partitions.find(topic_id, number), transaction, records)
 
     def has_topics(self, topic_ids: Sequence[bytes]) -> bool:
@@ -382,13 +388,13 @@ class Transactions:
         return all(topic_id in self._metadata.image.topics for topic_id in topic_ids)
 
     def check_sure(self, topic_id: bytes, number: int) -> None:
-        """See `OpenTransactions`."""
+        """Raise BrokerNotReady while a new leader does not know the partition's last stable offset."""
         self.open.check_sure(self._partitions.find(topic_id, number))
 
     # --- other brokers --------------------------------------------------------------------------------
 
     async def answer(self, question: Transact) -> Reply:
-        """Answer another broker."""
+        """Answer another broker's request about transactions. Errors are returned in the reply."""
         try:
             async with asyncio.timeout(ASK_SECONDS_MAX):
                 return Coordinated(m.CODEC.encode(await self._answer(m.CODEC.decode(question.request))))
@@ -399,15 +405,15 @@ class Transactions:
 
     async def _answer(self, message: Any) -> Any:
         match message:
-            case m.Mark():
-                return m.Marked(tuple(await self._markers.mark(decoded(message))))
-            case m.Look():
+            case m.WriteMarkers():
+                return m.MarkersWritten(tuple(await self._markers.mark(decode_markers(message))))
+            case m.CheckOpenTransactions():
                 await self.open.has_ended(message.producer_ids)
                 return m.Done()
-            case m.TellGroup(group, producer_id, epoch, is_committed):
+            case m.GroupTransactionEnded(group, producer_id, epoch, is_committed):
                 await self._groups.ask(group, EndStaged(group, Transaction(producer_id, epoch), is_committed))
                 return m.Done()
-        assert isinstance(message, m.Ask), "there are four kinds of questions"
+        assert isinstance(message, m.AskOutcomes), "there are four kinds of questions"
         inquiries = [
             r.Inquiry(Transaction(producer_id, epoch), *others)
             for producer_id, epoch, *others in zip(*message, strict=True)
@@ -432,14 +438,14 @@ class Transactions:
             asked = [inquiries[position] for position in positions]
             with suppress(MillpondError, TimeoutError):  # the inquiries are repeated later
                 async with asyncio.timeout(ASK_SECONDS_MAX):
-                    outcomes = await self._ask_one(number, asked)
+                    outcomes = await self._ask_coordinator(number, asked)
                 for position, outcome in zip(positions, outcomes, strict=True):
                     found[position] = outcome
 
         await asyncio.gather(*(ask(number, positions) for number, positions in by_number.items()))
         return found
 
-    async def _ask_one(self, number: int, inquiries: Sequence[r.Inquiry]) -> Sequence[r.Outcome]:
+    async def _ask_coordinator(self, number: int, inquiries: Sequence[r.Inquiry]) -> Sequence[r.Outcome]:
         if self._metadata.image.feature_level < TRANSACTIONS_LEVEL:
             raise BrokerNotReady(reason="transactions are available once all brokers have been upgraded")
         topic = self._metadata.image.topics.get(TRANSACTIONS.topic_id)
@@ -450,7 +456,7 @@ class Transactions:
             return await self._inquire(inquiries)
         transactions, open_ms, *others = zip(*inquiries, strict=True)
         producer_ids, epochs = zip(*transactions, strict=True)
-        request = m.CODEC.encode(m.Ask(producer_ids, epochs, open_ms, *others))
+        request = m.CODEC.encode(m.AskOutcomes(producer_ids, epochs, open_ms, *others))
         reply = m.CODEC.decode(await self._others.ask(leader, Transact(request)))
         assert isinstance(reply, m.Outcomes), "the answer to an inquiry"
         return [r.Outcome(outcome) for outcome in reply.outcomes]
@@ -460,7 +466,7 @@ class Transactions:
         if topic is None:
             return True  # there are no groups
         leader = topic.partitions[partition_for(group.encode(), GROUPS.partitions)].leader
-        message = m.TellGroup(group, *decision.transaction, decision.is_committed)
+        message = m.GroupTransactionEnded(group, *decision.transaction, decision.is_committed)
         try:
             async with asyncio.timeout(ASK_SECONDS_MAX):
                 if leader == self._broker_id:
@@ -479,7 +485,7 @@ class Transactions:
         return self._tasks.create_task(self._check_on_all_brokers(producer_id), name=f"look at {producer_id}")
 
     async def _check_on_all_brokers(self, producer_id: int) -> None:
-        request = Transact(m.CODEC.encode(m.Look((producer_id,))))
+        request = Transact(m.CODEC.encode(m.CheckOpenTransactions((producer_id,))))
         others = sorted(running(self._metadata.image) - {self._broker_id})
         await asyncio.gather(
             self.open.has_ended([producer_id]), *(self._tell(broker_id, request) for broker_id in others)

@@ -27,7 +27,7 @@ TOGETHER: Final = 50
 
 
 class Marker(NamedTuple):
-    """How a transaction has ended, for one partition."""
+    """A commit or abort marker to be written to one partition."""
 
     topic_id: bytes
     partition: int
@@ -71,7 +71,9 @@ class Markers:
 
     @staticmethod
     def of(decision: Decision) -> list[Marker]:
-        """Return the markers of a decision. Consumer groups are informed separately."""
+        """Return one marker for each partition of an ended transaction. Consumer groups are notified
+        separately.
+        """
         return [
             Marker(
                 bytes.fromhex(part.topic_id),
@@ -84,7 +86,7 @@ class Markers:
             for partition in part.partitions
         ]
 
-    def write_here(self, markers: Sequence[Marker], told: AckReceiver) -> bool:
+    def try_write_locally(self, markers: Sequence[Marker], told: AckReceiver) -> bool:
         """Write markers at once, if this broker leads all of their partitions. `told` is called for each
         marker when the in-sync replicas have it.
 
@@ -142,9 +144,9 @@ class Markers:
             if leader == self._broker_id:
                 done = await self.mark(markers)
             else:
-                request = m.CODEC.encode(encoded(markers))
+                request = m.CODEC.encode(encode_markers(markers))
                 reply = m.CODEC.decode(await self._others.ask(leader, Transact(request)))
-                assert isinstance(reply, m.Marked), "the answer to markers"
+                assert isinstance(reply, m.MarkersWritten), "the answer to markers"
                 done = reply.done
         except (MillpondError, TimeoutError):
             pass  # the markers are sent again
@@ -155,11 +157,11 @@ class Markers:
 
     async def mark(self, markers: Sequence[Marker]) -> list[bool]:
         """Write markers to partitions that this broker leads. Return which ones all replicas in sync have."""
-        waiting = [_Waiting() for _ in markers]
+        waiting = [_MarkerAck() for _ in markers]
         for number, (marker, each) in enumerate(zip(markers, waiting, strict=True), 1):
             if marker.group:
                 assert self._tasks is not None, "it runs"
-                self._tasks.create_task(self._tell_queue(marker, each), name="messages of a transaction")
+                self._tasks.create_task(self._notify_queue(marker, each), name="messages of a transaction")
                 continue
             try:
                 partition = self._partitions.find(marker.topic_id, marker.partition)
@@ -173,7 +175,7 @@ class Markers:
             await asyncio.wait([each.done for each in waiting], timeout=MARK_SECONDS_MAX)
         return [each.done.done() and each.done.result() for each in waiting]
 
-    async def _tell_queue(self, marker: Marker, waiting: _Waiting) -> None:
+    async def _notify_queue(self, marker: Marker, waiting: _MarkerAck) -> None:
         try:
             async with asyncio.timeout(MARK_SECONDS_MAX):
                 await self._end_messages(marker)
@@ -184,8 +186,8 @@ class Markers:
             waiting.settle(BrokerNotReady(reason="a queue does not answer"))
 
 
-class _Waiting:
-    """An `AckReceiver` for one marker."""
+class _MarkerAck:
+    """Receives the acknowledgement of one marker. `done` resolves to whether it was replicated."""
 
     def __init__(self) -> None:
         self.done: Final[asyncio.Future[bool]] = asyncio.get_running_loop().create_future()
@@ -195,9 +197,9 @@ class _Waiting:
             self.done.set_result(error is None)
 
 
-def encoded(markers: Sequence[Marker]) -> m.Mark:
-    """Encode markers as a message."""
-    return m.Mark(
+def encode_markers(markers: Sequence[Marker]) -> m.WriteMarkers:
+    """Pack markers into a request to their partitions' leader."""
+    return m.WriteMarkers(
         tuple(marker.topic_id.hex() for marker in markers),
         tuple(marker.partition for marker in markers),
         tuple(marker.transaction.producer_id for marker in markers),
@@ -207,8 +209,8 @@ def encoded(markers: Sequence[Marker]) -> m.Mark:
     )
 
 
-def decoded(message: m.Mark) -> list[Marker]:
-    """Decode the result of `encoded`. Raises BrokerNotReady for a malformed message."""
+def decode_markers(message: m.WriteMarkers) -> list[Marker]:
+    """Decode the result of `encode_markers`. Raises BrokerNotReady for a malformed message."""
     try:
         return [
             Marker(bytes.fromhex(topic_id), partition, Transaction(producer_id, epoch), is_committed, group)

@@ -37,7 +37,7 @@ POLL_SECONDS: Final = 0.5
 
 @dataclass(slots=True, eq=False)
 class OpenTransaction:
-    """A transaction in one partition."""
+    """A transaction that is open in a partition that this broker leads."""
 
     partition: Partition
     leader: Any
@@ -100,7 +100,7 @@ class OpenTransactions:
         """Wait until this many records of a transaction are acknowledged in a partition, or it has ended
         there. Raises NotLeader if the leadership ends before. The caller sets the time-out.
         """
-        watcher = _Watcher()
+        watcher = _PartitionWatcher()
         try:
             while not _is_acknowledged(partition, transaction, records):
                 partition.watch(watcher)
@@ -138,7 +138,7 @@ class OpenTransactions:
         """Return all transactions that are open in partitions that this broker leads, oldest first."""
         known, now, ended = self._known, self._clock.monotonic(), self._ended
         self._known, self._ended = {}, {}
-        for partition, transaction, start in self._open():
+        for partition, transaction, start in self._open_in_led_partitions():
             key = (*partition.key, transaction)
             found = known.get(key)
             if found is None or not found.is_open:
@@ -152,7 +152,7 @@ class OpenTransactions:
             self._known[key] = found
         return sorted(self._known.values(), key=lambda found: found.since)
 
-    def _open(self) -> Iterator[tuple[Partition, Transaction, int]]:
+    def _open_in_led_partitions(self) -> Iterator[tuple[Partition, Transaction, int]]:
         for partition in self._partitions:
             log = partition.log
             if log is None or partition.leader is None or not log.producers.transactions.open:
@@ -185,7 +185,7 @@ class OpenTransactions:
             if outcome is not Outcome.ABORTED or not found.is_open:
                 continue
             with suppress(MillpondError):  # the transaction is asked about again
-                found.partition.mark(found.transaction, _NoReceiver(), is_committed=False)
+                found.partition.mark(found.transaction, _IgnoredAck(), is_committed=False)
                 event(
                     _log,
                     logging.INFO,
@@ -204,8 +204,8 @@ def _is_acknowledged(partition: Partition, transaction: Transaction, records: in
     return offsets.count >= records and not any(offsets.within(leader.high_watermark, OFFSET_MAX))
 
 
-class _Watcher:
-    """A `Watcher` of a partition."""
+class _PartitionWatcher:
+    """Sets `moved` when the watched partition wakes its watchers."""
 
     def __init__(self) -> None:
         self.moved: Final = asyncio.Event()
@@ -214,8 +214,8 @@ class _Watcher:
         self.moved.set()
 
 
-class _NoReceiver:
-    """An `AckReceiver` for which nobody waits."""
+class _IgnoredAck:
+    """Discards the acknowledgement of a marker that nobody waits for."""
 
     def settle(self, error: MillpondError | None) -> None:
         """Do nothing: a lost marker is written again."""

@@ -160,12 +160,12 @@ def test_a_second_abort_does_not_fence_the_producer(host: Host) -> None:
 def test_ids_are_forgotten_unless_somebody_uses_them(host: Host) -> None:
     first = host.take()
     host.now_ms += 1000
-    assert host.ask(r.Forget(1000, frozenset({"copy"}))) == ()
+    assert host.ask(r.ForgetIdleIds(1000, frozenset({"copy"}))) == ()
     host.end(first)
     host.now_ms += 1000
-    assert host.ask(r.Forget(1000, frozenset())) == (), "a partition has not been told"
+    assert host.ask(r.ForgetIdleIds(1000, frozenset())) == (), "a partition has not been told"
     host.ask(r.Told((first,)))
-    assert host.ask(r.Forget(1000, frozenset())) == ("copy",)
+    assert host.ask(r.ForgetIdleIds(1000, frozenset())) == ("copy",)
 
 
 @pytest.mark.parametrize("is_told", [False, True])
@@ -260,7 +260,7 @@ def test_a_producer_that_aborts_hears_why_the_cluster_had_done_so(host: Host) ->
 def test_a_producer_whose_id_was_forgotten_is_not_fenced(host: Host) -> None:
     first = host.take()
     host.now_ms += 1000
-    assert host.ask(r.Forget(1000, frozenset())) == ("copy",)
+    assert host.ask(r.ForgetIdleIds(1000, frozenset())) == ("copy",)
     with pytest.raises(TransactionAborted, match="forgot"):
         host.end(first)
     assert host.end(host.take(is_again=True)) is not None

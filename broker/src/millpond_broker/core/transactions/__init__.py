@@ -1,1 +1,1 @@
-"""Transactions: what their coordinators decide, and what the log of each partition says about them."""
+"""The transaction coordinator's state machine, and the transaction state in each partition's log."""

@@ -1,4 +1,4 @@
-"""What can happen to transactions: events that their coordinator stores, and loads again (rule H2)."""
+"""The events that a transaction coordinator stores in its log (rule H2)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Taken(NamedTuple):
 
 
 class Wrote(NamedTuple):
-    """The transaction that the next `Ended` closes has records in these partitions."""
+    """Lists a transaction's partitions in one topic. It precedes the `Ended` event of that transaction."""
 
     name: str
     topic_id: str
@@ -37,7 +37,7 @@ class Wrote(NamedTuple):
 
 
 class Ended(NamedTuple):
-    """The transaction is committed or aborted for good (rule 20). The next one has another epoch or id."""
+    """A transaction was irrevocably committed or aborted (rule 20). The next has a new epoch or id."""
 
     name: str
     producer_id: int
@@ -55,7 +55,7 @@ class Ended(NamedTuple):
 
 
 class Told(NamedTuple):
-    """All participants know the outcomes of these transactions. The two tuples are parallel."""
+    """All partitions and groups of these transactions have received the outcome. The tuples are parallel."""
 
     producer_ids: tuple[int, ...]
     epochs: tuple[int, ...]

@@ -1,4 +1,4 @@
-"""What the log of one partition says about transactions (rules 20 and 21).
+"""The open and aborted transactions in one partition's log (rules 20 and 21).
 
 A transaction is identified by a unique pair of producer id and epoch. Its batches are decided once a *marker*
 follows them: a control batch without records, which says whether they were committed. Every replica derives
@@ -39,14 +39,14 @@ _NO_BATCH: Final = BatchHeader(0, 0, -1, 0, 0, 0, 0, 0, 0, NO_PRODUCER_ID, -1, -
 
 
 class Transaction(NamedTuple):
-    """Identifies a transaction."""
+    """Identifies a transaction by its producer id and producer epoch."""
 
     producer_id: int
     epoch: int
 
 
 def marker(transaction: Transaction, *, is_committed: bool) -> Batch:
-    """Return the batch that ends a transaction in a log."""
+    """Return the commit or abort marker (a control batch) that ends a transaction in a log."""
     header = _NO_BATCH._replace(
         producer_id=transaction.producer_id,
         producer_epoch=transaction.epoch,
@@ -56,7 +56,7 @@ def marker(transaction: Transaction, *, is_committed: bool) -> Batch:
 
 
 def concealed(header: BatchHeader) -> bytes | memoryview:
-    """Return what a reader of committed records gets in place of an aborted batch.
+    """Return the empty control batch that a read-committed consumer gets in place of an aborted batch.
 
     Clients of every version skip control batches, while a gap would look like damage to them.
     """
@@ -155,7 +155,9 @@ class LogTransactions:
         return max(0, end - start - self.count_hidden(start, end))
 
     def count_held(self, high_watermark: int) -> int:
-        """Count the records that are blocked only by open transactions before them."""
+        """Count the records that read-committed consumers cannot read yet only because an earlier transaction
+        is open.
+        """
         start = self.stable_end(high_watermark)
         undecided = (part for offsets in self.open.values() for part in offsets.within(start, high_watermark))
         return max(
@@ -163,7 +165,8 @@ class LogTransactions:
         )
 
     def shifted(self, offset: int, records: int, start: int, end: int) -> int:
-        """Return the nearest offset that is `records` records later (earlier if negative).
+        """Move `offset` by `records` visible records (back if negative), not counting markers and aborted
+        batches.
 
         The result is clamped to the range from `start` to `end`.
         """
@@ -179,7 +182,9 @@ class LogTransactions:
         return bool(header.attributes & Attributes.TRANSACTIONAL) and header.base_offset in self.aborted
 
     def forget_before(self, offset: int) -> None:
-        """Note that the log has no aborted batches before `offset`, and bound the ranges kept for them."""
+        """Drop the oldest aborted ranges below `offset`, whose batches are gone, keeping GONE_RANGES_MAX of
+        them.
+        """
         gone = list(self.aborted.within(0, offset))
         if len(gone) > GONE_RANGES_MAX:
             self.aborted.discard(0, gone[-GONE_RANGES_MAX - 1].end)
@@ -197,8 +202,8 @@ class LogTransactions:
     def snapshot(self) -> dict[str, Any]:
         """Return the state as plain lists. In lists of ranges, starts and ends alternate."""
         return {
-            "open": [[*transaction, *_flat(offsets)] for transaction, offsets in self.open.items()],
-            "aborted": [*_flat(self.aborted)],
+            "open": [[*transaction, *_flatten_ranges(offsets)] for transaction, offsets in self.open.items()],
+            "aborted": [*_flatten_ranges(self.aborted)],
             "markers": self._markers.tolist(),
             "counts": self._counts.tolist(),
         }
@@ -215,7 +220,7 @@ class LogTransactions:
         return made
 
 
-def _flat(offsets: OffsetSet) -> Iterator[int]:
+def _flatten_ranges(offsets: OffsetSet) -> Iterator[int]:
     for part in offsets:
         yield from part
 

@@ -38,7 +38,7 @@ _FORGOTTEN: Final = "its transactional id had not been used for so long that the
 
 
 class TransactionMachine:
-    """The transactional ids of one partition of `__transactions`. Implements `StateMachine`."""
+    """The state machine for the transactional ids of one partition of `__transactions`."""
 
     codec = e.CODEC
 
@@ -59,7 +59,7 @@ class TransactionMachine:
 
     # --- producers ------------------------------------------------------------------------------------
 
-    def _take(self, request: r.Take, now_ms: int) -> Decision:
+    def _claim_id(self, request: r.Take, now_ms: int) -> Decision:
         _check_take(request)
         holder, name = self.state.holders.get(request.name), request.name
         events: list[Event] = []
@@ -88,7 +88,8 @@ class TransactionMachine:
         return Decision([*events, taken], transaction, effects)
 
     def _make_room(self, principal: str) -> Iterator[Event]:
-        """Make room for a new id: a principal with half of `IDS_MAX` loses its least recently used one.
+        """Yield the event that evicts the principal's least recently used id, if it has half of `IDS_MAX`.
+        Otherwise raise InvalidRequest if the coordinator has twice `IDS_MAX`.
 
         Otherwise raises InvalidRequest if the coordinator has twice `IDS_MAX`.
         """
@@ -103,7 +104,7 @@ class TransactionMachine:
         elif len(self.state.holders) >= 2 * IDS_MAX:
             raise InvalidRequest(reason="there are too many transactional ids")
 
-    def _end(self, request: r.End, now_ms: int) -> Decision:
+    def _end_transaction(self, request: r.End, now_ms: int) -> Decision:
         if sum(len(part.partitions) for part in request.written) > PARTITIONS_MAX:
             raise InvalidRequest(reason=f"a transaction may have up to {PARTITIONS_MAX} partitions")
         if len(request.groups) > GROUPS_MAX:
@@ -120,14 +121,14 @@ class TransactionMachine:
             request.name,
             request.transaction,
             request.is_committed and not refusal,
-            s.merged(request.written),
+            s.merge_parts(request.written),
             request.groups,
             request.metadata_version,
             refusal,
         )
         following = _next_transaction(holder.transaction, request.new_producer_id)
-        events = [*_told_events(request.told), *s.ended(decision, following, now_ms)]
-        return Decision(events, _why_aborted(decision) if refusal else following, [decision])
+        events = [*_told_events(request.told), *s.decision_events(decision, following, now_ms)]
+        return Decision(events, _aborted_error(decision) if refusal else following, [decision])
 
     def _answer_if_ended(self, holder: Holder, request: r.End) -> Decision | None:
         """Answer a repeated or late request for a transaction that has already ended. Else return None."""
@@ -137,12 +138,12 @@ class TransactionMachine:
             if last.is_committed and not request.is_committed:
                 raise InvalidRequest(reason=f"this transaction of {request.name!r} was committed")
             if last.is_committed != request.is_committed or (last.reason and is_holder):
-                raise _why_aborted(last)
+                raise _aborted_error(last)
             return Decision(reply=holder.transaction if is_holder else None)
         if (known := self.state.untold.get(request.transaction)) is not None and known.name == request.name:
             if known.is_committed == request.is_committed:
                 return Decision()  # the response was lost, and another producer has the id now
-            raise _why_aborted(known)
+            raise _aborted_error(known)
         return None
 
     # --- participants with an open transaction ----------------------------------------------------------
@@ -157,7 +158,7 @@ class TransactionMachine:
             if transaction in ended:
                 outcomes.append(r.Outcome.ABORTED)
             elif (decision := self.state.untold.get(transaction)) is not None:
-                outcomes.append(_outcome(decision, inquiry))
+                outcomes.append(_outcome_for_inquiry(decision, inquiry))
             elif name is None:
                 # If this broker is no longer the coordinator, it cannot commit the event, so no answer is
                 # sent.
@@ -165,7 +166,7 @@ class TransactionMachine:
                 outcomes.append(r.Outcome.ABORTED)
             else:
                 holder = self.state.holders[name]
-                if transaction == holder.transaction and not _is_late(holder, inquiry):
+                if transaction == holder.transaction and not _is_timed_out_or_abandoned(holder, inquiry):
                     outcomes.append(r.Outcome.OPEN)
                     continue
                 outcomes.append(r.Outcome.ABORTED)
@@ -174,14 +175,14 @@ class TransactionMachine:
                     if inquiry.is_abandoned:
                         reason = f"its consumer is no longer a member of group {inquiry.group!r}"
                     ended[transaction] = _abort_decision(name, holder, reason)
-                    events += s.ended(
+                    events += s.decision_events(
                         ended[transaction], _next_transaction(transaction, new_producer_id), now_ms
                     )
                 elif transaction > holder.transaction:
                     events.append(e.AskedInVain(*transaction))
         return Decision(events, tuple(outcomes), list(ended.values()))
 
-    def _list_untold(self, _request: r.Untold, _now_ms: int) -> Decision:
+    def _list_untold(self, _request: r.ListUnannounced, _now_ms: int) -> Decision:
         return Decision(reply=tuple(self.state.untold.values()))
 
     def _decide_told(self, request: r.Told, _now_ms: int) -> Decision:
@@ -198,10 +199,12 @@ class TransactionMachine:
         if _has_unreported_abort(holder):  # the producer must learn of the earlier abort, not be fenced
             return Decision(reply=holder.transaction)
         decision = _abort_decision(request.name, holder, "an administrator has aborted it")
-        events = s.ended(decision, _next_transaction(holder.transaction, request.new_producer_id), now_ms)
+        events = s.decision_events(
+            decision, _next_transaction(holder.transaction, request.new_producer_id), now_ms
+        )
         return Decision(list(events), holder.transaction, [decision])
 
-    def _forget(self, request: r.Forget, now_ms: int) -> Decision:
+    def _forget_idle_ids(self, request: r.ForgetIdleIds, now_ms: int) -> Decision:
         busy = {decision.name for decision in self.state.untold.values()}
         names = tuple(
             name
@@ -233,13 +236,13 @@ class TransactionMachine:
         )
 
     _handlers: ClassVar[Mapping[type, Callable[[TransactionMachine, Any, int], Decision]]] = {
-        r.Take: _take,
-        r.End: _end,
+        r.Take: _claim_id,
+        r.End: _end_transaction,
         r.Inquire: _inquire,
         r.Told: _decide_told,
-        r.Untold: _list_untold,
+        r.ListUnannounced: _list_untold,
         r.Abort: _abort,
-        r.Forget: _forget,
+        r.ForgetIdleIds: _forget_idle_ids,
         r.List: _list,
     }
 
@@ -256,12 +259,12 @@ def _fenced_error(name: str, holder: Holder) -> ProducerFenced:
     return ProducerFenced(producer_id=producer_id, epoch=epoch, transactional_id=name)
 
 
-def _why_aborted(decision: s.Decision) -> TransactionAborted:
+def _aborted_error(decision: s.Decision) -> TransactionAborted:
     reason = decision.reason or "its producer has aborted it"
     return TransactionAborted(transactional_id=decision.name, reason=reason)
 
 
-def _outcome(decision: s.Decision, inquiry: r.Inquiry) -> r.Outcome:
+def _outcome_for_inquiry(decision: s.Decision, inquiry: r.Inquiry) -> r.Outcome:
     """Answer an inquiry about a transaction that has ended.
 
     A participant of a committed transaction gets OPEN, because its marker is on the way. Any other inquirer's
@@ -288,7 +291,7 @@ def _has_unreported_abort(holder: Holder) -> bool:
     return holder.transaction == _next_transaction(last.transaction, holder.transaction.producer_id)
 
 
-def _is_late(holder: Holder, inquiry: r.Inquiry) -> bool:
+def _is_timed_out_or_abandoned(holder: Holder, inquiry: r.Inquiry) -> bool:
     return inquiry.is_abandoned or inquiry.open_ms >= holder.timeout_ms
 
 

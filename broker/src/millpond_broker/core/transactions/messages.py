@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from millpond_broker.core.coordination import EventCodec
 
 
-class Mark(NamedTuple):
+class WriteMarkers(NamedTuple):
     """Asks the leader of partitions to write markers for ended transactions. The tuples are parallel."""
 
     topic_ids: tuple[str, ...]
@@ -23,13 +23,13 @@ class Mark(NamedTuple):
     """Where a group is given, the transaction settled messages of its queue instead of writing records."""
 
 
-class Marked(NamedTuple):
-    """Answers `Mark`: for each entry, whether all in-sync replicas have the marker. If not, retry it."""
+class MarkersWritten(NamedTuple):
+    """Answers `WriteMarkers`: for each marker, whether all in-sync replicas have it. If not, retry it."""
 
     done: tuple[bool, ...]
 
 
-class Ask(NamedTuple):
+class AskOutcomes(NamedTuple):
     """Asks the coordinator for the outcomes of transactions open at the sender. The tuples are parallel."""
 
     producer_ids: tuple[int, ...]
@@ -42,12 +42,12 @@ class Ask(NamedTuple):
 
 
 class Outcomes(NamedTuple):
-    """Answers `Ask` with an `Outcome` for each transaction."""
+    """Answers `AskOutcomes` with an `Outcome` for each transaction."""
 
     outcomes: tuple[str, ...]
 
 
-class TellGroup(NamedTuple):
+class GroupTransactionEnded(NamedTuple):
     """Notifies a group's coordinator that a transaction with offsets of the group has ended."""
 
     group: str
@@ -56,7 +56,7 @@ class TellGroup(NamedTuple):
     is_committed: bool
 
 
-class Look(NamedTuple):
+class CheckOpenTransactions(NamedTuple):
     """Tells every broker that a transaction of these producers has ended. A broker that has it open should
     ask for the outcome now.
     """
@@ -65,17 +65,17 @@ class Look(NamedTuple):
 
 
 class Done(NamedTuple):
-    """Answers `Look` and `TellGroup`."""
+    """Answers `CheckOpenTransactions` and `GroupTransactionEnded`."""
 
 
 CODEC: Final = EventCodec(
     {
-        "mark": Mark,
-        "marked": Marked,
-        "ask": Ask,
+        "mark": WriteMarkers,
+        "marked": MarkersWritten,
+        "ask": AskOutcomes,
         "outcomes": Outcomes,
-        "tell-group": TellGroup,
-        "look": Look,
+        "tell-group": GroupTransactionEnded,
+        "look": CheckOpenTransactions,
         "done": Done,
     }
 )

@@ -11,7 +11,7 @@ from millpond_broker.core.transactions.state import Part
 
 
 class Told(NamedTuple):
-    """All participants know these outcomes. May travel inside another request, which saves an append."""
+    """Store that all participants have received these outcomes. `End` may carry this, to save an append."""
 
     transactions: tuple[Transaction, ...] = ()
 
@@ -59,7 +59,7 @@ class Outcome(enum.StrEnum):
 
 
 class Inquiry(NamedTuple):
-    """A participant has a transaction open: a partition, a group, or a group's queue in a partition."""
+    """A question about a transaction that is still open in a partition, a consumer group, or a work queue."""
 
     transaction: Transaction
     open_ms: int
@@ -80,7 +80,7 @@ class Inquire(NamedTuple):
 
 
 class Abort(NamedTuple):
-    """An administrator aborts whatever is open under this id, and fences nobody."""
+    """An administrator aborts the open transaction of a transactional id, without fencing its producer."""
 
     name: str
     new_producer_id: int
@@ -88,8 +88,8 @@ class Abort(NamedTuple):
     """Abort only this transaction; None: whichever is open."""
 
 
-class Forget(NamedTuple):
-    """Drop ids that have been unused for `idle_ms` and are not in `used`."""
+class ForgetIdleIds(NamedTuple):
+    """Drop transactional ids that have been unused for `idle_ms` and are not in `used`."""
 
     idle_ms: int
     used: frozenset[str]
@@ -99,7 +99,7 @@ class List(NamedTuple):
     """List all transactional ids. The reply has a `Listed` for each."""
 
 
-class Untold(NamedTuple):
+class ListUnannounced(NamedTuple):
     """List ended transactions that a participant may still think open. The reply has their `Decision`s."""
 
 

@@ -14,7 +14,7 @@ from millpond_broker.core.transactions.log import Transaction
 
 
 class Part(NamedTuple):
-    """What a transaction has done in partitions of one topic."""
+    """The partitions of one topic that take part in a transaction."""
 
     topic_id: str
     partitions: tuple[int, ...]
@@ -22,7 +22,7 @@ class Part(NamedTuple):
     """If set, the transaction settles messages of this group's queue. Otherwise it has written records."""
 
 
-def merged(parts: Iterable[Part]) -> tuple[Part, ...]:
+def merge_parts(parts: Iterable[Part]) -> tuple[Part, ...]:
     """Merge parts into one for each topic and group.
 
     Transactions are stored this way because a broker of feature level 6 or less keeps only the last of
@@ -48,7 +48,7 @@ class Decision(NamedTuple):
 
 @dataclass(slots=True)
 class Holder:
-    """A transactional id, and the producer that has it."""
+    """The producer that holds a transactional id, and its current transaction."""
 
     instance: str
     """The random value by which the producer is recognized."""
@@ -76,7 +76,7 @@ class TransactionsState:
         self._written: dict[str, list[Part]] = {}
 
     def apply(self, event: Event) -> None:
-        """Change the state as the event says."""
+        """Apply an event to the state."""
         self._handlers[type(event)](self, event)
 
     def _apply_taken(self, event: e.Taken) -> None:
@@ -104,7 +104,7 @@ class TransactionsState:
             event.name,
             Transaction(event.producer_id, event.epoch),
             event.is_committed,
-            merged(self._written.pop(event.name, ())),
+            merge_parts(self._written.pop(event.name, ())),
             event.groups,
             event.metadata_version,
             event.reason,
@@ -141,10 +141,12 @@ class TransactionsState:
     def snapshot(self) -> Iterator[Event]:
         """Return events that rebuild this state (rule H7). Mutable parts are copied before returning."""
         holders = [(name, replace(holder)) for name, holder in self.holders.items()]
-        return _events(holders, self.untold.copy())
+        return _snapshot_events(holders, self.untold.copy())
 
 
-def _events(holders: list[tuple[str, Holder]], untold: dict[Transaction, Decision]) -> Iterator[Event]:
+def _snapshot_events(
+    holders: list[tuple[str, Holder]], untold: dict[Transaction, Decision]
+) -> Iterator[Event]:
     by_name: dict[str, list[Decision]] = {}
     for decision in untold.values():
         by_name.setdefault(decision.name, []).append(decision)
@@ -163,14 +165,14 @@ def _events(holders: list[tuple[str, Holder]], untold: dict[Transaction, Decisio
         if holder.last is not None and holder.last.transaction not in untold:
             decisions.append(holder.last)  # the latest one
         for decision in decisions:
-            yield from ended(decision, holder.transaction, holder.at_ms)
+            yield from decision_events(decision, holder.transaction, holder.at_ms)
         if holder.last is not None and holder.last.transaction not in untold:
             transaction = holder.last.transaction
             yield e.Told((transaction.producer_id,), (transaction.epoch,))
 
 
-def ended(decision: Decision, following: Transaction, at_ms: int) -> Iterator[Event]:
-    """Yield the events that store a decision."""
+def decision_events(decision: Decision, following: Transaction, at_ms: int) -> Iterator[Event]:
+    """Yield the events that store a transaction's outcome and its participants."""
     for part in decision.written:
         yield e.Wrote(decision.name, *part)
     yield e.Ended(
