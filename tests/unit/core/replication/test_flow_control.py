@@ -38,6 +38,19 @@ def test_a_partition_leaves_credit_for_the_others() -> None:
     assert credit.take() == NextPush("a", 10)
 
 
+def test_a_partition_pushes_at_once_only_within_its_credit_and_ahead_of_nobody() -> None:
+    credit = Credit[str](100, 50)
+    credit.pushed("a", 70)
+    assert (credit.unclaimed("a"), credit.unclaimed("b")) == (0, 30)
+    assert credit.returned("a", 50)
+    assert (credit.unclaimed("a"), credit.unclaimed("b")) == (30, 50)
+    credit.ready("c")
+    assert credit.unclaimed("b") == 0
+    assert credit.take() == NextPush("c", 50)
+    credit.pushed("c", 200)
+    assert credit.unclaimed("b") == 0
+
+
 def test_no_push_is_larger_than_what_is_left_of_the_window() -> None:
     credit = Credit[str](100, 50)
     credit.pushed("a", 90)

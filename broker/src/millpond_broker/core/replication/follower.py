@@ -379,19 +379,20 @@ class Follower:
         """Update the high watermark (rule 7), and acknowledge progress."""
         known = self._leaders_high_watermark
         self._move_to(position, self.high_watermark if known is None else known)
-        effects = FollowerEffects()
         if self.state is not FollowerState.FOLLOWING:
-            return effects
-        log_start, log_end, durable_end, _ = position
-        if self._leaders_log_start > log_start < durable_end:
+            return FollowerEffects()
+        effects = FollowerEffects(acknowledge=self._acknowledgement())
+        if self._leaders_log_start > position.log_start < position.durable_end:
             # Only durable records can be trimmed; the rest has to wait for the sync.
-            effects.trim_to = min(self._leaders_log_start, durable_end)
-        if self._counted_end > self._acknowledged or log_start > self._acknowledged_start:
-            self._acknowledged, self._acknowledged_start = self._counted_end, log_start
-            effects.acknowledge = Acknowledgement(
-                self.leader_epoch, self.session, log_end, durable_end, log_start
-            )
+            effects.trim_to = min(self._leaders_log_start, position.durable_end)
         return effects
+
+    def _acknowledgement(self) -> Acknowledgement | None:
+        log_start, log_end, durable_end, _ = self.position
+        if self._counted_end <= self._acknowledged and log_start <= self._acknowledged_start:
+            return None
+        self._acknowledged, self._acknowledged_start = self._counted_end, log_start
+        return Acknowledgement(self.leader_epoch, self.session, log_end, durable_end, log_start)
 
     def _cut(self, offset: int) -> FollowerEffects:
         if self._loses_committed(offset):

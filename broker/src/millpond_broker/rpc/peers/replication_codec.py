@@ -121,10 +121,10 @@ def _pushed(m: Pushed) -> pb.ReplicaPush:
     )
 
 
-def _to_pushed(m: pb.ReplicaPush) -> Pushed:
+def _to_pushed(m: pb.ReplicaPush, data: bytes = b"") -> Pushed:
     s = m.session
     push = Push(s.leader_epoch, s.session, m.from_offset, m.high_watermark, m.log_start, m.settled_below)
-    return Pushed(_topic_id(s.topic_id), s.partition, push, b"")
+    return Pushed(_topic_id(s.topic_id), s.partition, push, data)
 
 
 ROWS: Final[dict[type, Row]] = {
@@ -205,11 +205,10 @@ _BY_FIELD: Final = {row.field: row for row in ROWS.values()}
 
 def encode(message: FromFollower | FromLeader) -> Parcel:
     """Encode a message. Raises ValueError if a number does not fit its field, which is a bug."""
-    kind = type(message.answer) if isinstance(message, Answered) else type(message)
-    row = ROWS[kind]
+    row = ROWS[type(message.answer) if type(message) is Answered else type(message)]
     part = row.encode(message)
     head = pb.ReplicationMessage(**{row.field: part}).SerializeToString()  # type: ignore[arg-type]  # by its name
-    return head, message.data if isinstance(message, Pushed) else b""
+    return head, message.data if type(message) is Pushed else b""
 
 
 def decode(head: bytes, body: bytes) -> FromFollower | FromLeader:
@@ -221,12 +220,11 @@ def decode(head: bytes, body: bytes) -> FromFollower | FromLeader:
     field = message.WhichOneof("kind")
     if field is None:
         raise LinkRefused(Reason.MALFORMED, "a replication message of an unknown kind")
-    decoded = _BY_FIELD[field].decode(getattr(message, field))
-    if isinstance(decoded, Pushed):
-        return Pushed(decoded.topic_id, decoded.partition, decoded.push, body)
+    if field == "pushed":
+        return _to_pushed(message.pushed, body)
     if body:
         raise LinkRefused(Reason.MALFORMED, f"{len(body)} bytes after a message without a body")
-    return decoded
+    return _BY_FIELD[field].decode(getattr(message, field))
 
 
 def _topic_id(data: bytes) -> bytes:
