@@ -28,7 +28,7 @@ LOGS = "/partitions/"
 class FaultyCluster(LocalCluster):
     """Brokers whose file layer fails where a test says so."""
 
-    def _process(self, number: int) -> BrokerProcess:
+    def _new_broker_process(self, number: int) -> BrokerProcess:
         assert self._directory is not None
         home = self._directory / f"broker-{number + 1}"
         return BrokerProcess(number, home / "broker.toml", home / "log", COMMAND)

@@ -41,7 +41,7 @@ class UpgradedCluster(LocalCluster):
         self._old = (sys.executable, "-P", "-c", PROGRAM.format(paths=paths))
         self._commands: list[tuple[str, ...]] = [self._old] * brokers
 
-    def _process(self, number: int) -> BrokerProcess:
+    def _new_broker_process(self, number: int) -> BrokerProcess:
         assert self._directory is not None
         home = self._directory / f"broker-{number + 1}"
         return BrokerProcess(number, home / "broker.toml", home / "log", self._commands[number])
@@ -61,7 +61,7 @@ class UpgradedCluster(LocalCluster):
         before = config.read_text().partition("\n[tls]\n")[0]
         config.write_text("\n".join((before, *settings, "")))
         self._commands[number] = command
-        self._brokers[number] = self._process(number)
+        self._brokers[number] = self._new_broker_process(number)
         await self.aio.restart(number)
 
 

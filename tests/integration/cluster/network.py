@@ -272,8 +272,8 @@ class NetworkedCluster(LocalCluster):
         self._processes = _Processes()
         self.network = Network(brokers, self._processes)
 
-    def _process(self, number: int) -> BrokerProcess:
-        process = self._processes.brokers[number + 1] = super()._process(number)
+    def _new_broker_process(self, number: int) -> BrokerProcess:
+        process = self._processes.brokers[number + 1] = super()._new_broker_process(number)
         return process
 
     def _configure(self, directory: Path) -> None:

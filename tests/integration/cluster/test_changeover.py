@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import millpond
-from millpond._local.encryption import encrypt
+from millpond._local.encryption import set_up_tls
 from millpond.errors import ClusterUnavailable
 from tests.support.cluster import healed
 from tests.support.load import Load
@@ -28,7 +28,7 @@ async def test_brokers_change_over_one_by_one_while_records_are_written(first_ve
     all brokers have the new version, they can go back to the old one. Every record is accounted for.
     """
     async with UpgradedCluster(first_version) as cluster:
-        encrypted = encrypt(cluster.data_dir)
+        encrypted = set_up_tls(cluster.data_dir)
         ca = encrypted["tls.peer_ca"]
         load = Load("written", range(3), pause_s=0.03)  # eleven starts of a broker take their time
         async with cluster.client() as client:

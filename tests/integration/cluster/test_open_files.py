@@ -17,7 +17,7 @@ SEGMENT_BYTES = 4096
 class FewFiles(LocalCluster):
     """Brokers that cannot raise their limit of open files."""
 
-    def _process(self, number: int) -> BrokerProcess:
+    def _new_broker_process(self, number: int) -> BrokerProcess:
         assert self._directory is not None
         home = self._directory / f"broker-{number + 1}"
         limited = ("sh", "-c", f'ulimit -n {FILES_MAX} && exec "$@"', "sh", *COMMAND)

@@ -23,7 +23,7 @@ VOTERS = 3
 class InRacks(LocalCluster):
     """Each of its brokers is in a rack of its own: `rack-1` and so on."""
 
-    def _process(self, number: int) -> BrokerProcess:
+    def _new_broker_process(self, number: int) -> BrokerProcess:
         assert self._directory is not None
         home = self._directory / f"broker-{number + 1}"
         settings = {"MILLPOND_BROKER__RACK": f"rack-{number + 1}"}

@@ -13,14 +13,14 @@ from millpond.wire.errors import ClusterUnavailable
 
 @pytest.fixture(autouse=True)
 def a_range(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ports, "_ephemeral_lowest", lambda: 30_000)
+    monkeypatch.setattr(ports, "_lowest_ephemeral_port", lambda: 30_000)
     monkeypatch.delenv("PYTEST_XDIST_WORKER", raising=False)
 
 
 def as_worker(monkeypatch: pytest.MonkeyPatch, worker: str, count: str) -> range:
     monkeypatch.setenv("PYTEST_XDIST_WORKER", worker)
     monkeypatch.setenv("PYTEST_XDIST_WORKER_COUNT", count)
-    return ports._ports()
+    return ports._candidate_ports()
 
 
 def test_each_worker_of_a_test_run_has_a_share_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -52,6 +52,6 @@ def test_free_ports_are_all_different_and_not_in_use() -> None:
 
 
 def test_too_few_free_ports_are_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ports, "_ports", lambda: range(15_000, 15_003))
+    monkeypatch.setattr(ports, "_candidate_ports", lambda: range(15_000, 15_003))
     with pytest.raises(ClusterUnavailable, match="no 4 free ports from 15000 to 15003"):
         free_ports(4)

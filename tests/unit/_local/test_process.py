@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 from millpond._local import process
-from millpond._local.process import LOG_ENDS, BrokerProcess, still_runs, without_log
+from millpond._local.process import LOG_ENDS, BrokerProcess, has_running_writer, message_without_log
 from millpond._local.wait import run_async, run_blocking
 from millpond.wire.errors import InternalError, InvalidRequest, OperationTimeout
 from tests.support.leaks import nothing_left_behind
@@ -137,7 +137,7 @@ async def test_a_start_that_fails_tells_the_end_of_the_log(mode: str, told: str,
 def test_a_reader_of_the_log_is_only_sent_there_if_it_has_something(
     error: InternalError | OperationTimeout, line: str
 ) -> None:
-    assert without_log(error) == line
+    assert message_without_log(error) == line
 
 
 @pytest.mark.parametrize("mode", ["says_something_else", "talks_without_end"])
@@ -275,11 +275,11 @@ def test_a_killed_process_has_time_to_exit(log: Path, monkeypatch: pytest.Monkey
 
 def test_the_lock_of_a_log_tells_that_its_broker_is_running(log: Path) -> None:
     one = broker("well", log)
-    assert not still_runs(log)
+    assert not has_running_writer(log)
     run_blocking(one.start(30))
-    assert still_runs(log)
+    assert has_running_writer(log)
     one.kill()
-    assert not still_runs(log)
+    assert not has_running_writer(log)
 
 
 def test_ctrl_c_in_a_terminal_does_not_reach_the_broker(log: Path) -> None:

@@ -19,7 +19,7 @@ def write_whole(path: Path, text: str, mode: int = 0o644) -> None:
 
     If the file already has these contents it is not written, so that a start can succeed on a full disk.
     """
-    if _is_there(path, text):
+    if _has_contents(path, text):
         sync_directory(path.parent)  # the process that wrote it may have been killed before this
         return
     beside = path.with_name(path.name + BESIDE)
@@ -33,7 +33,7 @@ def write_whole(path: Path, text: str, mode: int = 0o644) -> None:
     sync_directory(path.parent)
 
 
-def _is_there(path: Path, text: str) -> bool:
+def _has_contents(path: Path, text: str) -> bool:
     try:
         return path.read_bytes() == text.encode()
     except FileNotFoundError:

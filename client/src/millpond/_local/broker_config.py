@@ -43,21 +43,21 @@ class Addresses(NamedTuple):
     http: str
 
 
-def count_before(directory: Path) -> int:
-    """The number of brokers that the cluster in a directory had before.
+def existing_broker_count(directory: Path) -> int:
+    """The number of brokers of the existing cluster in a directory, or 0 if there is none.
 
     If directories of brokers were deleted, the voters in the remaining configuration files tell the number.
     """
     there = [path.parents[1] for path in directory.glob("broker-*/data/metadata")]
-    return max([len(there), *(len(_cluster_of(home).get("voters", ())) for home in there)])
+    return max([len(there), *(len(_read_cluster_section(home).get("voters", ())) for home in there)])
 
 
-def check_count(directory: Path, count: int, voters: int | None = None) -> None:
+def check_broker_count(directory: Path, count: int, voters: int | None = None) -> None:
     """Raise InvalidConfig if a directory has a cluster with another number of brokers.
 
     With `voters`, brokers can be added, since they do not become voters.
     """
-    before = count_before(directory)
+    before = existing_broker_count(directory)
     if before not in (0, count) and (voters is None or before > count):
         raise InvalidConfig(key="brokers", reason=f"{directory} has a cluster of {before}, not {count}")
 
@@ -82,12 +82,12 @@ def write_configs(
     if addresses is None:
         # The metadata of several voters have the addresses by which they reach each other.
         known = _peer_addresses(homes) if count > 1 else {}
-        chosen = enumerate(free(count), 1)
+        chosen = enumerate(free_addresses(count), 1)
         addresses = [own._replace(peer=known.get(number, own.peer)) for number, own in chosen]
     together: dict[str, Any] = {}
     if count > 1:
         secret = directory / SECRET
-        _make_secret(secret)
+        _create_secret_if_missing(secret)
         together = {
             "cluster.voters": [f"{number}@{own.peer}" for number, own in enumerate(addresses[:voters], 1)],
             "cluster.secret_file": str(secret),
@@ -104,13 +104,13 @@ def write_configs(
         _write_config(home / CONFIG, own | together | dict(config))
 
 
-def free(count: int) -> list[Addresses]:
+def free_addresses(count: int) -> list[Addresses]:
     """Return unused addresses for `count` brokers."""
     ports = iter(free_ports(3 * count))
     return [Addresses(*(f"{LOOPBACK}:{next(ports)}" for _ in range(3))) for _ in range(count)]
 
 
-def _make_secret(path: Path) -> None:
+def _create_secret_if_missing(path: Path) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     # An empty file was left by a start that was killed while it wrote the secret. No broker has used it.
     if not path.exists() or not path.stat().st_size:
@@ -127,7 +127,7 @@ def _peer_addresses(homes: Sequence[Path]) -> dict[int, str]:
     for number, home in enumerate(homes, 1):
         if not (home / "data" / "metadata").exists():
             continue
-        cluster = _cluster_of(home)
+        cluster = _read_cluster_section(home)
         if isinstance(address := cluster.get("peer_listen"), str):
             own[number] = address
         for voter in cluster.get("voters", ()):
@@ -137,7 +137,7 @@ def _peer_addresses(homes: Sequence[Path]) -> dict[int, str]:
     return told | own
 
 
-def _cluster_of(home: Path) -> Mapping[str, Any]:
+def _read_cluster_section(home: Path) -> Mapping[str, Any]:
     """The [cluster] section of a broker's configuration, or an empty mapping if it cannot be read."""
     try:
         cluster = tomllib.loads((home / CONFIG).read_text(encoding="utf-8"))["cluster"]
@@ -150,22 +150,22 @@ def _write_config(path: Path, config: Mapping[str, Any]) -> None:
     sections: dict[str, list[str]] = {}
     for key, value in config.items():
         section, _, name = key.partition(".")
-        sections.setdefault(section, []).append(f"{json.dumps(name)} = {_toml(key, value)}")
+        sections.setdefault(section, []).append(f"{json.dumps(name)} = {_toml_value(key, value)}")
     text = "\n".join(
         "\n".join((f"[{json.dumps(section)}]", *lines, "")) for section, lines in sections.items()
     )
-    write_whole(path, HEAD.format(home=_toml("home", path.parent)) + text)
+    write_whole(path, HEAD.format(home=_toml_value("home", path.parent)) + text)
     # Report errors here, since the output of a process that fails is harder to read.
     from millpond_broker.config import load  # noqa: PLC0415 - the server, only when brokers are started
 
     load(path, {}, {})
 
 
-def _toml(key: str, value: object) -> str:
+def _toml_value(key: str, value: object) -> str:
     if isinstance(value, bool | int | float):
         return str(value).lower()
     if isinstance(value, str | Path):
         return json.dumps(str(value), ensure_ascii=False).replace("\x7f", "\\u007f")
     if isinstance(value, list | tuple):
-        return f"[{', '.join(_toml(key, item) for item in value)}]"
+        return f"[{', '.join(_toml_value(key, item) for item in value)}]"
     raise InvalidConfig(key=key, reason=f"{value!r} cannot be written to a configuration file")

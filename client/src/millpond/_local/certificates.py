@@ -33,16 +33,16 @@ DAYS: Final = 365
 """How long certificates of brokers and clients are valid. They are renewed without a restart."""
 COMMON_NAME_CHARACTERS_MAX: Final = 64  # the limit of X.509
 THIS_MACHINE: Final = ("localhost", "127.0.0.1", "::1")
-"""Every broker's certificate has these, so that commands on the broker's own machine can connect to it."""
+"""Names in every broker's certificate, so that commands on the broker's own machine can connect."""
 
-_AHEAD: Final = dt.timedelta(hours=1)
+_CLOCK_SKEW: Final = dt.timedelta(hours=1)
 """How much the clocks of other machines may be behind."""
 _FILE_NAME: Final = re.compile(r"[A-Za-z0-9_@][A-Za-z0-9_.@-]{0,199}")
 _HOST: Final = re.compile(r"(\*\.)?[A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*")
 
 
 class Issued(NamedTuple):
-    """A certificate that was written."""
+    """The files, names and expiry time of a certificate that was issued."""
 
     certificate: Path
     key: Path
@@ -52,7 +52,7 @@ class Issued(NamedTuple):
 
 
 class Authority:
-    """The authority in a directory, which is created with it if missing.
+    """A certificate authority whose files are in a directory. Both are created if they are missing.
 
     Raises InvalidConfig if its files are not valid or not complete, and OSError.
     """
@@ -62,9 +62,9 @@ class Authority:
         self.certificate: Final = directory / f"{CA}.crt"
         if not self.certificate.exists():
             directory.mkdir(parents=True, exist_ok=True)
-            self._make()
-        self._own = _certificate(self.certificate)
-        self._key = _key(directory / f"{CA}.key")
+            self._create_authority()
+        self._own = _read_certificate(self.certificate)
+        self._key = _read_key(directory / f"{CA}.key")
         if self._own.public_key() != self._key.public_key():
             raise InvalidConfig(key=str(self.certificate), reason=f"does not belong to {CA}.key beside it")
 
@@ -73,29 +73,29 @@ class Authority:
         the name of its files.
         """
         names = tuple(dict.fromkeys((*names, *THIS_MACHINE)))
-        alternatives = x509.SubjectAlternativeName([_general(name) for name in names])
+        alternatives = x509.SubjectAlternativeName([_alternative_name(name) for name in names])
         # Brokers are also clients of each other.
         uses = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
         return self._issue(names, uses, days, alternatives)
 
     def client(self, name: str, days: int = DAYS) -> Issued:
-        """Make or renew the certificate of a client, by whose name brokers know it."""
+        """Make or renew the certificate of a client. Brokers identify the client by `name`."""
         if not name.isprintable() or len(name) > COMMON_NAME_CHARACTERS_MAX:
             reason = f"{name!r} is not a name of up to {COMMON_NAME_CHARACTERS_MAX} characters"
             raise InvalidConfig(key="client", reason=reason)
         return self._issue((name,), [ExtendedKeyUsageOID.CLIENT_AUTH], days)
 
-    def _make(self) -> None:
-        """Make the authority. Its certificate is written last, so that it never exists without its key."""
+    def _create_authority(self) -> None:
+        """Create the CA's files. The certificate is written last, so it never exists without its key."""
         path = self._directory / f"{CA}.key"
-        key = _key(path) if path.exists() else _new_key(path)
+        key = _read_key(path) if path.exists() else _create_key_file(path)
         name = _x509_name("millpond private authority")
         builder = (
-            _builder(name, name, key, dt.timedelta(days=CA_DAYS))
+            _certificate_builder(name, name, key, dt.timedelta(days=CA_DAYS))
             .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-            .add_extension(_usage(signs=True), critical=True)
+            .add_extension(_key_usage(signs=True), critical=True)
         )
-        _write(self.certificate, builder.sign(key, hashes.SHA256()))
+        _write_certificate(self.certificate, builder.sign(key, hashes.SHA256()))
 
     def _issue(
         self,
@@ -110,12 +110,14 @@ class Authority:
                 key=names[0], reason="cannot be the name of a file; choose another first name"
             )
         path, key_path = self._directory / f"{stem}.crt", self._directory / f"{stem}.key"
-        key = _key(key_path) if key_path.exists() else _new_key(key_path)
+        key = _read_key(key_path) if key_path.exists() else _create_key_file(key_path)
         left = self._own.not_valid_after_utc - dt.datetime.now(dt.UTC)
         builder = (
-            _builder(_x509_name(names[0]), self._own.subject, key, min(dt.timedelta(days=days), left))
+            _certificate_builder(
+                _x509_name(names[0]), self._own.subject, key, min(dt.timedelta(days=days), left)
+            )
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-            .add_extension(_usage(signs=False), critical=True)
+            .add_extension(_key_usage(signs=False), critical=True)
             .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
             .add_extension(
                 x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), critical=False
@@ -124,11 +126,11 @@ class Authority:
         if alternatives is not None:
             builder = builder.add_extension(alternatives, critical=False)
         made = builder.sign(self._key, hashes.SHA256())
-        _write(path, made)
+        _write_certificate(path, made)
         return Issued(path, key_path, names, made.not_valid_after_utc)
 
 
-def _builder(
+def _certificate_builder(
     subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, life: dt.timedelta
 ) -> x509.CertificateBuilder:
     now = dt.datetime.now(dt.UTC)
@@ -138,13 +140,13 @@ def _builder(
         .issuer_name(issuer)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - _AHEAD)
+        .not_valid_before(now - _CLOCK_SKEW)
         .not_valid_after(now + life)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
     )
 
 
-def _usage(*, signs: bool) -> x509.KeyUsage:
+def _key_usage(*, signs: bool) -> x509.KeyUsage:
     return x509.KeyUsage(
         digital_signature=not signs,
         content_commitment=False,
@@ -162,7 +164,7 @@ def _x509_name(name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name[:COMMON_NAME_CHARACTERS_MAX])])
 
 
-def _general(name: str) -> x509.GeneralName:
+def _alternative_name(name: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ip_address(name))
     except ValueError:
@@ -172,7 +174,7 @@ def _general(name: str) -> x509.GeneralName:
         return x509.DNSName(name)
 
 
-def _new_key(path: Path) -> ec.EllipticCurvePrivateKey:
+def _create_key_file(path: Path) -> ec.EllipticCurvePrivateKey:
     key = ec.generate_private_key(ec.SECP256R1())
     text = key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
@@ -181,7 +183,7 @@ def _new_key(path: Path) -> ec.EllipticCurvePrivateKey:
     return key
 
 
-def _key(path: Path) -> ec.EllipticCurvePrivateKey:
+def _read_key(path: Path) -> ec.EllipticCurvePrivateKey:
     try:
         key = serialization.load_pem_private_key(path.read_bytes(), password=None)
     except FileNotFoundError:
@@ -194,12 +196,12 @@ def _key(path: Path) -> ec.EllipticCurvePrivateKey:
     return key
 
 
-def _certificate(path: Path) -> x509.Certificate:
+def _read_certificate(path: Path) -> x509.Certificate:
     try:
         return x509.load_pem_x509_certificate(path.read_bytes())
     except ValueError:
         raise InvalidConfig(key=str(path), reason="is not a certificate") from None
 
 
-def _write(path: Path, certificate: x509.Certificate) -> None:
+def _write_certificate(path: Path, certificate: x509.Certificate) -> None:
     write_whole(path, certificate.public_bytes(serialization.Encoding.PEM).decode("ascii"))

@@ -1,4 +1,4 @@
-"""Encrypts a local cluster, with certificates of an authority of its own."""
+"""Sets up TLS for a local cluster, with certificates from a private certificate authority."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ BROKER: Final = "broker"
 """The name in the certificate, which all brokers of this machine share."""
 
 
-def authority_of(directory: Path) -> Path:
-    """The certificate that clients of a cluster have to trust. It exists if the cluster is encrypted."""
+def ca_certificate_path(directory: Path) -> Path:
+    """The path of the CA certificate that clients must trust. It exists if the cluster is encrypted."""
     return directory.absolute() / CERTIFICATES / "ca.crt"
 
 
-def encrypt(directory: Path) -> dict[str, str]:
+def set_up_tls(directory: Path) -> dict[str, str]:
     """Make or renew the certificates in a cluster's directory, and return the brokers' settings for them."""
     # The import takes a quarter of a second, which only encrypted clusters should pay.
     from millpond._local.certificates import Authority  # noqa: PLC0415 - see above

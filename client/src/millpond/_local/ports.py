@@ -14,11 +14,12 @@ from millpond.wire.errors import ClusterUnavailable
 LOOPBACK: Final = "127.0.0.1"
 
 _LOWEST: Final = 15_000
-"""Lower ports are often assigned to services by hand."""
+"""The lowest port that is chosen. Lower ports are often assigned to services by hand."""
 _EPHEMERAL_LOWEST_OTHERWISE: Final = 32_768  # Linux's default
 _TRIES_MAX: Final = 1_000
 WORKERS_MAX: Final = 32
-"""With more test workers, all use the same range, because their shares would have less than a hundred ports.
+"""The most pytest-xdist workers that get separate port ranges. With more, each range would have fewer than a
+hundred ports, so all workers share one.
 """
 
 
@@ -30,7 +31,7 @@ def free_ports(count: int) -> list[int]:
     connection could take the port of a restarting broker, even that of a client which then connects to
     itself.
     """
-    ports = _ports()
+    ports = _candidate_ports()
     held: list[socket.socket] = []
     # The system's randomness, since test runs with the same seed would try the same ports.
     chance = random.SystemRandom()
@@ -66,13 +67,13 @@ def is_taken(address: str) -> bool:
     return False
 
 
-def _ports() -> range:
+def _candidate_ports() -> range:
     """The range of ports to choose from.
 
     Each worker of pytest-xdist has its own part of the range, so that no other worker takes the ports of a
     stopped broker.
     """
-    everywhere = range(_LOWEST, max(_ephemeral_lowest(), _LOWEST + 5_000))
+    everywhere = range(_LOWEST, max(_lowest_ephemeral_port(), _LOWEST + 5_000))
     worker = os.environ.get("PYTEST_XDIST_WORKER", "").removeprefix("gw")
     count = os.environ.get("PYTEST_XDIST_WORKER_COUNT", "")
     if not (worker.isdecimal() and count.isdecimal() and int(worker) < int(count) <= WORKERS_MAX):
@@ -81,7 +82,7 @@ def _ports() -> range:
     return everywhere[int(worker) * share :][:share]
 
 
-def _ephemeral_lowest() -> int:
+def _lowest_ephemeral_port() -> int:
     try:
         return int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text(encoding="ascii").split()[0])
     except (OSError, ValueError, IndexError):

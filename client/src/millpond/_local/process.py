@@ -29,7 +29,7 @@ LOG_BYTES_MAX: Final = 1 << 20
 TAIL_LINES: Final = 20
 """How many lines of the log an error message includes."""
 LOG_ENDS: Final = "; its log ends:"
-"""Precedes these lines in an error message."""
+"""The text in an error message that introduces the last lines of the broker's log."""
 WITHOUT_LOG: Final = ", which logged nothing,"
 OUTPUT_BYTES_MAX: Final = 64 << 10
 """The limit of stdout, which should have one short line."""
@@ -65,7 +65,7 @@ class BrokerProcess:
         self._log = log
         self._process: subprocess.Popen[bytes] | None = None
         self._output = b""
-        self._is_asked = False
+        self._is_sigterm_sent = False
         """Whether SIGTERM was sent. A second one would end the process at once."""
         self.is_paused = False
         """Whether the process was suspended by `pause`."""
@@ -86,8 +86,8 @@ class BrokerProcess:
         """
         try:
             self.launch()
-            if not (yield from self.comes_up(time.monotonic() + seconds_max)):
-                raise self.gave_up(seconds_max)
+            if not (yield from self.wait_until_ready(time.monotonic() + seconds_max)):
+                raise self.kill_after_start_timeout(seconds_max)
         except BaseException:  # also after an interrupt, no process may be left running
             self.kill()
             raise
@@ -95,63 +95,65 @@ class BrokerProcess:
     def launch(self) -> None:
         """Start the process without waiting."""
         assert self.pid is None, "one process at a time"
-        self._release()
-        self._output, self._is_asked, self.is_paused = b"", False, False
-        with _uninterrupted(), self._log.open("ab") as log:
-            _mark(log)
+        self._close_pipes()
+        self._output, self._is_sigterm_sent, self.is_paused = b"", False, False
+        with _deferring_ctrl_c(), self._log.open("ab") as log:
+            _lock_log(log)
             self._process = subprocess.Popen(  # noqa: S603 - our own module, by our own interpreter
                 self._command,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=log,
-                env={**_environment(), **self._settings},
+                env={**_environment_without_settings(), **self._settings},
                 # A process group of its own keeps Ctrl-C in a terminal from the broker, which this process
                 # stops in order. The system also ends a paused broker if its parent is killed, as its group
                 # is then orphaned.
                 process_group=0,
             )
 
-    def comes_up(self, until: float) -> Steps[bool]:
+    def wait_until_ready(self, until: float) -> Steps[bool]:
         """Wait until the launched process is ready. Returns False if it is not ready at `until`.
 
         Raises InternalError, with the end of the log, if it exits instead.
         """
         try:
-            line = yield from self._line(until)
+            line = yield from self._read_first_line(until)
             if line is None:
                 return False
-            self.ready = self._understood(line)
+            self.ready = self._parse_ready_line(line)
         except BaseException:  # after any error, no process may be left running
             self.kill()
             raise
         return True
 
-    def gave_up(self, seconds_max: float) -> OperationTimeout:
+    def kill_after_start_timeout(self, seconds_max: float) -> OperationTimeout:
         """Kill a process that did not become ready in time, and return the error for it."""
         self.kill()
-        return OperationTimeout(what=f"the start of {self}{self._tail(WITHOUT_LOG)}", timeout=seconds_max)
+        return OperationTimeout(
+            what=f"the start of {self}{self._log_tail_text(WITHOUT_LOG)}", timeout=seconds_max
+        )
 
-    def _line(self, until: float) -> Steps[bytes | None]:
+    def _read_first_line(self, until: float) -> Steps[bytes | None]:
         """Read the first line of stdout, which may be incomplete at its end. Returns None when the time is
         up.
         """
         while b"\n" not in self._output and len(self._output) < OUTPUT_BYTES_MAX:
-            if not (yield Wait(self._descriptor, until)):
+            if not (yield Wait(self._stdout_descriptor, until)):
                 return None
-            if not (data := os.read(self._descriptor, OUTPUT_BYTES_MAX)):
+            if not (data := os.read(self._stdout_descriptor, OUTPUT_BYTES_MAX)):
                 break
             self._output += data
         return self._output.partition(b"\n")[0]
 
-    def _understood(self, line: bytes) -> dict[str, Any]:
+    def _parse_ready_line(self, line: bytes) -> dict[str, Any]:
         try:
             ready = json.loads(line)
         except ValueError:
             ready = None
         if not isinstance(ready, dict) or ready.get("event") != "ready":
-            status = self._wait()
+            status = self._wait_for_exit_status()
             what = f"said {line[:200]!r}" if line else f"exited with status {status}"
-            raise InternalError(reason=f"{self} {what} instead of being ready{self._tail()}")
+            raise InternalError(reason=f"{self} {what} instead of being ready{self._log_tail_text()}")
         return ready
 
     def stop(self, seconds_max: float) -> Steps[int | None]:
@@ -161,18 +163,20 @@ class BrokerProcess:
         OperationTimeout is raised.
         """
         if self.pid is None:
-            return self._forget()
+            return self._reap()
         self.ask_to_stop()
         until = time.monotonic() + seconds_max
         try:
-            while (yield Wait(self._descriptor, until)):
-                if not os.read(self._descriptor, OUTPUT_BYTES_MAX):
-                    return self._forget()
+            while (yield Wait(self._stdout_descriptor, until)):
+                if not os.read(self._stdout_descriptor, OUTPUT_BYTES_MAX):
+                    return self._reap()
         except BaseException:  # also after an interrupt, no process may be left running
             self.kill()
             raise
         self.kill()
-        raise OperationTimeout(what=f"the stop of {self}{self._tail(WITHOUT_LOG)}", timeout=seconds_max)
+        raise OperationTimeout(
+            what=f"the stop of {self}{self._log_tail_text(WITHOUT_LOG)}", timeout=seconds_max
+        )
 
     def ends(self) -> Steps[int | None]:
         """Wait until the process exits for any reason. An interrupt of this wait does not affect the process.
@@ -181,16 +185,18 @@ class BrokerProcess:
         """
         if self._process is None:
             return None
-        while not (yield Wait(self._descriptor, time.monotonic() + ENDS_POLL_SECONDS)) or os.read(
-            self._descriptor, OUTPUT_BYTES_MAX
+        while not (yield Wait(self._stdout_descriptor, time.monotonic() + ENDS_POLL_SECONDS)) or os.read(
+            self._stdout_descriptor, OUTPUT_BYTES_MAX
         ):
             pass
-        return self._forget()
+        return self._reap()
 
     def ask_to_stop(self) -> None:
-        """Send SIGTERM, and resume a paused process. Does nothing if it is not running or was sent one."""
-        if self.pid is not None and not self._is_asked:
-            self._is_asked = True
+        """Send SIGTERM, resuming the process if it is paused. Does nothing if it is not running or was sent
+        SIGTERM before.
+        """
+        if self.pid is not None and not self._is_sigterm_sent:
+            self._is_sigterm_sent = True
             self.resume()
             self._signal(signal.SIGTERM)
 
@@ -198,7 +204,7 @@ class BrokerProcess:
         """Send SIGKILL and wait until the process has exited. Does nothing if it is not running."""
         if self.pid is not None:
             self._signal(signal.SIGKILL)
-        self._forget()
+        self._reap()
 
     # --- while it runs --------------------------------------------------------------------------------
 
@@ -229,14 +235,14 @@ class BrokerProcess:
     def __str__(self) -> str:
         return f"broker {self.number}"
 
-    def _tail(self, nothing: str = "; it logged nothing") -> str:
+    def _log_tail_text(self, nothing: str = "; it logged nothing") -> str:
         lines = self.log(16 << 10).splitlines()[-TAIL_LINES:]
         return "\n".join((LOG_ENDS, *lines)) if lines else nothing
 
     # --- the process itself ---------------------------------------------------------------------------
 
     @property
-    def _descriptor(self) -> int:
+    def _stdout_descriptor(self) -> int:
         assert self._process is not None, "there is a process to read from"
         assert self._process.stdout is not None, "its stdout is a pipe"
         return self._process.stdout.fileno()
@@ -247,7 +253,7 @@ class BrokerProcess:
         assert self._process is not None, "it has a pid"
         self._process.send_signal(number)
 
-    def _wait(self) -> int | None:
+    def _wait_for_exit_status(self) -> int | None:
         """Return the exit status of an exiting process. If it does not exit, kill it and return None."""
         assert self._process is not None, "there is a process to wait for"
         try:
@@ -257,14 +263,14 @@ class BrokerProcess:
             self._process.wait(KILLED_SECONDS_MAX)
             return None
 
-    def _forget(self) -> int | None:
+    def _reap(self) -> int | None:
         """Collect the exit status and close the pipes."""
         try:
-            return None if self._process is None else self._wait()
+            return None if self._process is None else self._wait_for_exit_status()
         finally:
-            self._release()
+            self._close_pipes()
 
-    def _release(self) -> None:
+    def _close_pipes(self) -> None:
         if self._process is not None:
             for pipe in (self._process.stdin, self._process.stdout):
                 assert pipe is not None, "both are pipes"
@@ -273,8 +279,8 @@ class BrokerProcess:
         self._process = None
 
 
-def without_log(error: InternalError | OperationTimeout) -> str:
-    """Return the message of an error of a broker process in one line, for a reader who has its log above."""
+def message_without_log(error: InternalError | OperationTimeout) -> str:
+    """Return a broker process's error as one line without the log excerpt, for users who see the log."""
     what, _, lines = str(error).partition(LOG_ENDS)
     if not lines:
         return what
@@ -284,7 +290,7 @@ def without_log(error: InternalError | OperationTimeout) -> str:
 
 
 @contextlib.contextmanager
-def _uninterrupted() -> Iterator[None]:
+def _deferring_ctrl_c() -> Iterator[None]:
     """Delay Ctrl-C until after the block, so that a process started in it can always be stopped."""
     if threading.current_thread() is not threading.main_thread():
         yield  # nothing interrupts other threads
@@ -300,7 +306,7 @@ def _uninterrupted() -> Iterator[None]:
             signal.raise_signal(signal.SIGINT)
 
 
-def _mark(log: BinaryIO) -> None:
+def _lock_log(log: BinaryIO) -> None:
     """Lock a log for the lifetime of the process that gets it as its stderr.
 
     The lock belongs to the open file description. The system releases it when the last process that has it
@@ -311,7 +317,7 @@ def _mark(log: BinaryIO) -> None:
         fcntl.flock(log, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
-def still_runs(log: Path) -> bool:
+def has_running_writer(log: Path) -> bool:
     """Whether any process that was started with this log is still running."""
     try:
         return is_locked(log)
@@ -331,12 +337,12 @@ def is_locked(path: Path) -> bool:
     return False
 
 
-def _environment() -> dict[str, str]:
+def _environment_without_settings() -> dict[str, str]:
     """The environment of this process without variables that change a broker's settings."""
     return {name: value for name, value in os.environ.items() if not _is_setting(name)}
 
 
-def limits_given() -> dict[str, str]:
+def limit_settings_from_environment() -> dict[str, str]:
     """The environment variables that set a broker's limits, except the stop timeout."""
     return {
         name: value

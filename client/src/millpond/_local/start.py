@@ -47,10 +47,10 @@ def start_all(
                 if is_stopping():
                     return False
                 look = time.monotonic() + POLL_SECONDS
-                if (yield from broker.comes_up(min(look, until))):
+                if (yield from broker.wait_until_ready(min(look, until))):
                     starting.remove(broker)
                 elif time.monotonic() >= until:
-                    raise broker.gave_up(seconds_max)
+                    raise broker.kill_after_start_timeout(seconds_max)
     except BaseException:  # after any error, no broker may be left running
         for broker in brokers:
             broker.kill()

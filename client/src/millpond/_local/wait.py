@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 
 class Wait(NamedTuple):
-    """Waits until `descriptor` is readable or at its end, at most until `until`."""
+    """A request to wait until `descriptor` is readable or at end of file, at most until `until`."""
 
     descriptor: int | None
     until: float
@@ -34,7 +34,7 @@ def run_blocking(steps: Steps[T]) -> T:
         wait = next(steps)
         while True:
             try:
-                arrived = _readable(wait)
+                arrived = _wait_readable(wait)
             except BaseException as error:  # such as an interrupt: the procedure cleans up
                 steps.throw(error)
                 raise
@@ -44,7 +44,7 @@ def run_blocking(steps: Steps[T]) -> T:
         return result
 
 
-def _readable(wait: Wait) -> bool:
+def _wait_readable(wait: Wait) -> bool:
     left = max(0.0, wait.until - time.monotonic())
     if wait.descriptor is None:
         time.sleep(left)
@@ -60,7 +60,7 @@ async def run_async(steps: Steps[T]) -> T:
         wait = next(steps)
         while True:
             try:
-                arrived = await _readable_async(wait)
+                arrived = await _wait_readable_async(wait)
             except BaseException as error:  # such as a cancellation: the procedure cleans up
                 steps.throw(error)
                 raise
@@ -70,7 +70,7 @@ async def run_async(steps: Steps[T]) -> T:
         return result
 
 
-async def _readable_async(wait: Wait) -> bool:
+async def _wait_readable_async(wait: Wait) -> bool:
     left = max(0.0, wait.until - time.monotonic())
     if wait.descriptor is None:
         await asyncio.sleep(left)

@@ -15,8 +15,8 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from millpond._core.durations import Duration, in_seconds
-from millpond._local.broker_config import check_count, write_configs
-from millpond._local.encryption import authority_of, encrypt
+from millpond._local.broker_config import check_broker_count, write_configs
+from millpond._local.encryption import ca_certificate_path, set_up_tls
 from millpond._local.process import BrokerProcess
 from millpond._local.start import START_SECONDS_MAX, start_all, start_on_free_ports
 from millpond._local.up.cluster_file import BROKERS_MAX
@@ -111,7 +111,7 @@ class LocalCluster:
     @property
     def bootstrap(self) -> str:
         """The host:port of every broker, for `millpond.connect`. It stays the same until the cluster ends."""
-        return ",".join(str(broker.ready["client"]) for broker in self._open_brokers())
+        return ",".join(str(broker.ready["client"]) for broker in self._brokers_if_open())
 
     def http_address(self, i: int = 0) -> str:
         """Return the host:port at which broker `i` serves /metrics, /healthz and /readyz."""
@@ -123,19 +123,19 @@ class LocalCluster:
 
         The directories are named by broker id, which is the index + 1.
         """
-        self._open_brokers()
+        self._brokers_if_open()
         assert self._directory is not None, "an open cluster has a directory"
         return self._directory
 
     @property
     def ca(self) -> str | None:
         """The file with the certificate of the authority that clients have to trust. None if not `secure`."""
-        return str(authority_of(self.data_dir)) if self._is_encrypted else None
+        return str(ca_certificate_path(self.data_dir)) if self._is_encrypted else None
 
     @property
     def admin_token(self) -> str | None:
         """The token of an administrator, if the configuration has `security.required`."""
-        self._open_brokers()
+        self._brokers_if_open()
         return self._token_file(1).read_text(encoding="ascii").strip() if self._has_admin_token else None
 
     @property
@@ -169,7 +169,7 @@ class LocalCluster:
 
     @property
     def aio(self) -> AsyncOperations:
-        """The methods that take a while, as coroutines."""
+        """The coroutine forms of `stop`, `restart` and `wait_ready`, which do not block the event loop."""
         return AsyncOperations(self)
 
     def kill(self, i: int) -> None:
@@ -219,7 +219,7 @@ class LocalCluster:
         Raises UnknownTopic, UnknownPartition, and ClusterUnavailable if no broker answers.
         """
         ask_leader = import_module("millpond._transport.admin.leader").ask_leader
-        running = [broker for broker in self._open_brokers() if broker.pid is not None]
+        running = [broker for broker in self._brokers_if_open() if broker.pid is not None]
         if not running:
             raise BrokerNotReady(reason="no broker of the cluster is running")
         tried: dict[str, str] = {}
@@ -245,13 +245,13 @@ class LocalCluster:
 
     # --- the work itself ------------------------------------------------------------------------------
 
-    def _open_brokers(self) -> Sequence[BrokerProcess]:
+    def _brokers_if_open(self) -> Sequence[BrokerProcess]:
         if not self._brokers:
             raise InvalidRequest(reason="the cluster is not open; enter it with `with` or `async with`")
         return self._brokers
 
     def _broker(self, i: int) -> BrokerProcess:
-        brokers = self._open_brokers()
+        brokers = self._brokers_if_open()
         if not 0 <= i < len(brokers):
             raise InvalidRequest(
                 reason=f"there is no broker {i}; brokers are numbered from 0 to {len(brokers) - 1}"
@@ -269,11 +269,11 @@ class LocalCluster:
             self._directory = Path(tempfile.mkdtemp(prefix="millpond-"))
         else:
             self._directory = self._given_dir.absolute()
-        check_count(self._directory, self._count, self._voters)
-        brokers = [self._process(number) for number in range(self._count)]
+        check_broker_count(self._directory, self._count, self._voters)
+        brokers = [self._new_broker_process(number) for number in range(self._count)]
         try:
             yield from self._first_start(brokers)
-            yield from self._until_open_to_administrators()
+            yield from self._wait_for_admin_tokens()
         except BaseException:  # also after an interrupt, no process or file must remain
             for broker in brokers:
                 broker.kill()
@@ -281,8 +281,8 @@ class LocalCluster:
             raise
         self._brokers = brokers
 
-    def _until_open_to_administrators(self) -> Steps[None]:
-        """Wait for each broker's admin token file. A broker that waited too long is ready without it."""
+    def _wait_for_admin_tokens(self) -> Steps[None]:
+        """Wait for each broker's admin token file. A broker can become ready before it has written one."""
         until = time.monotonic() + START_SECONDS_MAX
         while self._has_admin_token and not all(
             self._token_file(number + 1).exists() for number in range(self._count)
@@ -293,14 +293,14 @@ class LocalCluster:
                 )
             yield Wait(None, time.monotonic() + PROBE_SECONDS)
 
-    def _process(self, number: int) -> BrokerProcess:
+    def _new_broker_process(self, number: int) -> BrokerProcess:
         assert self._directory is not None, "it has been chosen"
         home = self._directory / f"broker-{number + 1}"
         return BrokerProcess(number, home / "broker.toml", home / "log")
 
     def _configure(self, directory: Path) -> None:
         """Write the brokers' configuration files, with ports that were free a moment ago."""
-        encrypted = encrypt(directory) if self._is_encrypted else {}
+        encrypted = set_up_tls(directory) if self._is_encrypted else {}
         write_configs(directory, self._count, self._config | encrypted, self._voters)
 
     def _first_start(self, brokers: Sequence[BrokerProcess]) -> Steps[None]:
@@ -336,8 +336,8 @@ class LocalCluster:
 
     def _wait_ready(self, timeout: float) -> Steps[None]:
         until = time.monotonic() + timeout
-        for broker in self._open_brokers():
-            while not (yield from _answers_ready(broker, until)):
+        for broker in self._brokers_if_open():
+            while not (yield from _probe_readiness(broker, until)):
                 if time.monotonic() >= until:
                     raise OperationTimeout(what=f"waiting until {broker} is ready", timeout=timeout)
                 yield Wait(None, min(until, time.monotonic() + PROBE_SECONDS))
@@ -368,21 +368,21 @@ class AsyncOperations:
         self._cluster = cluster
 
     async def stop(self, i: int) -> None:
-        """Do the same as LocalCluster.stop."""
+        """Stop broker `i` with SIGTERM, and wait until it has exited; see `LocalCluster.stop`."""
         await run_async(self._cluster._stop(self._cluster._broker(i)))  # noqa: SLF001 - part of the cluster
 
     async def restart(self, i: int, *others: int) -> None:
-        """Do the same as LocalCluster.restart."""
+        """Restart the given brokers, and wait until they are ready; see `LocalCluster.restart`."""
         brokers = [self._cluster._broker(each) for each in (i, *others)]  # noqa: SLF001 - as above
         await run_async(self._cluster._restart(brokers))  # noqa: SLF001 - as above
 
     async def wait_ready(self, timeout: Duration = START_SECONDS_MAX) -> None:
-        """Do the same as LocalCluster.wait_ready."""
+        """Wait until every broker reports that it is ready; see `LocalCluster.wait_ready`."""
         timeout = in_seconds(timeout)
         await run_async(self._cluster._wait_ready(timeout))  # noqa: SLF001 - as above
 
 
-def _answers_ready(broker: BrokerProcess, until: float) -> Steps[bool]:
+def _probe_readiness(broker: BrokerProcess, until: float) -> Steps[bool]:
     """Whether the broker reports on its HTTP port that it is ready. False if it does not answer in time."""
     if broker.pid is None:
         raise BrokerNotReady(reason=f"{broker} is not running")

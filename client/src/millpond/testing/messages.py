@@ -15,14 +15,14 @@ V = TypeVar("V")
 TIMESTAMP: Final = 1_700_000_000_000
 
 
-class _Done:
-    """An outcome that is durable at once."""
+class _CompletedAwaitable:
+    """An awaitable that completes at once, since a test message's outcome is not stored."""
 
     def __await__(self) -> Any:
         return iter(())
 
 
-class _Holder:
+class _FakeLease:
     """A stand-in for the lease of a test message."""
 
     def __init__(self, failures: int, *, is_last: bool) -> None:
@@ -37,7 +37,7 @@ class _Holder:
         raise InvalidRequest(reason=f"message {message.id} does not come from a cluster")
 
     def settled(self, _message: Message[Any, Any]) -> Awaitable[None]:
-        return _Done()
+        return _CompletedAwaitable()
 
     def wait(self, message: Message[Any, Any], timeout: float | None) -> None:
         """Return at once: there is nothing to store."""
@@ -62,5 +62,5 @@ def message(
     made: Message[K | None, V] = Message(
         topic, 0, 0, TIMESTAMP, key, value, NO_HEADERS if headers is None else Headers(headers)
     )
-    made.lease = _Holder(attempt - 1, is_last=is_last_attempt)
+    made.lease = _FakeLease(attempt - 1, is_last=is_last_attempt)
     return made

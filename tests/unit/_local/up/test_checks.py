@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from millpond._local.broker_config import Addresses, write_configs
-from millpond._local.up.checks import examine
-from millpond._local.up.cluster_file import RECORD, Record, read_record, write_record
+from millpond._local.up.checks import examine_directory
+from millpond._local.up.cluster_file import RECORD, ClusterRecord, read_record, write_record
 from millpond.wire.errors import InvalidConfig, MillpondError, NotADataDirectory, UnsupportedFormat
 
 PEERS = ("127.0.0.1:7071", "127.0.0.1:7081", "127.0.0.1:7091")
@@ -31,9 +31,9 @@ def has_data(directory: Path, *numbers: int) -> None:
         (directory / f"broker-{number}" / "data" / "identity").touch()
 
 
-def founded(directory: Path) -> Record:
+def founded(directory: Path) -> ClusterRecord:
     """A cluster of three that has been ready."""
-    record = Record(3, PEERS, is_founded=True)
+    record = ClusterRecord(3, PEERS, is_founded=True)
     write_record(directory, record)
     configured(directory)
     has_data(directory, 1, 2, 3)
@@ -48,30 +48,30 @@ def refused(directory: Path, wanted: int | None = None) -> MillpondError:
     """With what it is refused; nothing has changed then."""
     before = contents(directory)
     with pytest.raises((InvalidConfig, NotADataDirectory, UnsupportedFormat)) as raised:
-        examine(directory, wanted)
+        examine_directory(directory, wanted)
     assert contents(directory) == before
     assert isinstance(raised.value, MillpondError)
     return raised.value
 
 
 def test_a_new_or_empty_one_gets_as_many_as_are_asked_for_or_three(tmp_path: Path) -> None:
-    assert examine(tmp_path / "new", None) == Record(3, (), is_founded=False)
-    assert examine(tmp_path, 5) == Record(5, (), is_founded=False)
+    assert examine_directory(tmp_path / "new", None) == ClusterRecord(3, (), is_founded=False)
+    assert examine_directory(tmp_path, 5) == ClusterRecord(5, (), is_founded=False)
 
 
 def test_a_disk_of_its_own_holds_nobodys_files(tmp_path: Path) -> None:
     for name in ("lost+found", "broker-1/lost+found"):
         (tmp_path / name).mkdir(parents=True)
-        assert examine(tmp_path, None) == Record(3, (), is_founded=False)
+        assert examine_directory(tmp_path, None) == ClusterRecord(3, (), is_founded=False)
 
 
 def test_a_cluster_is_found_again_as_it_was(tmp_path: Path) -> None:
     record = founded(tmp_path)
-    assert examine(tmp_path, None) == record == examine(tmp_path, 3)
+    assert examine_directory(tmp_path, None) == record == examine_directory(tmp_path, 3)
     (tmp_path / "notes.txt").touch()  # once it is ours, others may lay their things beside
     (tmp_path / "broker-2" / "broker.toml").unlink()
     (tmp_path / "secret").unlink()
-    assert examine(tmp_path, None).brokers == 3, "what follows from the rest is written again"
+    assert examine_directory(tmp_path, None).brokers == 3, "what follows from the rest is written again"
 
 
 @pytest.mark.parametrize("wanted", [None, 2, 3])
@@ -90,7 +90,7 @@ def test_a_broker_that_is_missing_does_not_make_it_a_smaller_cluster(
 
 
 def test_a_missing_data_directory_can_only_be_restored(tmp_path: Path) -> None:
-    write_record(tmp_path, Record(1, (), is_founded=True))
+    write_record(tmp_path, ClusterRecord(1, (), is_founded=True))
     assert "restore it, or remove the whole directory" in str(refused(tmp_path))
 
 
@@ -146,7 +146,7 @@ def test_a_record_that_is_damaged_is_no_record(changed: dict[str, Any], tmp_path
         path.write_bytes(text.encode("latin-1"))
         assert "cluster.json is damaged" in str(refused(tmp_path))
     path.unlink()
-    assert examine(tmp_path, None).peers == PEERS, "as it says that it can be made again"
+    assert examine_directory(tmp_path, None).peers == PEERS, "as it says that it can be made again"
 
 
 def test_a_record_of_a_later_version_is_not_guessed_at(tmp_path: Path) -> None:
@@ -159,45 +159,45 @@ def test_a_record_of_a_later_version_is_not_guessed_at(tmp_path: Path) -> None:
 
 def test_before_brokers_have_data_their_number_and_ports_may_change(tmp_path: Path) -> None:
     (tmp_path / "cluster.json.new").touch()  # as it is written
-    assert examine(tmp_path, 2).brokers == 2
-    write_record(tmp_path, Record(3, PEERS, is_founded=False))
-    nobody = Record(3, (), is_founded=False)
-    assert examine(tmp_path, None) == nobody
+    assert examine_directory(tmp_path, 2).brokers == 2
+    write_record(tmp_path, ClusterRecord(3, PEERS, is_founded=False))
+    nobody = ClusterRecord(3, (), is_founded=False)
+    assert examine_directory(tmp_path, None) == nobody
     (tmp_path / "broker-1").mkdir()
     (tmp_path / "broker-1" / "broker.toml").touch()
     (tmp_path / "secret").touch()
-    assert examine(tmp_path, None) == nobody
+    assert examine_directory(tmp_path, None) == nobody
     configured(tmp_path)
     (tmp_path / "broker-2" / "data").mkdir()
-    assert examine(tmp_path, None) == nobody
+    assert examine_directory(tmp_path, None) == nobody
 
 
 @pytest.mark.parametrize("has_record", [True, False])
 def test_before_brokers_have_data_their_number_may_change(has_record: bool, tmp_path: Path) -> None:
     if has_record:
-        write_record(tmp_path, Record(3, PEERS, is_founded=False))
-    assert examine(tmp_path, 1) == Record(1, (), is_founded=False)
+        write_record(tmp_path, ClusterRecord(3, PEERS, is_founded=False))
+    assert examine_directory(tmp_path, 1) == ClusterRecord(1, (), is_founded=False)
     configured(tmp_path)
-    assert examine(tmp_path, 5) == Record(5, (), is_founded=False)
+    assert examine_directory(tmp_path, 5) == ClusterRecord(5, (), is_founded=False)
     error = str(refused(tmp_path, 1))
     assert "more than 1 brokers, without metadata; remove broker-2, broker-3, or" in error
     for number in (2, 3):
         shutil.rmtree(tmp_path / f"broker-{number}")
-    assert examine(tmp_path, 1) == Record(1, (), is_founded=False)
+    assert examine_directory(tmp_path, 1) == ClusterRecord(1, (), is_founded=False)
     has_data(tmp_path, 1)
     error = str(refused(tmp_path, 1))
     assert "has a cluster of 3, not 1; the number of brokers cannot change once they have data" in error
 
 
 def test_once_one_has_metadata_the_others_keep_their_addresses(tmp_path: Path) -> None:
-    record = Record(3, PEERS, is_founded=False)
+    record = ClusterRecord(3, PEERS, is_founded=False)
     write_record(tmp_path, record)
     configured(tmp_path)
     has_data(tmp_path, 1)
     for number in (2, 3):
         (tmp_path / f"broker-{number}" / "data").mkdir()
         (tmp_path / f"broker-{number}" / "data" / "identity").touch()
-    assert examine(tmp_path, None) == record
+    assert examine_directory(tmp_path, None) == record
     # Who has answered at the founding has a disk that the metadata name.
     (tmp_path / "broker-3" / "data" / "identity").unlink()
     assert "broker-3/data/identity is missing" in str(refused(tmp_path))
@@ -215,9 +215,11 @@ def test_an_empty_secret_is_of_a_start_that_was_killed(tmp_path: Path) -> None:
 
 def test_without_a_cluster_file_the_configurations_describe_the_cluster(tmp_path: Path) -> None:
     configured(tmp_path)
-    assert examine(tmp_path, None) == Record(3, (), is_founded=False), "nobody has data: as it was meant"
+    assert examine_directory(tmp_path, None) == ClusterRecord(3, (), is_founded=False), (
+        "nobody has data: as it was meant"
+    )
     has_data(tmp_path, 1, 2, 3)
-    assert examine(tmp_path, None) == Record(3, PEERS, is_founded=False)
+    assert examine_directory(tmp_path, None) == ClusterRecord(3, PEERS, is_founded=False)
     shutil.rmtree(tmp_path / "broker-2")
     assert "has a cluster of 3, and broker-2 is missing" in str(refused(tmp_path))
     for number in (1, 3):
@@ -228,7 +230,7 @@ def test_without_a_cluster_file_the_configurations_describe_the_cluster(tmp_path
 def test_a_single_one_without_a_record_is_found_again(tmp_path: Path) -> None:
     configured(tmp_path, 1)
     has_data(tmp_path, 1)
-    assert examine(tmp_path, None) == Record(1, (), is_founded=False)
+    assert examine_directory(tmp_path, None) == ClusterRecord(1, (), is_founded=False)
     assert read_record(tmp_path) is None
     assert "has a cluster of 1, not 3" in str(refused(tmp_path, 3))
 

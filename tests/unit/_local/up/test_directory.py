@@ -13,7 +13,14 @@ import pytest
 
 from millpond._local.up import directory as home
 from millpond._local.up.checks import LOCK, MARK, foreign_entry
-from millpond._local.up.directory import BEGUN_SECONDS, TEMPORARY, in_use, kept, running, temporary
+from millpond._local.up.directory import (
+    BEGUN_SECONDS,
+    TEMPORARY,
+    locked_data_directory,
+    persistent_directory,
+    running_broker_ids,
+    temporary_directory,
+)
 from millpond.wire.errors import DirectoryInUse, InvalidConfig
 
 
@@ -56,22 +63,25 @@ def nothing() -> None:
 
 def test_a_kept_directory_is_found_again_and_used_by_one_process_at_a_time(where: Path) -> None:
     directory = where / "a" / "b"
-    with kept(directory, nothing):
+    with persistent_directory(directory, nothing):
         (directory / "file").touch()
-        with pytest.raises(DirectoryInUse, match="another `millpond up`"), kept(directory, nothing):
+        with (
+            pytest.raises(DirectoryInUse, match="another `millpond up`"),
+            persistent_directory(directory, nothing),
+        ):
             pass
-    with kept(directory, nothing):
+    with persistent_directory(directory, nothing):
         assert (directory / "file").exists()
     assert (directory / ".gitignore").read_text() == "*\n"
 
 
 def test_a_directory_that_was_there_gets_no_gitignore(where: Path) -> None:
-    with kept(where, nothing):
+    with persistent_directory(where, nothing):
         assert not (where / ".gitignore").exists()
 
 
 def test_a_temporary_one_goes_with_the_block() -> None:
-    with temporary() as directory:
+    with temporary_directory() as directory:
         assert (directory / MARK).read_text() == str(directory)
         (directory / "file").touch()
     assert not directory.exists()
@@ -81,7 +91,7 @@ def test_a_failed_check_leaves_no_new_directory(where: Path) -> None:
     def wrong() -> None:
         raise InvalidConfig(key="port", reason="is taken")
 
-    with pytest.raises(InvalidConfig), kept(where / "new", wrong):
+    with pytest.raises(InvalidConfig), persistent_directory(where / "new", wrong):
         pass
     assert not list(where.iterdir())
 
@@ -93,16 +103,16 @@ def test_temporary_directories_of_killed_processes_are_removed_unless_in_use(whe
     try:
         for file in files:
             fcntl.flock(file, fcntl.LOCK_EX)
-        assert in_use(has_data_open) == has_data_open / "broker-1/data"
-        assert running(process_lives) == [1]
-        with temporary():
+        assert locked_data_directory(has_data_open) == has_data_open / "broker-1/data"
+        assert running_broker_ids(process_lives) == [1]
+        with temporary_directory():
             assert not gone.exists()
             assert all(path.exists() for path in locks)
     finally:
         for file in files:
             file.close()
-    assert in_use(has_data_open) is None
-    assert running(process_lives) == []
+    assert locked_data_directory(has_data_open) is None
+    assert running_broker_ids(process_lives) == []
 
 
 def test_only_known_temporary_directories_are_removed(where: Path) -> None:
@@ -111,7 +121,7 @@ def test_only_known_temporary_directories_are_removed(where: Path) -> None:
     begun(where, "just-now", ago=0)
     begun(where, "by-hand", mode=0o755)
     begun(where, "with-something", "cluster.json")
-    with kept(where / f"{TEMPORARY}mine", nothing) as mine:
+    with persistent_directory(where / f"{TEMPORARY}mine", nothing) as mine:
         fill(mine)
     copied_from = left(where, "original")
     shutil.copytree(copied_from, where / f"{TEMPORARY}copied")
@@ -122,13 +132,17 @@ def test_only_known_temporary_directories_are_removed(where: Path) -> None:
     elsewhere.rename(where / "kept")
     (where / f"{TEMPORARY}link").symlink_to(where / "kept")
     before = sorted(where.rglob("*"))
-    with temporary():
+    with temporary_directory():
         pass
     assert sorted(where.rglob("*")) == before
 
 
 def test_a_temporary_directory_is_locked_for_as_long_as_it_is_used() -> None:
-    with temporary() as directory, (directory / LOCK).open() as lock, pytest.raises(BlockingIOError):
+    with (
+        temporary_directory() as directory,
+        (directory / LOCK).open() as lock,
+        pytest.raises(BlockingIOError),
+    ):
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
@@ -136,12 +150,12 @@ def test_a_leftover_directory_is_kept_once_a_user_names_it(where: Path) -> None:
     one, other = left(where, "one"), left(where, "other")
     (where / "link").symlink_to(other)
     for name in (one, where / "link"):
-        with kept(name, nothing):
+        with persistent_directory(name, nothing):
             pass
     (other / "ephemeral").write_text("notes")  # a file of theirs, by chance
-    with kept(other, nothing):
+    with persistent_directory(other, nothing):
         pass
-    with temporary():
+    with temporary_directory():
         pass
     assert (one / "cluster.json").exists()
     assert (other / "ephemeral").read_text() == "notes"
@@ -154,11 +168,11 @@ def test_a_leftover_directory_that_a_user_opens_during_its_check_is_kept(
 
     def is_kept_meanwhile(directory: Path) -> str | None:
         found = foreign_entry(directory)
-        with kept(directory, nothing):
+        with persistent_directory(directory, nothing):
             return found
 
     monkeypatch.setattr(home, "foreign_entry", is_kept_meanwhile)
-    with temporary():
+    with temporary_directory():
         pass
     assert (one / "cluster.json").exists()
 
@@ -167,7 +181,7 @@ def test_half_made_and_half_removed_temporary_directories_are_removed(where: Pat
     begun(where, "made")
     begun(where, "locked", LOCK)
     begun(where, "marked", LOCK, MARK)
-    with temporary() as directory:
+    with temporary_directory() as directory:
         assert list(where.iterdir()) == [directory]
 
 
@@ -183,11 +197,11 @@ def test_a_removal_that_is_killed_is_gone_on_with(where: Path, monkeypatch: pyte
 
     with monkeypatch.context() as patched:
         patched.setattr(shutil, "rmtree", killed)
-        with pytest.raises(KeyboardInterrupt), temporary():
+        with pytest.raises(KeyboardInterrupt), temporary_directory():
             pass
     assert removed == ["broker-1", one.name]
     assert sorted(path.name for path in one.iterdir()) == [MARK, LOCK]
-    with temporary() as directory:
+    with temporary_directory() as directory:
         assert list(where.iterdir()) == [directory]
 
 
@@ -196,7 +210,7 @@ def test_foreign_directories_do_not_stop_the_removal_of_leftovers(where: Path) -
     for number in range(home.LEFT_MAX):
         (where / f"{TEMPORARY}{number}").mkdir()
     one = left(where, "z")
-    with temporary():
+    with temporary_directory():
         assert not one.exists()
 
 
@@ -211,7 +225,11 @@ def test_the_slower_of_two_concurrent_first_starts_is_refused(
         make(path, parents=parents)
 
     monkeypatch.setattr(Path, "mkdir", quicker)
-    with kept(where / "new", nothing), pytest.raises(DirectoryInUse), kept(where / "new", nothing):
+    with (
+        persistent_directory(where / "new", nothing),
+        pytest.raises(DirectoryInUse),
+        persistent_directory(where / "new", nothing),
+    ):
         pass
     assert sorted(path.name for path in where.rglob("*")) == ["new", LOCK]
 
@@ -227,6 +245,6 @@ def test_a_lock_that_was_removed_as_it_was_opened_is_nobodys(
         lock(descriptor, operation)
 
     monkeypatch.setattr(fcntl, "flock", goes)
-    with pytest.raises(DirectoryInUse, match="is removing it"), kept(one, nothing):
+    with pytest.raises(DirectoryInUse, match="is removing it"), persistent_directory(one, nothing):
         pass
     assert not one.exists()

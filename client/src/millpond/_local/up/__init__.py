@@ -1,1 +1,1 @@
-"""What `millpond up` does: the brokers it keeps running, and their directory."""
+"""Implements `millpond up`: supervises the brokers of a local cluster, and manages their directory."""

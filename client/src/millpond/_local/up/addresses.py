@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from millpond._local.broker_config import Addresses, free
+from millpond._local.broker_config import Addresses, free_addresses
 from millpond._local.ports import LOOPBACK, is_taken
-from millpond._local.up.cluster_file import Record
+from millpond._local.up.cluster_file import ClusterRecord
 from millpond.wire.errors import InvalidConfig
 
 PORTS_EACH: Final = 10
@@ -29,7 +29,7 @@ def last_port(port: int, brokers: int) -> int:
     return port + PORTS_EACH * (brokers - 1) + 2
 
 
-def choose(port: int, record: Record) -> list[Addresses]:
+def choose_addresses(port: int, record: ClusterRecord) -> list[Addresses]:
     """Choose the addresses of each broker, from `port` on, or free ones if that is 0.
 
     Voters keep the addresses by which the others know them. Raises InvalidConfig for an address that would be
@@ -37,11 +37,11 @@ def choose(port: int, record: Record) -> list[Addresses]:
     """
     twice: str | None = None
     for _ in range(TRIES_MAX):
-        chosen = _consecutive_addresses(port, record.brokers) if port else free(record.brokers)
+        chosen = _consecutive_addresses(port, record.brokers) if port else free_addresses(record.brokers)
         if record.peers:
             pairs = zip(chosen, record.peers, strict=True)
             chosen = [own._replace(peer=peer) for own, peer in pairs]
-        twice = _had_twice(chosen)
+        twice = _first_duplicate(chosen)
         if twice is None:
             return chosen
     assert twice is not None, "every attempt found a duplicate"
@@ -51,9 +51,9 @@ def choose(port: int, record: Record) -> list[Addresses]:
     )
 
 
-def check_free(addresses: Sequence[Addresses], record: Record) -> None:
+def check_free(addresses: Sequence[Addresses], record: ClusterRecord) -> None:
     """Raise InvalidConfig for an address that is in use or cannot be used."""
-    for address, number, purpose, is_kept in _all(addresses, record):
+    for address, number, purpose, is_kept in _addresses_with_roles(addresses, record):
         try:
             if not is_taken(address):
                 continue
@@ -77,7 +77,7 @@ def _consecutive_addresses(port: int, brokers: int) -> list[Addresses]:
     return [Addresses(*(f"{LOOPBACK}:{first + each}" for each in range(3))) for first in firsts]
 
 
-def _had_twice(chosen: Sequence[Addresses]) -> str | None:
+def _first_duplicate(chosen: Sequence[Addresses]) -> str | None:
     seen: set[str] = set()
     for address in (address for own in chosen for address in own):
         if address in seen:
@@ -86,7 +86,9 @@ def _had_twice(chosen: Sequence[Addresses]) -> str | None:
     return None
 
 
-def _all(addresses: Sequence[Addresses], record: Record) -> Iterator[tuple[str, int, str, bool]]:
+def _addresses_with_roles(
+    addresses: Sequence[Addresses], record: ClusterRecord
+) -> Iterator[tuple[str, int, str, bool]]:
     """Yield each address with its broker, its purpose, and whether it is fixed."""
     for number, own in enumerate(addresses, 1):
         for purpose, address in own._asdict().items():

@@ -22,11 +22,11 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from millpond._local.atomic_file import BESIDE
-from millpond._local.up.cluster_file import BROKERS_MAX, RECORD, Record, read_record
+from millpond._local.up.cluster_file import BROKERS_MAX, RECORD, ClusterRecord, read_record
 from millpond.wire.errors import InvalidConfig, NotADataDirectory
 
 BROKERS: Final = 3
-"""The default: the smallest cluster that tolerates the loss of a broker."""
+"""The default number of brokers: the smallest cluster that tolerates the loss of one."""
 CONFIG: Final = "broker.toml"
 LOG: Final = "log"
 SECRET: Final = "secret"  # noqa: S105 - the name of its file
@@ -40,9 +40,9 @@ _OURS: Final = frozenset(
     {".gitignore", CERTIFICATES, LOCK, MARK, RECORD, RECORD + BESIDE, SECRET, SECRET + BESIDE}
 )
 _IGNORED: Final = frozenset({"lost+found"})
-"""Belongs to the file system, if the directory is its mount point."""
+"""Entries that belong to the file system, if the directory is its mount point."""
 
-_OURS_AT_HOME: Final = frozenset({"data", CONFIG, CONFIG + BESIDE, LOG, f"{LOG}.1"})
+_OURS_IN_BROKER_DIRECTORY: Final = frozenset({"data", CONFIG, CONFIG + BESIDE, LOG, f"{LOG}.1"})
 _MANUAL: Final = "docs/operate/runbook.md, 'A broker of `millpond up` is lost'"
 
 
@@ -54,7 +54,7 @@ class _ConfiguredCluster(NamedTuple):
     voters: tuple[object, ...]
 
 
-def homes(directory: Path) -> dict[int, Path]:
+def broker_directories(directory: Path) -> dict[int, Path]:
     """The existing directories of brokers, by broker id."""
     if not directory.is_dir():
         return {}
@@ -69,12 +69,12 @@ def foreign_entry(directory: Path) -> str | None:
             continue
         if _HOME.fullmatch(path.name) is None or not path.is_dir() or path.is_symlink():
             return path.name
-        if inner := sorted({entry.name for entry in path.iterdir()} - _OURS_AT_HOME - _IGNORED):
+        if inner := sorted({entry.name for entry in path.iterdir()} - _OURS_IN_BROKER_DIRECTORY - _IGNORED):
             return f"{path.name}/{inner[0]}"
     return None
 
 
-def examine(directory: Path, wanted: int | None) -> Record:
+def examine_directory(directory: Path, wanted: int | None) -> ClusterRecord:
     """Return the number of brokers in a directory, and their fixed addresses if they have any yet.
 
     A missing or empty directory gets `wanted` brokers, by default three. Raises NotADataDirectory,
@@ -86,20 +86,20 @@ def examine(directory: Path, wanted: int | None) -> Record:
             path=str(directory),
             reason=f"it contains other files, such as {foreign!r}; choose another directory with --data",
         )
-    there = homes(directory)
+    there = broker_directories(directory)
     has_metadata = any((home / "data" / "metadata").exists() for home in there.values())
     if record is None:
         record = _derive_record(directory, there, wanted, has_metadata=has_metadata)
     if not record.is_founded and not has_metadata:
-        begun = Record(wanted or record.brokers, (), is_founded=False, is_secure=record.is_secure)
-        _check_begun_by_no_more(directory, there, begun.brokers)
+        begun = ClusterRecord(wanted or record.brokers, (), is_founded=False, is_secure=record.is_secure)
+        _check_no_leftover_brokers(directory, there, begun.brokers)
         return begun
     if wanted not in (None, record.brokers):
         raise InvalidConfig(
             key="brokers", reason=f"{directory} has a cluster of {record.brokers}, not {wanted}{_FOR_GOOD}"
         )
-    _check_none_too_many(directory, there, record.brokers)
-    _check_all_there(directory, record)
+    _check_no_extra_brokers(directory, there, record.brokers)
+    _check_no_broker_missing(directory, record)
     _check_configs(there, record)
     return record
 
@@ -112,7 +112,7 @@ _FOR_GOOD: Final = (
 # --- comparing the directory with the record -------------------------------------------------------------
 
 
-def _check_begun_by_no_more(directory: Path, there: Mapping[int, Path], count: int) -> None:
+def _check_no_leftover_brokers(directory: Path, there: Mapping[int, Path], count: int) -> None:
     if more := [home.name for number, home in there.items() if number > count]:
         raise InvalidConfig(
             key=str(directory),
@@ -121,7 +121,7 @@ def _check_begun_by_no_more(directory: Path, there: Mapping[int, Path], count: i
         )
 
 
-def _check_none_too_many(directory: Path, there: Mapping[int, Path], count: int) -> None:
+def _check_no_extra_brokers(directory: Path, there: Mapping[int, Path], count: int) -> None:
     if more := [home.name for number, home in there.items() if number > count]:
         raise InvalidConfig(
             key=str(directory),
@@ -130,18 +130,20 @@ def _check_none_too_many(directory: Path, there: Mapping[int, Path], count: int)
         )
 
 
-def _check_all_there(directory: Path, record: Record) -> None:
+def _check_no_broker_missing(directory: Path, record: ClusterRecord) -> None:
     for number in range(1, record.brokers + 1):
-        if (lost := lost_part(directory, number, record)) is not None:
+        if (lost := missing_broker_path(directory, number, record)) is not None:
             raise InvalidConfig(
                 key=str(directory),
-                reason=f"has a cluster of {record.brokers}, and {lost} is missing; {what_to_do(record)}",
+                reason=f"has a cluster of {record.brokers}, and {lost} is missing;"
+                f" {advice_for_lost_data(record)}",
             )
 
 
-def lost_part(directory: Path, number: int, record: Record) -> str | None:
-    """Return what is missing of a broker that has run, relative to the directory, or None. A broker must not
-    start without it: the others refuse it, and a single one would begin with an empty cluster.
+def missing_broker_path(directory: Path, number: int, record: ClusterRecord) -> str | None:
+    """Return the missing directory or file of a broker that has run before, relative to `directory`, or None.
+    The broker must not start without it: the others would refuse it, and a single broker would begin with an
+    empty cluster.
     """
     name = f"broker-{number}"
     if not (directory / name).is_dir():
@@ -151,8 +153,8 @@ def lost_part(directory: Path, number: int, record: Record) -> str | None:
     return None if (directory / part).exists() else part
 
 
-def what_to_do(record: Record) -> str:
-    """Return the advice for a missing part."""
+def advice_for_lost_data(record: ClusterRecord) -> str:
+    """Return what the user should do when a broker's directory or metadata is missing."""
     if record.brokers == 1:
         return "restore it, or remove the whole directory to start with an empty cluster"
     return f"restore it; if it is permanently lost, see {_MANUAL}"
@@ -161,7 +163,7 @@ def what_to_do(record: Record) -> str:
 _BY_HAND: Final = "millpond broker --config broker-N/broker.toml"
 
 
-def _check_configs(there: Mapping[int, Path], record: Record) -> None:
+def _check_configs(there: Mapping[int, Path], record: ClusterRecord) -> None:
     """Raise InvalidConfig for a changed configuration file. A missing one is written again later."""
     voters = tuple(f"{number}@{peer}" for number, peer in enumerate(record.peers, 1))
     for number, home in there.items():
@@ -173,26 +175,26 @@ def _check_configs(there: Mapping[int, Path], record: Record) -> None:
             if said != due:
                 raise InvalidConfig(
                     key=str(home / CONFIG),
-                    reason=f"{name} is {_text(said)}, and was {_text(due)}; restore that, or remove the file"
-                    f" to have it written again. If you changed the cluster, start each broker by hand:"
-                    f" {_BY_HAND}",
+                    reason=f"{name} is {_setting_text(said)}, and was {_setting_text(due)}; restore that, or"
+                    f" remove the file to have it written again. If you changed the cluster, start each"
+                    f" broker by hand: {_BY_HAND}",
                 )
 
 
 _SETTINGS: Final = ("broker.id", "cluster.peer_listen", "cluster.voters")
 
 
-def was_secure(directory: Path, record: Record) -> bool:
-    """Whether the cluster was secure the last time. Its brokers' files say it if the record does not."""
+def was_secure(directory: Path, record: ClusterRecord) -> bool:
+    """Whether the cluster last ran in secure mode, according to `cluster.json` or else `broker.toml`."""
     if record.is_secure is not None:
         return record.is_secure
-    for home in homes(directory).values():
+    for home in broker_directories(directory).values():
         with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
             return bool(tomllib.loads((home / CONFIG).read_text(encoding="utf-8"))["security"]["required"])
     return False
 
 
-def _text(value: object) -> str:
+def _setting_text(value: object) -> str:
     return f"[{', '.join(map(str, value))}]" if isinstance(value, tuple) else str(value)
 
 
@@ -217,10 +219,12 @@ def _read_settings(path: Path) -> _ConfiguredCluster | None:
 
 def _derive_record(
     directory: Path, there: Mapping[int, Path], wanted: int | None, *, has_metadata: bool
-) -> Record:
+) -> ClusterRecord:
     """The record of a new directory, or of one without cluster.json, from its configuration files."""
     if not has_metadata:
-        return Record(wanted or _voters_once_meant(there) or BROKERS, (), is_founded=False)
+        return ClusterRecord(
+            wanted or _broker_count_of_interrupted_start(there) or BROKERS, (), is_founded=False
+        )
     told = {
         number: said for number, home in there.items() if (said := _read_settings(home / CONFIG)) is not None
     }
@@ -236,16 +240,16 @@ def _derive_record(
         if broker != str(number) or not peer or number > BROKERS_MAX:
             raise InvalidConfig(
                 key=str(directory),
-                reason=f"its voters, {_text(first.voters)}, were not chosen by `millpond up`; start each"
-                f" broker with: {_BY_HAND}",
+                reason=f"its voters, {_setting_text(first.voters)}, were not chosen by `millpond up`;"
+                f" start each broker with: {_BY_HAND}",
             )
         peers.append(peer)
     # A single voter may have been joined by other brokers, but its configuration does not mention them.
-    return Record(max(1, len(peers)), tuple(peers) if len(peers) > 1 else (), is_founded=False)
+    return ClusterRecord(max(1, len(peers)), tuple(peers) if len(peers) > 1 else (), is_founded=False)
 
 
-def _voters_once_meant(there: Mapping[int, Path]) -> int | None:
-    """The number of brokers that an earlier start was asked for, which ended before any broker had data."""
+def _broker_count_of_interrupted_start(there: Mapping[int, Path]) -> int | None:
+    """The number of brokers requested by an earlier start that ended before any broker had data."""
     for home in there.values():
         try:
             told = _read_settings(home / CONFIG)

@@ -22,7 +22,7 @@ BROKERS_MAX: Final = 7
 """The limit of voters in a cluster."""
 
 
-class Record(NamedTuple):
+class ClusterRecord(NamedTuple):
     """The contents of `cluster.json`."""
 
     brokers: int
@@ -36,9 +36,9 @@ class Record(NamedTuple):
     """Whether the cluster was secure the last time. None if the file does not say it."""
 
 
-def read_record(directory: Path) -> Record | None:
-    """Read the file. None if it is missing. Raises NotADataDirectory if it is damaged, UnsupportedFormat,
-    OSError.
+def read_record(directory: Path) -> ClusterRecord | None:
+    """Read `cluster.json`, or return None if it is missing. Raises NotADataDirectory if it is damaged,
+    UnsupportedFormat and OSError.
     """
     path = directory / RECORD
     try:
@@ -48,10 +48,10 @@ def read_record(directory: Path) -> Record | None:
         if content["format"] > FORMAT:
             newer = f"{path} has format {content['format']}, and this version reads up to {FORMAT}"
             raise UnsupportedFormat(what=f"{newer}; use a newer millpond")
-        record = Record(
+        record = ClusterRecord(
             content["brokers"], tuple(content["peers"]), content["founded"], content.get("secure")
         )
-        if not _is_sound(record):
+        if not _is_valid_record(record):
             raise ValueError(record)
     except FileNotFoundError:
         return None
@@ -63,9 +63,9 @@ def read_record(directory: Path) -> Record | None:
     return record
 
 
-def write_record(directory: Path, record: Record) -> None:
-    """Write the file, which is durable when this returns. Raises OSError."""
-    assert _is_sound(record), "only a valid record can be read again"
+def write_record(directory: Path, record: ClusterRecord) -> None:
+    """Write `cluster.json` atomically and durably. Raises OSError."""
+    assert _is_valid_record(record), "only a valid record can be read again"
     content = {
         "format": FORMAT,
         "brokers": record.brokers,
@@ -77,7 +77,7 @@ def write_record(directory: Path, record: Record) -> None:
     write_whole(directory / RECORD, json.dumps(content) + "\n")
 
 
-def _is_sound(record: Record) -> bool:
+def _is_valid_record(record: ClusterRecord) -> bool:
     return (
         type(record.brokers) is int
         and 1 <= record.brokers <= BROKERS_MAX

@@ -20,8 +20,8 @@ from pathlib import Path
 from typing import Final
 
 from millpond._local.atomic_file import sync_directory
-from millpond._local.process import is_locked, still_runs
-from millpond._local.up.checks import LOCK, LOG, MARK, foreign_entry, homes
+from millpond._local.process import has_running_writer, is_locked
+from millpond._local.up.checks import LOCK, LOG, MARK, broker_directories, foreign_entry
 from millpond.wire.errors import DirectoryInUse
 
 TEMPORARY: Final = "millpond-up-"
@@ -34,7 +34,7 @@ wrote one.
 
 
 @contextmanager
-def kept(directory: Path, check: Callable[[], object]) -> Iterator[Path]:
+def persistent_directory(directory: Path, check: Callable[[], object]) -> Iterator[Path]:
     """Lock `directory`, which is created if it is missing, for the length of the block.
 
     `check` can raise errors before anything is written. Raises DirectoryInUse if another process uses the
@@ -47,22 +47,22 @@ def kept(directory: Path, check: Callable[[], object]) -> Iterator[Path]:
         # Keeps the directory out of a surrounding git repository.
         (directory / ".gitignore").write_text("*\n", encoding="ascii")
         sync_directory(directory.parent)
-    with _locked(directory):
-        if _goes_by_some_name(directory):  # an abandoned temporary directory, which is to be kept now
+    with _holding_lock(directory):
+        if _mark_names_same_directory(directory):  # an abandoned temporary directory, which is to be kept now
             (directory / MARK).unlink()
             sync_directory(directory)
         yield directory
 
 
 @contextmanager
-def temporary() -> Iterator[Path]:
+def temporary_directory() -> Iterator[Path]:
     """Create a directory that is removed after the block. Also removes those that killed processes left
     behind.
     """
-    _sweep(Path(tempfile.gettempdir()).absolute())
+    _remove_abandoned(Path(tempfile.gettempdir()).absolute())
     directory = Path(tempfile.mkdtemp(prefix=TEMPORARY)).absolute()
     try:
-        with _locked(directory):
+        with _holding_lock(directory):
             # Only after locking it, since a marked directory without a lock counts as abandoned.
             (directory / MARK).write_bytes(os.fsencode(directory))
             yield directory
@@ -71,7 +71,7 @@ def temporary() -> Iterator[Path]:
 
 
 @contextmanager
-def _locked(directory: Path) -> Iterator[None]:
+def _holding_lock(directory: Path) -> Iterator[None]:
     """Hold the lock of a directory. The system releases it if this process ends."""
     descriptor = os.open(directory / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
     try:
@@ -89,60 +89,68 @@ def _locked(directory: Path) -> Iterator[None]:
 # --- running brokers -------------------------------------------------------------------------------------
 
 
-def running(directory: Path) -> list[int]:
+def running_broker_ids(directory: Path) -> list[int]:
     """The ids of the brokers that `millpond up` started in a directory and that are still running."""
-    return [number for number, home in homes(directory).items() if still_runs(home / LOG)]
+    return [
+        number for number, home in broker_directories(directory).items() if has_running_writer(home / LOG)
+    ]
 
 
-def in_use(directory: Path) -> Path | None:
+def locked_data_directory(directory: Path) -> Path | None:
     """The first data directory that a broker has open, however it was started, or None."""
-    data = (home / "data" for home in homes(directory).values())
+    data = (home / "data" for home in broker_directories(directory).values())
     return next((path for path in data if is_locked(path / "lock")), None)
 
 
 # --- abandoned directories -------------------------------------------------------------------------------
 
 
-def _sweep(where: Path) -> None:
+def _remove_abandoned(where: Path) -> None:
     """Remove temporary directories of this user whose cluster, and each broker of it, has ended."""
-    left = (found for found in sorted(where.glob(f"{TEMPORARY}*")) if _seems_left(found))
+    left = (found for found in sorted(where.glob(f"{TEMPORARY}*")) if _may_be_abandoned(found))
     for found in itertools.islice(left, LEFT_MAX):
-        with contextlib.suppress(OSError, DirectoryInUse), _locked(found):
+        with contextlib.suppress(OSError, DirectoryInUse), _holding_lock(found):
             # Check the mark again: before it was locked, another process may have begun to keep the
             # directory.
-            if (_is_marked(found) or _is_bare(found)) and not running(found) and in_use(found) is None:
+            if (
+                (_has_own_mark(found) or _has_no_data(found))
+                and not running_broker_ids(found)
+                and locked_data_directory(found) is None
+            ):
                 _remove(found)
 
 
-def _seems_left(path: Path) -> bool:
-    """Whether `temporary` created it, and it does not just have such a name."""
+def _may_be_abandoned(path: Path) -> bool:
+    """Whether the path is a directory that `temporary_directory` created, and not just one with a matching
+    name.
+    """
     try:
         about = path.lstat()
         if not stat.S_ISDIR(about.st_mode) or about.st_uid != os.getuid():
             return False
-        if _is_marked(path):
+        if _has_own_mark(path):
             return foreign_entry(path) is None
         # Without a mark, its process was killed while it created or removed the directory.
         is_old = time.time() - about.st_mtime > BEGUN_SECONDS
-        return is_old and stat.S_IMODE(about.st_mode) == 0o700 and _is_bare(path)
+        return is_old and stat.S_IMODE(about.st_mode) == 0o700 and _has_no_data(path)
     except OSError:  # it was removed meanwhile
         return False
 
 
-def _is_marked(path: Path) -> bool:
+def _has_own_mark(path: Path) -> bool:
     mark = path / MARK
     return mark.is_file() and mark.read_bytes() == os.fsencode(path)
 
 
-def _goes_by_some_name(path: Path) -> bool:
-    """Whether its mark has the path of this directory, also if `path` is relative or a link."""
+def _mark_names_same_directory(path: Path) -> bool:
+    """Whether the mark file names this directory, even if `path` is relative or a symbolic link."""
     with contextlib.suppress(OSError, ValueError):  # there is no valid mark
         return Path(os.fsdecode((path / MARK).read_bytes())).samefile(path)
     return False
 
 
-def _is_bare(path: Path) -> bool:
-    """Whether it has no data."""
+def _has_no_data(path: Path) -> bool:
+    """Whether the directory contains nothing but the lock and the mark file."""
     return {entry.name for entry in path.iterdir()} <= {LOCK, MARK}
 
 

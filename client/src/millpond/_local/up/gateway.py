@@ -23,11 +23,12 @@ PROTOCOLS: Final = ("http", "mqtt", "kafka")
 Tell = Callable[[str, Mapping[str, Any]], None]
 
 
-async def keep_gateway(
+async def supervise_gateway(
     addresses: Sequence[str], bootstrap: str, tell: Tell, *, restart: bool, environment: Mapping[str, str]
 ) -> None:
-    """Keep the gateway running until it is given up, or a cancellation stops it. `addresses` are options that
-    say where it serves which protocol, and `environment` says how it connects to the cluster.
+    """Run the gateway and restart it when it exits, until the restarts are used up or this task is cancelled.
+    `addresses`: the command line options with each protocol's address. `environment`: the variables with
+    which the gateway connects to the cluster.
     """
     restarts = Restarts(restart)
     while True:
@@ -43,9 +44,9 @@ async def keep_gateway(
             process_group=0,  # so that Ctrl-C in a terminal does not reach it
         )
         try:
-            said = await _watch(process, tell)
+            said = await _report_output(process, tell)
         finally:
-            await _end(process)
+            await _stop_process(process)
         wait = restarts.after(time.monotonic() - since)
         facts = {"status": process.returncode, "said": said, "restart_in_seconds": wait}
         tell("gateway_ended", facts)
@@ -54,7 +55,7 @@ async def keep_gateway(
         await asyncio.sleep(wait)
 
 
-async def _watch(process: Process, tell: Tell) -> str:
+async def _report_output(process: Process, tell: Tell) -> str:
     """Report the gateway's output until it exits, and return the last line of its standard error."""
     assert process.stdout is not None, "both are pipes"
     assert process.stderr is not None, "both are pipes"
@@ -69,7 +70,7 @@ async def _watch(process: Process, tell: Tell) -> str:
     return said
 
 
-async def _end(process: Process) -> None:
+async def _stop_process(process: Process) -> None:
     if process.returncode is not None:
         return
     try:

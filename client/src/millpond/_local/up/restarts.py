@@ -21,7 +21,7 @@ STARTS_MAX: Final = 10
 
 @dataclass
 class Restarts:
-    """The restarts of one process. `after` is called each time it exits."""
+    """The restart backoff of one process. Call `after` each time the process exits."""
 
     enabled: bool = True
     _in_a_row: int = 0

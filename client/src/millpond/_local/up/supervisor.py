@@ -16,13 +16,20 @@ from typing import Any, Final
 
 from millpond._local.atomic_file import sync_directory
 from millpond._local.broker_config import Addresses, write_configs
-from millpond._local.encryption import authority_of, encrypt
-from millpond._local.process import BrokerProcess, limits_given
+from millpond._local.encryption import ca_certificate_path, set_up_tls
+from millpond._local.process import BrokerProcess, limit_settings_from_environment
 from millpond._local.start import START_SECONDS_MAX, start_all, start_on_free_ports
-from millpond._local.up.addresses import check_free, choose
-from millpond._local.up.checks import CONFIG, LOG, examine, lost_part, was_secure, what_to_do
-from millpond._local.up.cluster_file import Record, write_record
-from millpond._local.up.directory import in_use, running
+from millpond._local.up.addresses import check_free, choose_addresses
+from millpond._local.up.checks import (
+    CONFIG,
+    LOG,
+    advice_for_lost_data,
+    examine_directory,
+    missing_broker_path,
+    was_secure,
+)
+from millpond._local.up.cluster_file import ClusterRecord, write_record
+from millpond._local.up.directory import locked_data_directory, running_broker_ids
 from millpond._local.up.restarts import Restarts
 from millpond._local.wait import run_async
 from millpond.wire.errors import DirectoryInUse, InternalError
@@ -65,9 +72,9 @@ def check(options: SupervisorOptions) -> None:
 
     Raises NotADataDirectory, UnsupportedFormat, InvalidConfig.
     """
-    record = examine(options.directory, options.brokers)
+    record = examine_directory(options.directory, options.brokers)
     if not options.directory.exists():
-        check_free(choose(options.port, record), record)
+        check_free(choose_addresses(options.port, record), record)
 
 
 class Supervisor:
@@ -79,13 +86,13 @@ class Supervisor:
         self._tell = tell
         # Absolute, so that the configuration files do not depend on the current directory.
         self._directory: Final = options.directory.absolute()
-        self._record: Record = examine(options.directory, options.brokers)
+        self._record: ClusterRecord = examine_directory(options.directory, options.brokers)
         homes = {
             number: self._directory / f"broker-{number}" for number in range(1, self._record.brokers + 1)
         }
         self.logs: Final = {home.name: home / LOG for home in homes.values()}
         """The log files by broker name. They exist after the event `starting`."""
-        limits = limits_given()
+        limits = limit_settings_from_environment()
         self._brokers = [
             BrokerProcess(number, home / CONFIG, home / LOG, settings=limits)
             for number, home in homes.items()
@@ -108,14 +115,16 @@ class Supervisor:
             if await self._start():
                 self._record = self._record._replace(is_founded=True)
                 write_record(self._directory, self._record)
-                members = [{**self._facts(broker), "pid": broker.pid} for broker in self._brokers]
-                access = await self._access() if self._is_secure else {}
+                members = [
+                    {**self._broker_event_fields(broker), "pid": broker.pid} for broker in self._brokers
+                ]
+                access = await self._wait_for_credential_files() if self._is_secure else {}
                 self._tell("ready", {"bootstrap": self.bootstrap, "brokers": members, **access})
                 async with asyncio.TaskGroup() as tasks:
                     for broker in self._brokers:
                         tasks.create_task(self._keep_running(broker), name=str(broker))
             else:
-                await self._end_what_began()
+                await self._stop_launched_brokers()
         finally:
             for broker in self._brokers:
                 broker.kill()
@@ -140,10 +149,10 @@ class Supervisor:
 
     async def _start(self) -> bool:
         """Start all brokers. Returns False if `stop` was called before they were ready."""
-        await self._wait_for_former()
+        await self._wait_for_previous_brokers()
         if self._stopping.is_set():
             return False
-        self._save_addresses(self._choose())  # raises any error before anything is written
+        self._save_addresses(self._choose_free_addresses())  # raises any error before anything is written
         for path in self.logs.values():
             path.parent.mkdir(exist_ok=True)
         sync_directory(self._directory)
@@ -158,44 +167,46 @@ class Supervisor:
         self._is_started = are_ready and not self._stopping.is_set()
         return self._is_started
 
-    async def _wait_for_former(self) -> None:
+    async def _wait_for_previous_brokers(self) -> None:
         """Wait for the brokers of a killed earlier run, which stop by themselves but still use ports and
         data.
         """
         until = time.monotonic() + FORMER_SECONDS_MAX
         is_told = False
-        while former := running(self._directory):
+        while former := running_broker_ids(self._directory):
             if time.monotonic() >= until:
                 whose = f"broker {former[0]} of an earlier run, which does not stop"
                 raise DirectoryInUse(path=str(self._options.directory), holder=whose)
             if not is_told:
                 is_told = True
                 self._tell("waiting", {"brokers": former, "seconds_max": FORMER_SECONDS_MAX})
-            if await self._stops_within(FORMER_POLL_SECONDS):
+            if await self._wait_for_stop_request(FORMER_POLL_SECONDS):
                 return
-        if (data := in_use(self._directory)) is not None:
+        if (data := locked_data_directory(self._directory)) is not None:
             raise DirectoryInUse(path=str(data), holder="a broker that was started separately")
 
-    def _choose(self) -> list[Addresses]:
-        self._record = examine(self._directory, len(self._brokers))  # it may have changed
-        addresses = choose(self._options.port, self._record)
+    def _choose_free_addresses(self) -> list[Addresses]:
+        self._record = examine_directory(self._directory, len(self._brokers))  # it may have changed
+        addresses = choose_addresses(self._options.port, self._record)
         check_free(addresses, self._record)
         return addresses
 
     def _configure(self) -> None:
-        addresses = self._choose()
+        addresses = self._choose_free_addresses()
         self._save_addresses(addresses)
         config: dict[str, Any] = {"limits.stop_timeout_ms": STOP_TIMEOUT_MS}
         if self._is_secure:
-            config |= {**encrypt(self._directory), "security.required": True}
+            config |= {**set_up_tls(self._directory), "security.required": True}
         write_configs(self._directory, len(addresses), config, addresses=addresses)
 
-    async def _access(self) -> dict[str, str]:
-        """Return the files that a client needs. A broker can be ready before it has its token."""
+    async def _wait_for_credential_files(self) -> dict[str, str]:
+        """Wait for the admin token file, which may appear after the broker is ready. Return its path and that
+        of the CA certificate.
+        """
         token = self._directory / "broker-1" / "data" / ADMIN_TOKEN
-        while not token.exists() and not await self._stops_within(FORMER_POLL_SECONDS):
+        while not token.exists() and not await self._wait_for_stop_request(FORMER_POLL_SECONDS):
             pass
-        return {"ca": str(authority_of(self._directory)), "token_file": str(token)}
+        return {"ca": str(ca_certificate_path(self._directory)), "token_file": str(token)}
 
     def _save_addresses(self, addresses: Sequence[Addresses]) -> None:
         """Write the number of brokers and their addresses before any broker can have data."""
@@ -203,7 +214,7 @@ class Supervisor:
         self._record = self._record._replace(peers=peers, is_secure=self._is_secure)
         write_record(self._directory, self._record)
 
-    async def _end_what_began(self) -> None:
+    async def _stop_launched_brokers(self) -> None:
         """Stop the brokers that were launched. Some may not be ready yet."""
         for broker in self._brokers:
             broker.ask_to_stop()
@@ -224,31 +235,32 @@ class Supervisor:
             if self._stopping.is_set():
                 self._on_broker_stopped(broker, status)
                 return
-            lost = lost_part(self._directory, broker.number, self._record)
+            lost = missing_broker_path(self._directory, broker.number, self._record)
             wait = None if lost else restarts.after(time.monotonic() - since if is_ready else 0.0)
             facts = {"broker": broker.number, "status": status, "restart_in_seconds": wait}
             self._tell("broker_ended" if is_ready else "broker_did_not_start", facts)
             if lost:
-                advice = what_to_do(self._record)
+                advice = advice_for_lost_data(self._record)
                 self._tell("broker_lost", {"broker": broker.number, "missing": lost, "advice": advice})
-            if wait is None or await self._stops_within(wait):
+            if wait is None or await self._wait_for_stop_request(wait):
                 return
-            is_ready = await self._comes_back(broker)
+            is_ready = await self._restart_broker(broker)
             if is_ready:
-                self._tell("broker_ready", {**self._facts(broker), "pid": broker.pid})
+                self._tell("broker_ready", {**self._broker_event_fields(broker), "pid": broker.pid})
 
-    async def _comes_back(self, broker: BrokerProcess) -> bool:
+    async def _restart_broker(self, broker: BrokerProcess) -> bool:
         """Start a broker again. Returns whether it became ready; otherwise it is not running."""
         try:
             broker.launch()
-            if await run_async(broker.comes_up(time.monotonic() + START_SECONDS_MAX)):
+            if await run_async(broker.wait_until_ready(time.monotonic() + START_SECONDS_MAX)):
                 return True
-            broker.gave_up(START_SECONDS_MAX)
+            broker.kill_after_start_timeout(START_SECONDS_MAX)
         except (InternalError, OSError):  # OSError: no process or log file could be created
             pass
         return False
 
-    async def _stops_within(self, seconds: float) -> bool:
+    async def _wait_for_stop_request(self, seconds: float) -> bool:
+        """Wait up to `seconds` for a call of `stop`, and return whether it was called."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._stopping.wait()
@@ -260,14 +272,14 @@ class Supervisor:
             self._unclean.append(broker)
             self._tell("broker_failed_to_stop", {"broker": broker.number, "status": status})
 
-    def _facts(self, broker: BrokerProcess) -> dict[str, Any]:
+    def _broker_event_fields(self, broker: BrokerProcess) -> dict[str, Any]:
         return {
             "broker": broker.number,
             **{name: broker.ready.get(name) for name in ("client", "peer", "http")},
         }
 
 
-def ended(status: int | None) -> str:
+def describe_exit(status: int | None) -> str:
     """Describe how a process ended."""
     if status is None:
         return "ended"

@@ -13,12 +13,18 @@ from typing import Any, Final
 import click
 
 from millpond._local.ports import LOOPBACK, is_taken
-from millpond._local.process import without_log
+from millpond._local.process import message_without_log
 from millpond._local.up.addresses import last_port
 from millpond._local.up.cluster_file import BROKERS_MAX
-from millpond._local.up.directory import kept, temporary
-from millpond._local.up.gateway import keep_gateway
-from millpond._local.up.supervisor import STOP_SECONDS_MAX, Supervisor, SupervisorOptions, check, ended
+from millpond._local.up.directory import persistent_directory, temporary_directory
+from millpond._local.up.gateway import supervise_gateway
+from millpond._local.up.supervisor import (
+    STOP_SECONDS_MAX,
+    Supervisor,
+    SupervisorOptions,
+    check,
+    describe_exit,
+)
 from millpond.cli import EXTRAS, FAILED, INTERRUPTED, is_missing
 from millpond.cli.app import Command
 from millpond.cli.interrupts import Interrupts
@@ -29,18 +35,16 @@ from millpond.wire.errors import InternalError, OperationTimeout
 PORT: Final = 7070
 PORT_MAX: Final = 65_535
 GATEWAY_OFFSET: Final = 5
-"""From the first broker's port to the one of the HTTP gateway."""
+"""The offset of the gateway's HTTP port from the first broker's port."""
 OFFSETS: Final = {"mqtt": 6, "kafka": 7}
-"""The same for its other protocols."""
+"""The offsets of the gateway's MQTT and Kafka ports from the first broker's port."""
 NAMES: Final = {"mqtt": "MQTT", "kafka": "Kafka"}
-"""What people call them."""
+"""The display names of these protocols."""
 DIRECTORY: Final = "millpond-data"
 
 
-class _Directory(click.Path):
-    """A directory with a name. An empty argument, such as an unset variable, does not mean the working
-    directory.
-    """
+class _NonEmptyPath(click.Path):
+    """A path option that rejects "", so that an unset shell variable does not mean the working directory."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if value == "":
@@ -58,7 +62,7 @@ class _Directory(click.Path):
 @click.option(
     "--data",
     metavar="DIR",
-    type=_Directory(path_type=Path, file_okay=False),
+    type=_NonEmptyPath(path_type=Path, file_okay=False),
     help=f"The directory that keeps their data between runs.  [default: {DIRECTORY}]",
 )
 @click.option("--ephemeral", is_flag=True, help="Use a temporary directory, and delete it at the end.")
@@ -133,7 +137,9 @@ def command(
     )
     with (
         Interrupts() as interrupts,
-        temporary() if ephemeral else kept(options.directory, lambda: check(options)) as directory,
+        temporary_directory()
+        if ephemeral
+        else persistent_directory(options.directory, lambda: check(options)) as directory,
     ):
         options = replace(options, directory=directory)
         return asyncio.run(_UpCommand(options, interrupts, output=output, gateway=gateway).run())
@@ -169,7 +175,7 @@ class _UpCommand:
                 raise click.ClickException("all brokers have ended; the log above says why")
             self._print_event("stopped", {"clean": clean})
         except (InternalError, OperationTimeout) as error:
-            raise click.ClickException(without_log(error)) from None
+            raise click.ClickException(message_without_log(error)) from None
         except asyncio.CancelledError:
             if not self._signals:
                 raise
@@ -203,7 +209,7 @@ class _UpCommand:
             # Without a token: callers show theirs, and one in the environment is of another cluster.
             encryption = {"MILLPOND_TLS": "0"} if ca is None else {"MILLPOND_CA": ca}
             environment = {**encryption, "MILLPOND_TOKEN": "", "MILLPOND_TOKEN_FILE": ""}
-            keeping = keep_gateway(
+            keeping = supervise_gateway(
                 (f"--http={address}", *self._other_protocol_options()),
                 bootstrap,
                 self._print_event,
@@ -240,9 +246,9 @@ class _UpCommand:
         self._print_event("stopping", {})
         self._stop_gateway()
         self._supervisor.stop()
-        asyncio.get_running_loop().call_later(STOP_SECONDS_MAX, self._too_late)
+        asyncio.get_running_loop().call_later(STOP_SECONDS_MAX, self._on_stop_timeout)
 
-    def _too_late(self) -> None:
+    def _on_stop_timeout(self) -> None:
         assert self._task is not None, "it handles signals"
         self._is_late = True
         self._task.cancel()
@@ -258,7 +264,7 @@ class _UpCommand:
         elif event == "ready":
             self._say_ready(facts)
         else:
-            self._say(_in_words(event, facts))
+            self._say(_describe_event(event, facts))
         if event == "ready" and self._wants_gateway:
             self._start_gateway(facts["bootstrap"], facts.get("ca"))
 
@@ -273,15 +279,15 @@ class _UpCommand:
         for line in (
             f"ready: {counted(len(facts['brokers']), 'broker')} at {bootstrap}",
             "try in another terminal:",
-            *_access_of(facts),
+            *_credential_commands(facts),
             f"  millpond topic create orders{reach}",
             f"  echo hello | millpond produce orders{reach}",
         ):
             self._screen.say(line, STDOUT)
 
 
-def _access_of(facts: Mapping[str, Any]) -> tuple[str, ...]:
-    """Return the commands that let a client into the cluster, as an administrator if it is secure."""
+def _credential_commands(facts: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the shell commands that set or unset the credential variables for this cluster."""
     if "ca" not in facts:
         others = [
             name for name in ("MILLPOND_CA", "MILLPOND_TOKEN", "MILLPOND_TOKEN_FILE") if os.environ.get(name)
@@ -293,7 +299,7 @@ def _access_of(facts: Mapping[str, Any]) -> tuple[str, ...]:
     )
 
 
-def _in_words(event: str, facts: Mapping[str, Any]) -> str:
+def _describe_event(event: str, facts: Mapping[str, Any]) -> str:
     match event:
         case "starting":
             what = f"starting {counted(facts['brokers'], 'broker')}, data in {facts['data_dir']}"
@@ -304,14 +310,14 @@ def _in_words(event: str, facts: Mapping[str, Any]) -> str:
         case "broker_ready":
             return "broker {broker} is ready again, pid {pid}".format_map(facts)
         case "broker_ended" | "broker_did_not_start":
-            how = ended(facts["status"]) if event == "broker_ended" else "did not start"
+            how = describe_exit(facts["status"]) if event == "broker_ended" else "did not start"
             wait = facts["restart_in_seconds"]
             then = "and will not be restarted" if wait is None else f"and will be restarted in {wait:g} s"
             return f"broker {facts['broker']} {how}, {then}"
         case "broker_lost":
             return "broker {broker} has lost its data ({missing} is missing): {advice}".format_map(facts)
         case "broker_failed_to_stop":
-            return f"broker {facts['broker']} {ended(facts['status'])} instead of stopping cleanly"
+            return f"broker {facts['broker']} {describe_exit(facts['status'])} instead of stopping cleanly"
         case "gateway_ready":
             also = "".join(f"; {name} at {facts[key]}" for key, name in NAMES.items() if key in facts)
             http = "HTTP for other programs: http://{http}, with its documentation at /docs".format_map(facts)
@@ -325,7 +331,7 @@ def _in_words(event: str, facts: Mapping[str, Any]) -> str:
         case "gateway_ended":
             wait = facts["restart_in_seconds"]
             then = "and will not be restarted" if wait is None else f"and will be restarted in {wait:g} s"
-            return f"the HTTP gateway {ended(facts['status'])}, {then}"
+            return f"the HTTP gateway {describe_exit(facts['status'])}, {then}"
         case "stopping":
             return "stopping; press Ctrl-C again to kill the brokers"
         case "stopped":
