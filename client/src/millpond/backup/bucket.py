@@ -44,9 +44,12 @@ _WORD: Final = re.compile(r".*_(ACCESS_KEY_ID|SECRET_ACCESS_KEY|TOKEN|REGION|ACC
 """Variables whose values go into headers and host names."""
 _MESSAGE: Final = re.compile(r"<Message>([^<]+)</Message>")
 """The store's own message in an error response of S3 and compatible stores."""
-_AWAY: Final = re.compile(r"HTTP error: (?!builder)|status code: (408|429|50[0234])|<Code>RequestTimeout<")
+_TRANSIENT_ERROR: Final = re.compile(
+    r"HTTP error: (?!builder)|status code: (408|429|50[0234])|<Code>RequestTimeout<"
+)
 _NO_CREDENTIALS: Final = re.compile(r"/latest/api/token|/computeMetadata/|/metadata/identity/")
-"""Without credentials, the library asks the metadata service that only machines in a cloud have."""
+"""Matches errors of requests to a cloud's metadata service, which the library makes if it has no credentials.
+"""
 
 
 def check_settings(url: str, environment: Mapping[str, str]) -> None:
@@ -63,14 +66,14 @@ def check_settings(url: str, environment: Mapping[str, str]) -> None:
             raise InvalidConfig(key=name, reason="it has a space, a line break or a character beyond ASCII")
         if not _ENDPOINT.fullmatch(name):
             continue
-        if not _is_endpoint(value):
+        if not _is_valid_endpoint_url(value):
             raise InvalidConfig(key=name, reason="it must be a URL such as https://HOST or https://HOST:PORT")
         allowed = environment.get("AWS_ALLOW_HTTP", "").lower() in ("1", "true", "on", "yes", "y")
         if name.startswith("AWS_") and value.lower().startswith("http:") and not allowed:
             raise InvalidConfig(key=name, reason="it is not encrypted; AWS_ALLOW_HTTP=true allows that")
 
 
-def _is_endpoint(text: str) -> bool:
+def _is_valid_endpoint_url(text: str) -> bool:
     try:
         return bool(re.fullmatch(r"(?i:https?)://[\w.:@%/\[\]~-]+", text, re.ASCII)) and (
             urlsplit(text).port != 0 and bool(urlsplit(text).hostname)
@@ -80,8 +83,8 @@ def _is_endpoint(text: str) -> bool:
 
 
 class ObjectStore:
-    """Implements `Store`, and `Conditional` for its lock. Raises InvalidConfig for bad settings, and OSError
-    when the store refuses a request or has been unavailable for `timeout` seconds.
+    """Stores backups in a bucket. Implements `Store`, and `Conditional` for its lock. Raises InvalidConfig
+    for bad settings, and OSError if the store refuses a request or is unavailable for `timeout` seconds.
     """
 
     def __init__(self, url: str, *, timeout: Duration = AWAY_SECONDS) -> None:
@@ -96,16 +99,16 @@ class ObjectStore:
         self.where = url
         self._api: Any = obstore
         self._timeout = in_seconds(timeout)
-        self._is_away = False
+        self._is_unavailable = False
         self._lock = BucketLock(self)
         try:
             self._store: Any = from_url(url, retry_config={"max_retries": LIBRARY_RETRIES})
         except (self._api.exceptions.BaseError, ValueError) as error:
-            raise InvalidConfig(key=url, reason=_reason(error)) from None
+            raise InvalidConfig(key=url, reason=_store_message(error)) from None
 
     @asynccontextmanager
     async def locked(self) -> AsyncIterator[None]:
-        """Keep other backups out. Raises DirectoryInUse, as does every write once the lock is lost."""
+        """Hold the bucket's lock. Raises DirectoryInUse, as does every write once the lock is lost."""
         async with self._lock.held():
             yield
 
@@ -128,7 +131,7 @@ class ObjectStore:
     async def read_version(self, name: str) -> tuple[bytes, Any]:
         async def ask() -> tuple[bytes, Any]:
             found = await self._api.get_async(self._store, name)
-            version = _version(found.meta)
+            version = _object_version(found.meta)
             return bytes(await found.bytes_async()), version
 
         return await self._with_retries(ask)
@@ -146,7 +149,9 @@ class ObjectStore:
             errors = self._api.exceptions
             try:
                 mode = "create" if version is None else version
-                if mode and (new := _version(await self._api.put_async(self._store, name, data, mode=mode))):
+                if mode and (
+                    new := _object_version(await self._api.put_async(self._store, name, data, mode=mode))
+                ):
                     return new
                 raise NotImplementedError  # the store reports no versions
             except (errors.AlreadyExistsError, errors.PreconditionError):
@@ -173,21 +178,21 @@ class ObjectStore:
             try:
                 answer = await ask()
             except FileNotFoundError as error:
-                raise FileNotFoundError(errno.ENOENT, _reason(error), self.where) from None
+                raise FileNotFoundError(errno.ENOENT, _store_message(error), self.where) from None
             except self._api.exceptions.BaseError as error:
                 until = until if failures else loop.time() + self._timeout
                 if not is_away(error) or loop.time() >= until:
-                    raise OSError(errno.EIO, _reason(error), self.where) from None
-                if not self._is_away:
-                    self._is_away = True
-                    _log.warning("%s; trying again for %g s", _reason(error), self._timeout)
+                    raise OSError(errno.EIO, _store_message(error), self.where) from None
+                if not self._is_unavailable:
+                    self._is_unavailable = True
+                    _log.warning("%s; trying again for %g s", _store_message(error), self._timeout)
             except Exception as error:  # the class of the library's panics cannot be imported
                 if type(error).__name__ != "RustPanic":
                     raise
                 reason = "no request can be made from this URL and the settings in the environment"
                 raise InvalidConfig(key=self.where, reason=reason) from None
             else:
-                self._is_away = False
+                self._is_unavailable = False
                 return answer
             await asyncio.sleep(
                 min(PAUSE_SECONDS[min(failures, len(PAUSE_SECONDS) - 1)], until - loop.time())
@@ -195,17 +200,21 @@ class ObjectStore:
             failures += 1
 
 
-def _version(meta: Mapping[str, Any]) -> dict[str, Any]:
+def _object_version(meta: Mapping[str, Any]) -> dict[str, Any]:
     return {key: meta[key] for key in ("e_tag", "version") if meta[key] is not None}
 
 
 def is_away(error: Exception) -> bool:
-    """Whether a request failed for a transient reason. The library gives the kind only in its text."""
+    """Whether a request failed for a transient reason. Only the text of the library's error tells."""
     text = str(error)
-    return bool(_AWAY.search(text)) and not _NO_CREDENTIALS.search(text) and "InvalidCertificate" not in text
+    return (
+        bool(_TRANSIENT_ERROR.search(text))
+        and not _NO_CREDENTIALS.search(text)
+        and "InvalidCertificate" not in text
+    )
 
 
-def _reason(error: Exception) -> str:
+def _store_message(error: Exception) -> str:
     """Extract the store's own message from an error, or else the first line."""
     text = str(error)
     line = text.partition("\n")[0]

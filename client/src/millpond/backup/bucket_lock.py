@@ -1,4 +1,4 @@
-"""The lock by which backups in one bucket keep each other out.
+"""The lock that allows only one backup at a time to write to a bucket.
 
 The lock is an object that is only written on condition that it has not changed since it was read. Its holder
 rewrites it every few seconds. Another backup watches it: if it changes, the holder is alive, and if it stays
@@ -35,7 +35,7 @@ _HOLDER_CHARACTERS_MAX: Final = 200
 
 
 class Conditional(Protocol):
-    """Objects with versions, which only the store interprets."""
+    """An object store with conditional writes (compare-and-swap). Versions are opaque to callers."""
 
     where: str
 
@@ -65,7 +65,7 @@ class BucketLock:
     async def held(self) -> AsyncIterator[None]:
         """Hold the lock inside the block. Raises DirectoryInUse and OSError."""
         try:
-            await self._take()
+            await self._acquire()
         except NotImplementedError:
             self._warn_unlocked()
         if not self._is_held:
@@ -91,7 +91,7 @@ class BucketLock:
         """Ensure that the lock is safe for another half lease. Raises DirectoryInUse if it was taken over."""
         await self._renew(after_seconds=LEASE_SECONDS / 2)
 
-    async def _take(self) -> None:
+    async def _acquire(self) -> None:
         loop = asyncio.get_running_loop()
         data, self._version = first = await self._read()
         since, is_told = loop.time(), False
@@ -99,14 +99,14 @@ class BucketLock:
             await asyncio.sleep(POLL_SECONDS)
             data, self._version = now = await self._read()
             if now != first and not data.startswith(_FREE):
-                raise self._in_use(data)
+                raise self._in_use_error(data)
             if not is_told and loop.time() - since > 2 * RENEW_SECONDS:
                 is_told = True
-                _log.warning("%s does not renew its lock; waiting for it to expire", _holder(data))
-        await self._claim()
+                _log.warning("%s does not renew its lock; waiting for it to expire", _describe_holder(data))
+        await self._write_as_holder()
         self._is_held = True
         # Some stores accept conditions and ignore them.
-        if (version := await self._store.write_if(LOCK, self._content(b"held"), None)) is not None:
+        if (version := await self._store.write_if(LOCK, self._lock_content(b"held"), None)) is not None:
             self._version = version
             self._warn_unlocked()
 
@@ -121,26 +121,28 @@ class BucketLock:
 
     async def _renew(self, *, after_seconds: float) -> None:
         def is_due() -> bool:
-            ages = (now - then for now, then in zip(_now(), self._renewed_at, strict=True))
+            ages = (
+                now - then for now, then in zip(_monotonic_and_wall_time(), self._renewed_at, strict=True)
+            )
             return self._is_held and max(ages) >= after_seconds
 
         if is_due():
             async with self._turn:
                 if is_due():
-                    await self._claim()
+                    await self._write_as_holder()
 
-    async def _claim(self) -> None:
-        began = _now()
+    async def _write_as_holder(self) -> None:
+        began = _monotonic_and_wall_time()
         if (other := await self._write(b"held")) is not None:
             self._renewed_at = (0.0, 0.0)
-            raise self._in_use(other)
+            raise self._in_use_error(other)
         self._renewed_at = began
 
     async def _write(self, state: bytes) -> bytes | None:
         """Write the lock and return None. If another backup has written it, return its content instead."""
         data = b""
         for _ in range(ATTEMPTS_MAX):
-            version = await self._store.write_if(LOCK, self._content(state), self._version)
+            version = await self._store.write_if(LOCK, self._lock_content(state), self._version)
             if version is not None:
                 self._version = version
                 return None
@@ -150,8 +152,8 @@ class BucketLock:
             self._version = version
         return data
 
-    def _content(self, state: bytes) -> bytes:
-        """Each write differs from all others, because the version may be a hash of the content."""
+    def _lock_content(self, state: bytes) -> bytes:
+        """Return the bytes of the lock object. They differ each time, as the version may be their hash."""
         self._writes += 1
         holder = f"process {os.getpid()} on {socket.gethostname()}".encode()
         return b"%b %b-%d\n%b\n" % (state, self._token, self._writes, holder)
@@ -162,15 +164,15 @@ class BucketLock:
         except FileNotFoundError:
             return _FREE, None
 
-    def _in_use(self, data: bytes) -> DirectoryInUse:
-        return DirectoryInUse(path=self._store.where, holder=_holder(data))
+    def _in_use_error(self, data: bytes) -> DirectoryInUse:
+        return DirectoryInUse(path=self._store.where, holder=_describe_holder(data))
 
 
-def _holder(data: bytes) -> str:
+def _describe_holder(data: bytes) -> str:
     who = data.partition(b"\n")[2].decode(errors="replace").strip()[:_HOLDER_CHARACTERS_MAX]
     return f"another backup ({who})" if who else "another backup"
 
 
-def _now() -> tuple[float, float]:
-    """Both clocks: the monotonic one stands still while a machine sleeps, and the other can be set back."""
+def _monotonic_and_wall_time() -> tuple[float, float]:
+    """Return monotonic and wall-clock time: the first stops during a suspend, the second can go back."""
     return asyncio.get_running_loop().time(), time.time()

@@ -53,7 +53,7 @@ OF_GATEWAYS: Final = ("mqtt.", "kafka.")
 
 @dataclass(frozen=True, kw_only=True)
 class Restored(AsDict):
-    """What was restored, or would be."""
+    """The result of a restore: counts of what was restored, or would be in a dry run."""
 
     id: str
     topics: int
@@ -64,7 +64,7 @@ class Restored(AsDict):
     notes: tuple[str, ...] = ()
     """Differences from the original, and other things that the operator should know."""
     missing: tuple[str, ...] = ()
-    """What the snapshot lacks, or the cluster has refused. If there is any, the restore is incomplete."""
+    """Data that the snapshot lacks or the cluster refused. If not empty, the restore is incomplete."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -99,9 +99,14 @@ async def restore(
     """
     if as_name is not None and len({*topics}) != 1:
         raise InvalidRequest(reason="exactly one topic can be restored under another name")
-    found = await _snapshots_with(store, snapshot)
-    chosen, notes = await _last_with(store, [snapshot] if snapshot else found, topics)
-    if snapshot is None and not topics and chosen.choice and (whole := await _last_of_all(store, found)):
+    found = await _require_snapshot_ids(store, snapshot)
+    chosen, notes = await _last_snapshot_with_topics(store, [snapshot] if snapshot else found, topics)
+    if (
+        snapshot is None
+        and not topics
+        and chosen.choice
+        and (whole := await _last_full_snapshot_id(store, found))
+    ):
         only = ", ".join(chosen.choice)
         notes.append(f"the last snapshot was made only of {only}; the last of the whole cluster is {whole}")
     if as_name is not None:
@@ -109,7 +114,7 @@ async def restore(
         for name in names.values():
             check_topic_name(name)
         chosen, topics = renamed(chosen, names), [as_name]
-    run = _Restore(client, store, chosen, progress or Silent(), is_beside=as_name is not None)
+    run = _RestoreRun(client, store, chosen, progress or Silent(), is_beside=as_name is not None)
     restored = await run.run(topics, is_dry=dry_run)
     return replace(restored, notes=(*notes, *restored.notes))
 
@@ -121,20 +126,20 @@ async def restore_rights(
     else. This also brings back what was revoked or deleted since; `dry_run` only names it. Users and tokens
     that exist keep their secrets. Raises as `restore`.
     """
-    found = await _snapshots_with(store, snapshot)
+    found = await _require_snapshot_ids(store, snapshot)
     chosen, connection = await read_snapshot(store, snapshot or found[-1]), client.connection
     present = await read_metadata(connection, connection.deadline(None))
     rights, moved = without_moved(chosen.requests, present.requests)
-    added, notes = absent(rights, present.requests, _now_ms()), _of_moved(moved)
+    added, notes = absent(rights, present.requests, _now_ms()), _notes_on_moved_principals(moved)
     if not dry_run:
-        notes += await _repeat(client, rights, RIGHTS)
+        notes += await _replay_requests(client, rights, RIGHTS)
         present = await read_metadata(connection, connection.deadline(None))
         refused = {*absent(rights, present.requests, _now_ms())}
         added = [name for name in added if name not in refused]
     return RestoredRights(id=chosen.id, added=tuple(added), notes=tuple(notes))
 
 
-async def _snapshots_with(store: Store, snapshot: str | None) -> list[str]:
+async def _require_snapshot_ids(store: Store, snapshot: str | None) -> list[str]:
     found = await snapshots(store)
     if not found or snapshot not in (None, *found):
         wanted = "a snapshot" if snapshot is None else f"the snapshot {snapshot}"
@@ -142,7 +147,7 @@ async def _snapshots_with(store: Store, snapshot: str | None) -> list[str]:
     return found
 
 
-async def _repeat(client: Client, requests: Mapping[str, Any], kinds: Sequence[str]) -> list[str]:
+async def _replay_requests(client: Client, requests: Mapping[str, Any], kinds: Sequence[str]) -> list[str]:
     """Send the requests of these kinds. Return a note for each that was refused."""
     return [
         f"left as it was: {refusal}"
@@ -152,7 +157,7 @@ async def _repeat(client: Client, requests: Mapping[str, Any], kinds: Sequence[s
     ]
 
 
-def _of_moved(names: Sequence[str]) -> list[str]:
+def _notes_on_moved_principals(names: Sequence[str]) -> list[str]:
     return (
         [f"no access is restored for those who are in another tenant now: {_name_list(names)}"]
         if names
@@ -168,7 +173,9 @@ def _name_list(names: Sequence[str]) -> str:
     return ", ".join(names[:NAMED_MAX]) + (" and others" if len(names) > NAMED_MAX else "")
 
 
-async def _last_with(store: Store, ids: Sequence[str], topics: Sequence[str]) -> tuple[Snapshot, list[str]]:
+async def _last_snapshot_with_topics(
+    store: Store, ids: Sequence[str], topics: Sequence[str]
+) -> tuple[Snapshot, list[str]]:
     """Return the last snapshot that has all the topics, or else the last of all; and notes on that choice.
 
     Users ask for a topic after it was deleted, when later snapshots may have been made without it.
@@ -182,8 +189,8 @@ async def _last_with(store: Store, ids: Sequence[str], topics: Sequence[str]) ->
     return last, []
 
 
-async def _last_of_all(store: Store, ids: Sequence[str]) -> str | None:
-    """The last of these snapshots that was made of all topics, and can be read."""
+async def _last_full_snapshot_id(store: Store, ids: Sequence[str]) -> str | None:
+    """Return the id of the latest readable snapshot that covers all topics, or None."""
     for name in reversed(ids):
         with suppress(CorruptBatch, UnsupportedFormat):
             if not (await read_snapshot(store, name)).choice:
@@ -214,11 +221,13 @@ def _owners(snapshot: Snapshot, name: str) -> Iterator[str]:
             yield from _owners(snapshot, owner)
 
 
-def _number_of(name: str) -> str:
+def _marker_from_text(name: str) -> str:
     return str(int.from_bytes(hashlib.blake2b(name.encode(), digest_size=6).digest()) + 1)
 
 
-class _Restore:
+class _RestoreRun:
+    """One run of `restore`: creates the topics of a snapshot, fills them, and opens them to clients."""
+
     def __init__(
         self, client: Client, store: Store, snapshot: Snapshot, progress: Progress, *, is_beside: bool
     ) -> None:
@@ -233,14 +242,14 @@ class _Restore:
         self._notes: list[str] = []
         self._missing: list[str] = []
 
-    def _number(self, topic: TopicCopy) -> str:
+    def _restoring_marker(self, topic: TopicCopy) -> str:
         """The value of `restoring`, by which later runs recognise topics that this snapshot began to fill."""
         name = f"{self._snapshot.cluster} {self._snapshot.id} {self._snapshot.created_ms} {topic.id}"
-        return _number_of(name)
+        return _marker_from_text(name)
 
-    def _number_of_end(self) -> str:
+    def _all_filled_marker(self) -> str:
         """The last topic's value of `restoring` once all topics are filled, and only have to be opened."""
-        return _number_of(" ".join(map(self._number, self._topics.values())))
+        return _marker_from_text(" ".join(map(self._restoring_marker, self._topics.values())))
 
     async def run(self, topics: Sequence[str], *, is_dry: bool) -> Restored:
         snapshot = self._snapshot
@@ -252,10 +261,10 @@ class _Restore:
             if (found := [each for each in its if each.topic in self._topics])
         }
         queues = [each for each in snapshot.queues if each.topic in self._topics]
-        is_filled = self._is_filled()
+        is_filled = self._are_topics_filled()
         try:
             if not is_filled:
-                await self._check(positions)
+                await self._check_conflicts(positions)
                 await self._check_schemas(topics)
         except (GroupNotEmpty, InvalidRequest, TopicExists) as error:
             if not is_dry:
@@ -269,14 +278,14 @@ class _Restore:
         records = sum(copy.end - copy.log_start for copy in copies.values())
         self._progress.begin(records)
         if is_dry:
-            await side_by_side(self._verify, copies.values())
+            await side_by_side(self._verify_partition, copies.values())
         elif not is_filled:
-            await self._create()
+            await self._create_topics()
             for group, its in positions.items():
                 await calls.set_positions(self._connection, group, its)
-            await side_by_side(lambda key: self._fill(key, copies[key]), copies)
+            await side_by_side(lambda key: self._fill_partition(key, copies[key]), copies)
             settings = [each for each in snapshot.requests.get("queues", ()) if each["topic"] in self._topics]
-            self._notes += await _repeat(self._client, {"queues": settings}, ["queues"])
+            self._notes += await _replay_requests(self._client, {"queues": settings}, ["queues"])
             await side_by_side(lambda each: calls.set_progress(self._connection, each), queues)
             refusals = await restore_schemas(
                 self._client.admin, snapshot.requests, self._topics if topics else ()
@@ -284,11 +293,11 @@ class _Restore:
             self._missing += [f"a schema was refused: {refusal}" for refusal in refusals]
         if is_filled:
             self._notes.append("an earlier run has filled the topics, and has told of scheduled messages")
-        scheduled = 0 if is_filled else await self._schedule(is_dry=is_dry)
+        scheduled = 0 if is_filled else await self._restore_scheduled(is_dry=is_dry)
         if not topics and not is_filled:
-            await self._restore_the_rest(is_dry=is_dry)
+            await self._restore_rights_and_defaults(is_dry=is_dry)
         if not is_dry:
-            await self._open()
+            await self._open_topics()
         return Restored(
             id=snapshot.id,
             topics=len(self._topics),
@@ -300,30 +309,34 @@ class _Restore:
             missing=tuple(self._missing),
         )
 
-    def _is_filled(self) -> bool:
+    def _are_topics_filled(self) -> bool:
         """Whether an earlier run was interrupted while it opened the topics."""
         known = self._connection.view.topics
         marks = [known[name].config.get("restoring") if name in known else None for name in self._topics]
-        return marks[-1:] == [self._number_of_end()] and None not in marks
+        return marks[-1:] == [self._all_filled_marker()] and None not in marks
 
-    async def _open(self) -> None:
-        """Open all topics. Meanwhile the last one's mark shows that the open ones belong to this restore."""
+    async def _open_topics(self) -> None:
+        """Open the topics to clients by unsetting `restoring`. Until that is done, the last topic's marker
+        tells a later run that the open topics belong to this restore.
+        """
         alter = self._client.admin.alter_topic
         for last in [*self._topics][-1:]:
-            await alter(last, config={"restoring": self._number_of_end()})
+            await alter(last, config={"restoring": self._all_filled_marker()})
         for name in self._topics:
             await alter(name, unset=["restoring"])
 
     # --- checks ---------------------------------------------------------------------------------------
 
-    async def _check(self, positions: dict[str, list[GroupPosition]]) -> None:
-        """Raise if topics or groups block the restore. Groups that read the original leave `positions`."""
+    async def _check_conflicts(self, positions: dict[str, list[GroupPosition]]) -> None:
+        """Raise if topics or groups block the restore. In a restore under another name, groups with members
+        are removed from `positions` instead.
+        """
         await catch_up(self._connection, self._connection.deadline(None))
         known = self._connection.view.topics
         there = [
             name
             for name, topic in self._topics.items()
-            if name in known and known[name].config.get("restoring") != self._number(topic)
+            if name in known and known[name].config.get("restoring") != self._restoring_marker(topic)
         ]
         if half := [name for name in there if known[name].config.get("restoring", "0") != "0"]:
             reason = f"{half[0]} has a part of another snapshot: restore that one, or delete the topic"
@@ -355,14 +368,14 @@ class _Restore:
             if found is not None:
                 raise InvalidRequest(reason=found)
 
-    async def _verify(self, copy: PartitionCopy) -> None:
+    async def _verify_partition(self, copy: PartitionCopy) -> None:
         """Read all pieces of a partition, and verify their checksums."""
         for piece in copy.pieces:
-            data = await self._read(piece)
+            data = await self._read_piece(piece)
             for part in parts_of(data, piece.start):
                 self._progress.add(part.end - part.start, len(part.data))
 
-    async def _read(self, piece: Piece) -> bytes:
+    async def _read_piece(self, piece: Piece) -> bytes:
         """Read and verify a piece. Raises CorruptBatch, which names the file."""
         try:
             data = await self._store.read(piece.file, piece.at, piece.size)
@@ -375,14 +388,14 @@ class _Restore:
 
     # --- topics and records ---------------------------------------------------------------------------
 
-    async def _create(self) -> None:
+    async def _create_topics(self) -> None:
         connection = self._connection
         brokers = sum(broker.state == "running" for broker in connection.view.brokers.values())
         for name, topic in self._topics.items():
             if name in connection.view.topics:
                 continue  # from an earlier run
             request = topic.request
-            config = {**request.get("config", {}), "restoring": self._number(topic)}
+            config = {**request.get("config", {}), "restoring": self._restoring_marker(topic)}
             replicas, min_insync = min(request["replicas"], brokers), request["min_insync"]
             if replicas < request["replicas"]:
                 min_insync = min(min_insync, replicas // 2 + 1)
@@ -413,8 +426,8 @@ class _Restore:
                 min_insync=None,
             )
 
-    async def _fill(self, key: TopicPartition, copy: PartitionCopy) -> None:
-        """Append what a partition lacks. A fail-over can move the end of its log back."""
+    async def _fill_partition(self, key: TopicPartition, copy: PartitionCopy) -> None:
+        """Append the records that a partition still lacks. A fail-over can move its log end back."""
         connection = self._connection
         begins_at = copy.pieces[0].start if copy.pieces else copy.end
         bounds = await calls.append(connection, key, -1, b"")
@@ -426,7 +439,7 @@ class _Restore:
             parts = (
                 nothing_in(bounds.log_end, copy.end)
                 if piece is None
-                else parts_of(await self._read(piece), bounds.log_end, {*self._snapshot.left_out})
+                else parts_of(await self._read_piece(piece), bounds.log_end, {*self._snapshot.left_out})
             )
             bounds = await self._append(key, bounds, parts)
         if bounds.log_start < copy.log_start:
@@ -446,9 +459,9 @@ class _Restore:
 
     # --- the rest -------------------------------------------------------------------------------------
 
-    async def _schedule(self, *, is_dry: bool) -> int:
+    async def _restore_scheduled(self, *, is_dry: bool) -> int:
         """Schedule the snapshot's scheduled messages again. Return how many."""
-        pages = [(piece.start, await self._read(piece)) for piece in self._snapshot.scheduled]
+        pages = [(piece.start, await self._read_piece(piece)) for piece in self._snapshot.scheduled]
         known = self._connection.view
         ids = {
             bytes.fromhex(topic.id): b"" if is_dry else known.topics[name].topic_id
@@ -466,8 +479,8 @@ class _Restore:
         ]
         return sum(map(len, found.values())) - refusals.total()
 
-    async def _restore_the_rest(self, *, is_dry: bool) -> None:
-        """Restore what belongs to no topic, but no access that may have been withdrawn since."""
+    async def _restore_rights_and_defaults(self, *, is_dry: bool) -> None:
+        """Restore queue defaults and access rights, except rights that may have been revoked since."""
         connection, snapshot = self._connection, self._snapshot
         present = await read_metadata(connection, connection.deadline(None))
         rights: Mapping[str, Any] = {}
@@ -480,10 +493,10 @@ class _Restore:
                 " `millpond restore --rights` brings them back"
             )
         rights, moved = without_moved(rights, present.requests)
-        self._notes += _of_moved(moved)
+        self._notes += _notes_on_moved_principals(moved)
         if not is_dry:
-            self._notes += await _repeat(self._client, snapshot.requests, ["queue_defaults"])
-            self._notes += await _repeat(self._client, rights, RIGHTS)
+            self._notes += await _replay_requests(self._client, snapshot.requests, ["queue_defaults"])
+            self._notes += await _replay_requests(self._client, rights, RIGHTS)
 
     async def _last_rights(self) -> Mapping[str, Any]:
         """The rights of the last snapshot, since each snapshot has all rights of its time. Empty if that one

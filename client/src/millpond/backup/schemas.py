@@ -1,4 +1,4 @@
-"""Schemas in a backup. Each version keeps its id, because messages refer to it."""
+"""Backs up and restores schemas. Each version keeps its id, because messages refer to it."""
 
 from __future__ import annotations
 
@@ -37,7 +37,9 @@ async def read_schemas(client: Client) -> dict[str, Any]:
 
 
 async def stranger(admin: Admin, stored: Mapping[str, Any], topics: Collection[str]) -> str | None:
-    """Describe a schema id that means another schema in this cluster: restored messages would be misread."""
+    """Describe the first backed-up schema whose id belongs to a different schema in this cluster, or return
+    None. With such a conflict, restored messages would be misread.
+    """
     there = {each.id for each in await admin.list_schemas(deleted=True)}
     for each in _select_schemas(stored, topics):
         if each["id"] in there:
@@ -64,7 +66,7 @@ async def restore_schemas(admin: Admin, stored: Mapping[str, Any], topics: Colle
     inherited = None if was == now else was
     with_versions = {each["subject"] for each in schemas}
     for subject in sorted(
-        with_versions | (settings.keys() & _subjects(topics) if topics else settings.keys() - {""})
+        with_versions | (settings.keys() & _subjects_of_topics(topics) if topics else settings.keys() - {""})
     ):
         after[subject] = before = (await admin.schema_settings(subject)).as_dict()
         is_new = subject not in there and not any(before.values())
@@ -96,16 +98,16 @@ async def restore_schemas(admin: Admin, stored: Mapping[str, Any], topics: Colle
 
 def _select_schemas(stored: Mapping[str, Any], topics: Collection[str]) -> Sequence[Stored]:
     schemas: Sequence[Stored] = stored.get("schemas", ())
-    return _schemas_of(topics, schemas) if topics else schemas
+    return _schemas_used_by(topics, schemas) if topics else schemas
 
 
-def _subjects(topics: Iterable[str]) -> set[str]:
+def _subjects_of_topics(topics: Iterable[str]) -> set[str]:
     return {f"{topic}-{side}" for topic in topics for side in SIDES}
 
 
-def _schemas_of(topics: Iterable[str], schemas: Sequence[Stored]) -> list[Stored]:
+def _schemas_used_by(topics: Iterable[str], schemas: Sequence[Stored]) -> list[Stored]:
     """The schemas that messages of these topics can have, with all schemas that they refer to."""
-    wanted = _subjects(topics)
+    wanted = _subjects_of_topics(topics)
     for each in reversed(schemas):  # a referenced schema is older, and has a lower id
         if each["subject"] in wanted:
             wanted |= {reference["subject"] for reference in each["references"]}

@@ -29,7 +29,7 @@ UNFINISHED: Final = "unfinished"
 BESIDE: Final = ".new"
 """The suffix of a file until it is completely written."""
 _OURS: Final = frozenset((SNAPSHOTS, FILES, UNFINISHED, LOCK, UNFINISHED + BESIDE))
-_EVERYWHERE: Final = frozenset(
+_SYSTEM_ENTRIES: Final = frozenset(
     ("lost+found", ".DS_Store", "Thumbs.db", "@eaDir", "#recycle", "#snapshot", ".snapshot", ".zfs")
 )
 """What file systems, network storage and file managers put into directories by themselves."""
@@ -39,7 +39,7 @@ FILE_NAME: Final = re.compile(rf"{FILES}/[0-9]{{8}}T[0-9]{{6}}Z-[0-9a-f]{{6}}-[0
 
 
 class Store(Protocol):
-    """Files by name. The names have up to one slash."""
+    """The storage of backups: immutable files, addressed by names with at most one slash."""
 
     where: str
 
@@ -83,14 +83,14 @@ async def opened(
     or settings that cannot work, and OSError.
     """
     if where.lower().startswith("file:/"):
-        where = _path_in(where)
+        where = _path_of_file_url(where)
     elif "://" in where:
         bucket = ObjectStore(where, timeout=timeout)
         async with bucket.locked() if is_new and not is_dry else nullcontext():
             yield bucket
         return
-    root = _root(where, is_new=is_new, is_dry=is_dry)
-    lock = _lock(root, is_writing=is_new and not is_dry)
+    root = _prepare_root(where, is_new=is_new, is_dry=is_dry)
+    lock = _lock_directory(root, is_writing=is_new and not is_dry)
     try:
         if is_new and not is_dry:
             _remove_half_written(root)
@@ -100,14 +100,14 @@ async def opened(
             os.close(lock)
 
 
-def _path_in(url: str) -> str:
+def _path_of_file_url(url: str) -> str:
     found = re.fullmatch(r"file:(?://(?:localhost)?|(?!//))(/.*)", url, re.IGNORECASE)
     if found is None:
         raise InvalidConfig(key="URL", reason=f"{url} names a host; a directory is file:///ABSOLUTE/PATH")
     return unquote(found[1], errors="surrogateescape")
 
 
-def _root(where: str, *, is_new: bool, is_dry: bool) -> Path:
+def _prepare_root(where: str, *, is_new: bool, is_dry: bool) -> Path:
     root = Path(where)
     if is_new and is_dry and not root.exists():
         return root
@@ -115,7 +115,7 @@ def _root(where: str, *, is_new: bool, is_dry: bool) -> Path:
         root.mkdir(mode=0o700, parents=True, exist_ok=True)
     elif not root.is_dir():
         raise NotADataDirectory(path=where, reason="there is no such directory")
-    others = {entry.name for entry in root.iterdir()} - _OURS - _EVERYWHERE
+    others = {entry.name for entry in root.iterdir()} - _OURS - _SYSTEM_ENTRIES
     if others and not any(SNAPSHOT_ID.fullmatch(path.name) for path in root.glob(f"{SNAPSHOTS}/*")):
         raise NotADataDirectory(
             path=where, reason=f"it has other files, such as {min(others)}, and no backup"
@@ -131,7 +131,7 @@ def _remove_half_written(root: Path) -> None:
                 path.unlink()
 
 
-def _lock(root: Path, *, is_writing: bool) -> int | None:
+def _lock_directory(root: Path, *, is_writing: bool) -> int | None:
     """Lock out writers, where possible: some file systems have no locks, and some are read-only."""
     flags = os.O_RDWR | os.O_CREAT if is_writing else os.O_RDONLY
     try:
@@ -153,18 +153,18 @@ def _lock(root: Path, *, is_writing: bool) -> int | None:
 
 
 class DirectoryStore:
-    """Implements `Store`. Only the owner can read the files: they contain records and password hashes."""
+    """A `Store` in a local directory. Only the owner can read it, as it has records and password hashes."""
 
     def __init__(self, root: Path) -> None:
         self.where = str(root)
-        self._root = root
+        self._prepare_root = root
 
     async def names(self, folder: str) -> list[str]:
         return await asyncio.to_thread(self._names, folder)
 
     def _names(self, folder: str) -> list[str]:
         with suppress(FileNotFoundError):
-            names = sorted(entry.name for entry in (self._root / folder).iterdir())
+            names = sorted(entry.name for entry in (self._prepare_root / folder).iterdir())
             return [f"{folder}/{name}" for name in names if not name.endswith(BESIDE)]
         return []
 
@@ -175,19 +175,19 @@ class DirectoryStore:
         found = {}
         for name in self._names(folder):
             with suppress(FileNotFoundError):
-                found[name] = (self._root / name).stat().st_size
+                found[name] = (self._prepare_root / name).stat().st_size
         return found
 
     async def read(self, name: str, at: int = 0, size: int | None = None) -> bytes:
         return await asyncio.to_thread(self._read, name, at, size)
 
     def _read(self, name: str, at: int, size: int | None) -> bytes:
-        with (self._root / name).open("rb") as file:
+        with (self._prepare_root / name).open("rb") as file:
             file.seek(at)
             return file.read(-1 if size is None else size)
 
     async def write(self, name: str, data: bytes) -> None:
-        await asyncio.to_thread(self._write, self._root / name, data)
+        await asyncio.to_thread(self._write, self._prepare_root / name, data)
 
     def _write(self, path: Path, data: bytes) -> None:
         path.parent.mkdir(mode=0o700, exist_ok=True)
@@ -199,17 +199,17 @@ class DirectoryStore:
                 file.flush()
                 os.fsync(descriptor)
             beside.replace(path)
-            _sync(path.parent)
+            _sync_directory(path.parent)
         except OSError as error:
             with suppress(OSError):
                 beside.unlink(missing_ok=True)
             raise type(error)(error.errno, error.strerror, str(path)) from None
 
     async def remove(self, name: str) -> None:
-        await asyncio.to_thread((self._root / name).unlink, missing_ok=True)
+        await asyncio.to_thread((self._prepare_root / name).unlink, missing_ok=True)
 
 
-def _sync(directory: Path) -> None:
+def _sync_directory(directory: Path) -> None:
     """Make an entry durable, where the file system can: network shares often cannot."""
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
@@ -220,5 +220,5 @@ def _sync(directory: Path) -> None:
 
 
 def new_name(prefix: str) -> str:
-    """A name that no other run has."""
+    """Return `prefix` with a random suffix, as a unique name for a backup run."""
     return f"{prefix}-{secrets.token_hex(3)}"

@@ -91,7 +91,7 @@ class Progress(Protocol):
 
 
 class Silent:
-    """A `Progress` that reports nothing."""
+    """A `Progress` that discards all updates."""
 
     def begin(self, records: int) -> None:
         pass
@@ -102,7 +102,9 @@ class Silent:
 
 @dataclass(frozen=True, kw_only=True)
 class Saved(AsDict):
-    """What a run has done. `new_records` and `new_bytes` were copied; the rest was there."""
+    """The result of a backup. `new_records` and `new_bytes` count what this run copied; the other records
+    were in earlier snapshots.
+    """
 
     id: str
     topics: int
@@ -115,12 +117,14 @@ class Saved(AsDict):
     notes: tuple[str, ...] = ()
     """Unexpected things that the operator should know."""
     missing: tuple[str, ...] = ()
-    """What the snapshot lacks, because it could not be read. If there is any, the snapshot is incomplete."""
+    """Data that could not be read. If not empty, the snapshot is incomplete."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Stopped:
-    """What a stopped data directory lacks, which the broker that serves a copy of it does not show."""
+    """The data missing from a stopped broker's data directory. The temporary broker that serves a copy of the
+    directory does not report it.
+    """
 
     absent: Sequence[TopicPartition] = ()
     """Partitions that the directory does not have."""
@@ -149,7 +153,7 @@ class _Counts(NamedTuple):
 
 
 class Listed(_Counts):
-    """A snapshot, and how many topics and records are in it; None: it is damaged."""
+    """A snapshot's id with its counts of topics and records. The counts are None if it is damaged."""
 
     missing: tuple[str, ...] = ()
     """What an incomplete snapshot lacks. Not a field, since programs unpack the tuple."""
@@ -190,18 +194,18 @@ async def back_up(
     report, and OperationTimeout if committed records wait behind a transaction that does not end.
     """
     if keep is not None and not dry_run:
-        await prune(store, keep, _choice(topics))
-    saved = await _Run(client, store, progress or Silent(), stopped).run(topics, is_dry=dry_run)
+        await prune(store, keep, _sorted_topic_names(topics))
+    saved = await _BackupRun(client, store, progress or Silent(), stopped).run(topics, is_dry=dry_run)
     if keep is not None and not dry_run:
-        await prune(store, keep, _choice(topics))
+        await prune(store, keep, _sorted_topic_names(topics))
     return saved
 
 
-def _policy(topic: calls.StoredTopic) -> str:
+def _cleanup_policy(topic: calls.StoredTopic) -> str:
     return str(topic.request.get("config", {}).get("cleanup_policy", "delete"))
 
 
-def _choice(topics: Iterable[str]) -> tuple[str, ...]:
+def _sorted_topic_names(topics: Iterable[str]) -> tuple[str, ...]:
     return tuple(sorted({*topics}))
 
 
@@ -235,14 +239,16 @@ async def prune(store: Store, keep: int, choice: tuple[str, ...] = ()) -> None:
             await store.remove(file)
 
 
-class _Wanted(NamedTuple):
+class _CopyPlan(NamedTuple):
     """A partition to copy: the part that is copied already, and the offset up to which to copy."""
 
     copy: PartitionCopy
     end: int
 
 
-class _Run:
+class _BackupRun:
+    """One run of `back_up`: copies the records that earlier snapshots lack, and writes a new snapshot."""
+
     def __init__(self, client: Client, store: Store, progress: Progress, stopped: Stopped | None) -> None:
         self._client = client
         self._stopped = stopped
@@ -251,10 +257,10 @@ class _Run:
         self._progress = progress
         self._id = datetime.now(UTC).strftime("%Y%m%dT%H%M%SZ")
         """The snapshot's id. Its number is prepended once that is known."""
-        self._writer = _Writer(store, new_name(self._id), self._note_progress)
+        self._writer = _PieceWriter(store, new_name(self._id), self._save_progress_if_due)
         self._copies: dict[TopicPartition, PartitionCopy] = {}
         self._topics: Mapping[str, calls.StoredTopic] = {}
-        self._choice: tuple[str, ...] = ()
+        self._sorted_topic_names: tuple[str, ...] = ()
         self._notes: list[str] = []
         self._noted_at = time.monotonic()
         self._earlier: list[Snapshot] = []
@@ -264,12 +270,12 @@ class _Run:
         """The intact files of earlier runs."""
         self._outage = Outage(client.connection)
         self._damaged = dict.fromkeys(stopped.absent if stopped else (), "is not in the directory")
-        self._lacks: set[str] = set()
+        self._missing_texts: set[str] = set()
         """Descriptions of missing things other than records."""
 
     async def run(self, topics: Sequence[str], *, is_dry: bool) -> Saved:
-        self._choice = _choice(topics)
-        await self._read_earlier()
+        self._sorted_topic_names = _sorted_topic_names(topics)
+        await self._read_earlier_snapshots()
         connection = self._connection
         stored = await calls.read_metadata(connection, connection.deadline(None))
         self._topics = self._select_topics(stored.topics, topics)
@@ -280,13 +286,13 @@ class _Run:
             positions = await self._read_positions()
             queues = await self._read_queues(stored.requests.get("queues", ()))
             scheduled, waiting = ((), 0) if is_dry else await self._read_scheduled()
-            cut = await self._cut()
-            if not is_dry and (later := await self._take_new_topics()) is not None:
+            cut = await self._find_cut_offsets()
+            if not is_dry and (later := await self._add_new_topics()) is not None:
                 if rounds >= ROUNDS_MAX:
                     raise BrokerNotReady(reason="topics are created faster than the backup finds their ends")
                 stored = later
                 continue
-            wanted = self._plan(cut)
+            wanted = self._plan_copies(cut)
             new_records += sum(max(0, each.end - each.copy.end) for each in wanted.values())
             if is_dry:
                 break
@@ -294,7 +300,7 @@ class _Run:
                 has_begun = True
                 self._progress.begin(new_records)
             new_records -= await self._copy_all(wanted, cut)
-            if not await self._take_new_policies() and not cut.is_spoilt:
+            if not await self._adopt_changed_policies() and not cut.is_spoilt:
                 break
             if rounds >= ROUNDS_MAX:
                 await self._save_progress()
@@ -315,7 +321,10 @@ class _Run:
             scheduled=scheduled,
             requests=requests,
             left_out=cut.late.left_out(),
-            missing=(*self._gaps_in(cut_short), *(Gap("", text) for text in sorted(self._lacks))),
+            missing=(
+                *self._describe_gaps(cut_short),
+                *(Gap("", text) for text in sorted(self._missing_texts)),
+            ),
         )
         if not is_dry:
             await self._store.write(f"{SNAPSHOTS}/{self._id}", encode(snapshot))
@@ -338,12 +347,12 @@ class _Run:
     def _is_readable(self, key: TopicPartition) -> bool:
         return key not in self._outage.down and key not in self._damaged
 
-    def _stand_in(self, key: TopicPartition) -> _Wanted:
+    def _plan_for_unreadable(self, key: TopicPartition) -> _CopyPlan:
         before = self._before.get(self._topics[key.topic].id.hex())
         copy = stand_in(self._copies.get(key), before, key.partition, self._files)
-        return _Wanted(copy, copy.end)
+        return _CopyPlan(copy, copy.end)
 
-    def _gaps_in(self, ends: Mapping[TopicPartition, int]) -> Iterator[Gap]:
+    def _describe_gaps(self, ends: Mapping[TopicPartition, int]) -> Iterator[Gap]:
         for key, end in ends.items():
             has = f"its records from offset {end} on are missing" if end else "all its records are missing"
             why = self._damaged.get(key, "has no leader")
@@ -364,8 +373,8 @@ class _Run:
 
     # --- what there is --------------------------------------------------------------------------------
 
-    async def _read_earlier(self) -> None:
-        """Find what earlier runs have copied."""
+    async def _read_earlier_snapshots(self) -> None:
+        """Read earlier snapshots and any unfinished run, to find which records are already copied."""
         found, names = self._earlier, await snapshots(self._store)
         # Snapshots are numbered, because clocks can be set back, and two may be made in one second.
         number = 1 + (int(names[-1].partition("-")[0]) if names else 0)
@@ -376,7 +385,7 @@ class _Run:
             except CorruptBatch as error:
                 self._notes.append(f"{error.reason}; this one does not rely on it")
                 continue
-            if found[-1].choice in ((), self._choice):
+            if found[-1].choice in ((), self._sorted_topic_names):
                 break  # the newer snapshots covered only some of the topics
         with suppress(FileNotFoundError, CorruptBatch):
             found.append(decode(await self._store.read(UNFINISHED)))
@@ -404,21 +413,21 @@ class _Run:
             self._notes.append(note)
         return {name: topic for name, topic in chosen.items() if name in known and name not in restoring}
 
-    async def _take_new_topics(self) -> calls.Stored | None:
+    async def _add_new_topics(self) -> calls.Stored | None:
         """Add the topics that were created meanwhile, since a transaction before the cut may have written to
         them. If there are any, return the metadata that has them.
         """
         now = await calls.read_metadata(self._connection, self._connection.deadline(None))
         self._leave_out_deleted()
-        names = [name for name in self._choice if name in self._topics and name in now.topics]
-        chosen = self._select_topics(now.topics, names) if names or not self._choice else {}
+        names = [name for name in self._sorted_topic_names if name in self._topics and name in now.topics]
+        chosen = self._select_topics(now.topics, names) if names or not self._sorted_topic_names else {}
         if not (new := {name: topic for name, topic in chosen.items() if name not in self._topics}):
             return None
         self._copies = {key: copy for key, copy in self._copies.items() if key.topic not in new}
         self._topics = {**self._topics, **new}
         return now
 
-    async def _take_new_policies(self) -> bool:
+    async def _adopt_changed_policies(self) -> bool:
         """Adopt the settings of topics that have become compacted meanwhile, because their copies may have
         gaps. Return whether there are any.
         """
@@ -426,7 +435,9 @@ class _Run:
         changed = {
             name: topic._replace(request={**topic.request, "config": later.request["config"]})
             for name, topic in self._topics.items()
-            if (later := now.topics.get(name)) and later.id == topic.id and _policy(later) != _policy(topic)
+            if (later := now.topics.get(name))
+            and later.id == topic.id
+            and _cleanup_policy(later) != _cleanup_policy(topic)
         }
         self._topics = {**self._topics, **changed}
         return bool(changed)
@@ -456,7 +467,7 @@ class _Run:
     async def _read_positions(self) -> Mapping[str, Sequence[GroupPosition]]:
         found = await calls.read_positions(self._connection, self._outage)
         if self._outage.affects(GROUPS_TOPIC):
-            self._lacks.add(
+            self._missing_texts.add(
                 f"a partition of {GROUPS_TOPIC} has no leader: the offsets of its groups are missing"
             )
         return found
@@ -467,7 +478,7 @@ class _Run:
         if not self._outage.affects(SCHEMAS_TOPIC):
             with self._outage.tolerated(SCHEMAS_TOPIC):
                 return await read_schemas(self._client)
-        self._lacks.add(f"{SCHEMAS_TOPIC} has no leader: schemas and their settings are missing")
+        self._missing_texts.add(f"{SCHEMAS_TOPIC} has no leader: schemas and their settings are missing")
         return {}
 
     async def _read_queues(self, requests: Iterable[Mapping[str, Any]]) -> tuple[QueueProgress, ...]:
@@ -494,7 +505,7 @@ class _Run:
                     return
             if self._is_deleted(partition.topic):
                 return
-            self._lacks.add(
+            self._missing_texts.add(
                 f"workers of {group} may get messages of {partition.topic} again that were settled"
             )
             if (earlier := self._earlier_progress(*key)) is not None:
@@ -519,12 +530,12 @@ class _Run:
                     if offset is None:
                         break
             if key in self._outage.down:
-                self._lacks.add(
+                self._missing_texts.add(
                     f"{SCHEDULED_TOPIC}-{number} has no leader: its scheduled messages are missing"
                 )
         return tuple(pieces), waiting
 
-    async def _cut(self) -> Cut:
+    async def _find_cut_offsets(self) -> Cut:
         self._leave_out_deleted()
         while True:
             questions = [
@@ -552,18 +563,18 @@ class _Run:
             if not grown:  # otherwise a transaction before the cut may have records in a new partition
                 return cut
 
-    def _plan(self, cut: Cut) -> dict[TopicPartition, _Wanted]:
+    def _plan_copies(self, cut: Cut) -> dict[TopicPartition, _CopyPlan]:
         self._leave_out_deleted()
         known = self._connection.view.topics
         wanted = {
-            key: self._stand_in(key)
+            key: self._plan_for_unreadable(key)
             for name, topic in self._topics.items()
             for number in range(topic.request["partitions"])
             if (key := TopicPartition(name, number)) not in cut.ends
         }
         for key, answer in sorted(item for item in cut.ends.items() if item[0].topic in self._topics):
             if (own := self._copies.get(key)) is not None and answer.log_start <= own.end:
-                wanted[key] = _Wanted(own.from_here_on(answer.log_start), answer.high_watermark)
+                wanted[key] = _CopyPlan(own.from_here_on(answer.log_start), answer.high_watermark)
                 continue
             topic, copied = known[key.topic], self._before.get(known[key.topic].topic_id.hex())
             has_copy = copied is not None and key.partition < len(copied.partitions)
@@ -575,12 +586,12 @@ class _Run:
                 term=topic.partitions[key.partition].leader_epoch,
                 is_compacted=topic.config.get("cleanup_policy", "delete") != "delete",
             )
-            wanted[key] = _Wanted(copy, answer.high_watermark)
+            wanted[key] = _CopyPlan(copy, answer.high_watermark)
         return wanted
 
     # --- copying --------------------------------------------------------------------------------------
 
-    async def _copy_all(self, wanted: dict[TopicPartition, _Wanted], cut: Cut) -> int:
+    async def _copy_all(self, wanted: dict[TopicPartition, _CopyPlan], cut: Cut) -> int:
         """Copy the `wanted` partitions; cut short unreadable ones. Return the number of records missed."""
         self._copies = {key: each.copy for key, each in wanted.items()}
 
@@ -605,7 +616,7 @@ class _Run:
         fewer = 0
         for key in [key for key in wanted if key.topic in self._topics and not self._is_readable(key)]:
             fewer += max(0, wanted[key].end - self._copies[key].end)
-            wanted[key] = self._stand_in(key)
+            wanted[key] = self._plan_for_unreadable(key)
             self._copies[key] = wanted[key].copy
         return fewer
 
@@ -661,7 +672,7 @@ class _Run:
         copy = self._copies[key]
         self._copies[key] = replace(copy, end=end, pieces=(*copy.pieces, piece))
 
-    async def _note_progress(self) -> None:
+    async def _save_progress_if_due(self) -> None:
         """Save the run's progress, at most every SAVE_SECONDS."""
         if time.monotonic() - self._noted_at >= SAVE_SECONDS:
             self._noted_at = time.monotonic()
@@ -669,7 +680,9 @@ class _Run:
 
     async def _save_progress(self) -> None:
         """Save the run's progress, so that another run can continue from there."""
-        files = {file for copy in self._copies.values() for file in _files(copy)} - {self._writer.name}
+        files = {file for copy in self._copies.values() for file in _files_of_copy(copy)} - {
+            self._writer.name
+        }
         copies = {key: durable(copy, files) for key, copy in self._copies.items()}
         snapshot = replace(self._snapshot(b"", copies), is_whole=False)
         await self._store.write(UNFINISHED, encode(snapshot))
@@ -682,7 +695,7 @@ class _Run:
         return Snapshot(
             id=self._id,
             created_ms=time.time_ns() // 1_000_000,
-            choice=self._choice,
+            choice=self._sorted_topic_names,
             cluster=cluster.hex(),
             topics={
                 name: TopicCopy(id=topic.id.hex(), request=topic.request, partitions=tuple(by_topic[name]))
@@ -691,12 +704,12 @@ class _Run:
         )
 
 
-def _files(copy: PartitionCopy) -> set[str]:
+def _files_of_copy(copy: PartitionCopy) -> set[str]:
     return {piece.file for piece in copy.pieces}
 
 
-class _Writer:
-    """Puts pieces into files."""
+class _PieceWriter:
+    """Packs pieces of partitions into backup files of about FILE_BYTES."""
 
     def __init__(self, store: Store, run: str, on_written: Callable[[], Any]) -> None:
         self.written_bytes = 0
@@ -725,7 +738,7 @@ class _Writer:
             return piece
 
     async def flush(self) -> None:
-        """Write what is left."""
+        """Write the buffered pieces to the current file, if there are any."""
         async with self._lock:
             if self._size:
                 await self._flush()
@@ -739,7 +752,7 @@ class _Writer:
 
 
 async def side_by_side(work: Callable[[Any], Any], items: Iterable[Any]) -> None:
-    """Run `work` for all items, AT_ONCE at a time."""
+    """Await `work(item)` for every item, with at most AT_ONCE running concurrently."""
     left = iter([*items])
 
     async def some() -> None:
