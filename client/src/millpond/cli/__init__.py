@@ -22,7 +22,7 @@ FAILED: Final = 1
 USAGE_ERROR: Final = 2
 """The exit status of invalid usage, and of a command whose packages are not installed."""
 INCOMPLETE: Final = 3
-"""The exit status of a backup or restore that has done all it could, and lacks something."""
+"""The exit status of a backup or restore that finished with some data missing."""
 INTERRUPTED: Final = 130
 """The exit status after Ctrl-C, as a shell reports it."""
 TERMINATED: Final = 143
@@ -38,7 +38,7 @@ COMPLETION_VARIABLE: Final = "_MILLPOND_COMPLETE"
 
 
 class Command(NamedTuple):
-    """The line in the help, and the extra that the command needs."""
+    """A subcommand's summary in the help, and the package extra that it needs."""
 
     summary: str
     extra: str = "cli"
@@ -77,7 +77,7 @@ COMMANDS: Final[Mapping[str, Command]] = MappingProxyType(
 
 
 class Extra(NamedTuple):
-    """The packages that show that an extra is installed, and what to install for it."""
+    """An optional package extra: the imports that show it is installed, and the name to give to pip."""
 
     packages: tuple[str, ...]
     install: str
@@ -128,26 +128,26 @@ def main(argv: Sequence[str] | None = None) -> int:
     arguments = list(sys.argv[1:] if argv is None else argv)
     if sys.stderr is None:  # closed by `2>&-`; `print` would then write to standard output
         sys.stderr = open(os.devnull, "w", encoding="utf-8")  # noqa: PTH123, SIM115 - a device, open to the end
-    _print_in_any_encoding()
+    _tolerate_non_utf8_output()
     try:
         status = _run(arguments)
         if sys.stdout is not None:  # None if the process was started without one
             sys.stdout.flush()
     except BrokenPipeError:
-        _silence()
+        _silence_broken_streams()
         return 0
     except KeyboardInterrupt as interrupt:
         return TERMINATED if isinstance(interrupt, Terminated) else INTERRUPTED
     except OSError as error:  # an error of the flush; others were reported where they happened
-        _silence()
+        _silence_broken_streams()
         print(f"millpond: cannot write the output: {error.strerror}", file=sys.stderr)
         return FAILED
     return status
 
 
-def _print_in_any_encoding() -> None:
+def _tolerate_non_utf8_output() -> None:
     """If a terminal or locale is not UTF-8, replace characters that it lacks instead of failing."""
-    codecs.register_error(_SIMPLER, _simpler)
+    codecs.register_error(_SIMPLER, _replace_unencodable)
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper) and codecs.lookup(stream.encoding).name != "utf-8":
             stream.reconfigure(errors=_SIMPLER)
@@ -156,13 +156,13 @@ def _print_in_any_encoding() -> None:
 _SIMPLER: Final = "millpond.simpler"
 
 
-def _simpler(error: UnicodeError) -> tuple[str, int]:
+def _replace_unencodable(error: UnicodeError) -> tuple[str, int]:
     assert isinstance(error, UnicodeEncodeError), "it is for writing only"
     missing = error.object[error.start : error.end]
     return "".join("..." if character == "…" else "?" for character in missing), error.end
 
 
-def _silence() -> None:
+def _silence_broken_streams() -> None:
     """Redirect streams that cannot be flushed, or the interpreter's last flush would print an error."""
     for stream in (sys.stdout, sys.stderr):
         if stream is None:
@@ -188,14 +188,16 @@ def _run(arguments: list[str]) -> int:
         case [name, *_] if name in COMMANDS:
             extra = COMMANDS[name].extra
             if is_missing(extra):
-                return _refuse(
+                return _print_usage_error(
                     f"millpond {name} needs the {extra} extra: pip install '{EXTRAS[extra].install}'"
                 )
             from millpond.cli.app import run  # noqa: PLC0415 - needs the extra
 
             return run(arguments)
         case [name, *_]:
-            return _refuse(f"millpond: {name!r} is not a command{_guess(name)}; see: millpond --help")
+            return _print_usage_error(
+                f"millpond: {name!r} is not a command{_did_you_mean(name)}; see: millpond --help"
+            )
     raise AssertionError("every list of arguments is one of these")
 
 
@@ -205,12 +207,12 @@ def is_missing(extra: str) -> bool:
     return any(find_spec(package) is None for package in EXTRAS[extra].packages)
 
 
-def _refuse(line: str) -> int:
+def _print_usage_error(line: str) -> int:
     print(line, file=sys.stderr)
     return USAGE_ERROR
 
 
-def _guess(name: str) -> str:
+def _did_you_mean(name: str) -> str:
     from difflib import get_close_matches  # noqa: PLC0415 - only for a mistake
 
     close = get_close_matches(name, COMMANDS, n=1)

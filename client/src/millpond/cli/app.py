@@ -42,14 +42,14 @@ class Command(click.Command):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self.help = _blocks_kept(self.help)
+        self.help = _protect_indented_blocks(self.help)
         for param in self.params:
             if isinstance(param, click.Option) and isinstance(param.type, click.IntRange):
                 param.metavar = param.metavar or "N"  # click would print INTEGER RANGE
 
 
 class CommandGroup(click.Group):
-    """A group of commands. `aliases` are other names."""
+    """A group of subcommands. `aliases` maps alternative names to the names of subcommands."""
 
     command_class = Command
     aliases: Mapping[str, str] = {}
@@ -57,13 +57,13 @@ class CommandGroup(click.Group):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         kwargs.setdefault("no_args_is_help", False)  # an error names what is missing, in one line
         super().__init__(*args, **kwargs)
-        self.help = _blocks_kept(self.help)
+        self.help = _protect_indented_blocks(self.help)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         return super().get_command(ctx, self.aliases.get(cmd_name, cmd_name))
 
 
-def _blocks_kept(text: str | None) -> str | None:
+def _protect_indented_blocks(text: str | None) -> str | None:
     """Return the help text with each indented block under a heading protected from rewrapping."""
     if text is None:
         return None
@@ -88,34 +88,36 @@ def run(arguments: Sequence[str]) -> int:
             try:
                 result = root.invoke(context)
             except errors.MillpondError as error:
-                return _tell(described(error, context.invoked_subcommand), FAILED)
+                return _print_error(described(error, context.invoked_subcommand), FAILED)
     except click.exceptions.Exit as done:
         return done.exit_code
     except click.Abort:
         return INTERRUPTED
     except click.UsageError as error:
         place = "" if error.ctx is None else f"; see: {error.ctx.command_path} --help"
-        return _tell(error.format_message().rstrip(".") + place, USAGE_ERROR)
+        return _print_error(error.format_message().rstrip(".") + place, USAGE_ERROR)
     except click.ClickException as error:
-        return _tell(error.format_message(), FAILED)
+        return _print_error(error.format_message(), FAILED)
     except BrokenPipeError:
         raise
     except ModuleNotFoundError as error:
-        return _tell(f"{error}; install it again with: pip install 'millpond[broker,cli]'", USAGE_ERROR)
+        return _print_error(
+            f"{error}; install it again with: pip install 'millpond[broker,cli]'", USAGE_ERROR
+        )
     except OSError as error:
         # An OSError without a file name belongs to standard input or output: all other files have names, and
         # grpc owns the sockets.
         where = "input or output failed" if error.filename is None else error.filename
-        return _tell(f"{where}: {error.strerror or error}", FAILED)
+        return _print_error(f"{where}: {error.strerror or error}", FAILED)
     except (
         UnicodeEncodeError
     ) as error:  # an argument that is not UTF-8; keys and headers may contain any bytes
-        return _tell(f"{error.object!r} is not UTF-8, which names and settings must be", USAGE_ERROR)
+        return _print_error(f"{error.object!r} is not UTF-8, which names and settings must be", USAGE_ERROR)
     except Exception as error:  # a defect is reported in one line too, with how to see more
         if TRACEBACK_VARIABLE in os.environ:
             raise
         kind = type(error).__name__
-        return _tell(
+        return _print_error(
             f"unexpected {kind}: {error}; set {TRACEBACK_VARIABLE}=1 to see where it happened", FAILED
         )
     return result if isinstance(result, int) else 0
@@ -130,6 +132,6 @@ def complete() -> int:
     return 0
 
 
-def _tell(message: str, status: int) -> int:
+def _print_error(message: str, status: int) -> int:
     print("millpond: " + without_secrets(" ".join(message.split())), file=sys.stderr)
     return status

@@ -15,7 +15,7 @@ from millpond.cli.records import Parsed, parse_json
 
 @dataclass(frozen=True, kw_only=True)
 class Format:
-    """How a text, usually a line, becomes a record."""
+    """The options that turn one text of the input, usually a line, into a record."""
 
     json: bool
     key: bytes | None = None
@@ -35,7 +35,7 @@ class Format:
         return Parsed(key, value, self.headers, None)
 
     def skips(self, text: bytes) -> bool:
-        """Whether this is a blank line between records. If lines are values, it is an empty value."""
+        """Whether to skip this text as a blank line. If whole lines are values, a blank one is sent too."""
         if not self.json and (self.separator is None or self.separator in text):
             return False
         return not text or text.isspace()
@@ -88,7 +88,7 @@ class Columns:
         )
 
     def first_over(self, limit_bytes: int) -> int | None:
-        """Return the index of the first record whose value, key and headers are larger together."""
+        """Return the index of the first record whose value, key and headers exceed `limit_bytes`, or None."""
         for index, value in enumerate(self.values):
             size = 0 if value is None else len(value)
             if self.keys is not None:

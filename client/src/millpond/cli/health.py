@@ -23,7 +23,9 @@ NAMED_MAX: Final = 5
 
 @dataclass(frozen=True, kw_only=True)
 class Problem:
-    """A problem. With `harmful`, the cluster is not healthy."""
+    """One kind of problem in a cluster: `says` describes it, `do` gives advice, and `first` names the first
+    affected items. If it is `harmful`, the cluster is not healthy.
+    """
 
     name: str
     count: int
@@ -38,7 +40,7 @@ class Problem:
 
     @property
     def line(self) -> str:
-        """Return the problem in words, with the first few names."""
+        """The description of the problem, followed by the first affected items."""
         more = f", and {self.count - len(self.first):,} more" if self.count > len(self.first) else ""
         return f"{self.says}: {', '.join(self.first)}{more}" if self.first else self.says
 
@@ -95,24 +97,26 @@ class _PartitionHealth:
 
 
 @dataclass(frozen=True)
-class _Kind:
+class _PartitionProblemKind:
+    """A kind of partition problem: the test for it (`is_so`), its description (`says`) and advice (`do`)."""
+
     name: str
     is_so: Callable[[_PartitionHealth], bool]
     says: str
     do: str
     harmful: bool = True
     lacks_replicas: bool = False
-    """Whether `do` asks to start brokers. If they are running, `_see_logs` replaces it."""
+    """Whether `do` asks to start brokers. If they are running, `_advice_to_see_logs` replaces it."""
 
 
 _OF_PARTITIONS: Final = (
-    _Kind(
+    _PartitionProblemKind(
         "offline",
         lambda placed: placed.is_offline,
         "without a leader, whose brokers are all down",
         "start these brokers; only they have the records. To see which: millpond topic describe TOPIC{b}",
     ),
-    _Kind(
+    _PartitionProblemKind(
         "without_leader",
         lambda placed: not placed.is_led and not placed.is_offline and not placed.leader_is_silent,
         "without a leader",
@@ -120,27 +124,27 @@ _OF_PARTITIONS: Final = (
         " are lost: millpond cluster elect-leaders --topic TOPIC --partition P --unclean{b}; this loses"
         " records",
     ),
-    _Kind(
+    _PartitionProblemKind(
         "leader_silent",
         lambda placed: placed.leader_is_silent,
         "whose leader does not answer or is not ready",
         "wait some seconds; if the leader is down, another replica in sync takes over",
     ),
-    _Kind(
+    _PartitionProblemKind(
         "under_min_insync",
         lambda placed: placed.is_under_min_insync,
         "below min-insync, refusing records with acks=all",
         "start the brokers of the missing replicas; producers continue once these have caught up",
         lacks_replicas=True,
     ),
-    _Kind(
+    _PartitionProblemKind(
         "under_replicated",
         lambda placed: placed.is_under_replicated and not placed.is_under_min_insync,
         "under-replicated",
         "start the brokers that are down; replicas on running brokers catch up without help",
         lacks_replicas=True,
     ),
-    _Kind(
+    _PartitionProblemKind(
         "not_preferred",
         lambda placed: placed.is_led_by_another,
         "not led by the preferred replica",
@@ -160,12 +164,14 @@ def seen_of(status: ClusterStatus) -> list[TopicDescription]:
     count as one. If the status is old, such a broker is not in sync either.
     """
     return [
-        replace(topic, partitions=tuple(_seen(partition, status) for partition in topic.partitions))
+        replace(
+            topic, partitions=tuple(_as_seen_by_client(partition, status) for partition in topic.partitions)
+        )
         for topic in status.topics
     ]
 
 
-def _seen(partition: PartitionDescription, status: ClusterStatus) -> PartitionDescription:
+def _as_seen_by_client(partition: PartitionDescription, status: ClusterStatus) -> PartitionDescription:
     away = status.silent.keys() | status.not_ready.keys()
     leader = None if partition.leader in away else partition.leader
     if status.current:
@@ -183,22 +189,26 @@ def problems_of(status: ClusterStatus) -> list[Problem]:
         for told, partition in zip(topic.partitions, seen.partitions, strict=True)
     ]
     answering = {broker.id for broker in status.brokers} - status.silent.keys()
-    found = (_of_kind(kind, placed, answering) for kind in _OF_PARTITIONS)
+    found = (_partition_problem(kind, placed, answering) for kind in _OF_PARTITIONS)
     of_partitions = [problem for problem in found if problem is not None]
-    if not status.current or _voters(status).are_few:
+    if not status.current or _count_voters(status).are_few:
         harmful = [problem for problem in of_partitions if problem.harmful]
         of_partitions = [replace(problem, do=LATER) for problem in harmful]
     return [
-        *(_without_controller(status.brokers) if status.current else [_out_of_touch(status)]),
-        *_of_brokers(status),
-        *_told_by_brokers(status),
+        *(
+            _missing_controller_problems(status.brokers)
+            if status.current
+            else [_stale_status_problem(status)]
+        ),
+        *_broker_problems(status),
+        *_problems_reported_by_brokers(status),
         *of_partitions,
-        *_of_throttles(status),
-        *_of_those_who_left(status),
+        *_throttle_problems(status),
+        *_retired_broker_problems(status),
     ]
 
 
-def _left(status: ClusterStatus) -> list[BrokerDescription]:
+def _retired_brokers(status: ClusterStatus) -> list[BrokerDescription]:
     """Return the brokers that were stopped for good: they do not vote and have no replicas."""
     if not status.current:
         return []
@@ -215,8 +225,8 @@ def _left(status: ClusterStatus) -> list[BrokerDescription]:
     ]
 
 
-def _of_those_who_left(status: ClusterStatus) -> Iterable[Problem]:
-    if left := _left(status):
+def _retired_broker_problems(status: ClusterStatus) -> Iterable[Problem]:
+    if left := _retired_brokers(status):
         yield Problem(
             name="left",
             count=len(left),
@@ -227,7 +237,7 @@ def _of_those_who_left(status: ClusterStatus) -> Iterable[Problem]:
         )
 
 
-def _of_throttles(status: ClusterStatus) -> Iterable[Problem]:
+def _throttle_problems(status: ClusterStatus) -> Iterable[Problem]:
     """Report topics with a limit set by `rebalance --throttle`, which removes it at its end unless killed."""
     found = [topic.name for topic in status.topics if is_left(topic.config.get("catch_up_rate", "-1"))]
     if not found or not status.current:
@@ -247,7 +257,9 @@ def _of_throttles(status: ClusterStatus) -> Iterable[Problem]:
     )
 
 
-class _Voters(NamedTuple):
+class _VoterCounts(NamedTuple):
+    """How many voters the cluster has, how many of them answer, and how many of those are not ready."""
+
     known: int
     here: int
     """Voters that answer this client, ready or not, and are therefore running."""
@@ -259,14 +271,14 @@ class _Voters(NamedTuple):
 
     @property
     def are_few(self) -> bool:
-        """Whether there is no majority if the voters that do not answer are down."""
+        """Whether fewer than a majority of the voters answer."""
         return self.known > 0 and self.here < self.needed
 
 
-def _voters(status: ClusterStatus) -> _Voters:
+def _count_voters(status: ClusterStatus) -> _VoterCounts:
     voters = [broker.id for broker in status.brokers if broker.voter]
     here = [voter for voter in voters if voter not in status.silent]
-    return _Voters(len(voters), len(here), sum(voter in status.not_ready for voter in here))
+    return _VoterCounts(len(voters), len(here), sum(voter in status.not_ready for voter in here))
 
 
 def age_of(status: ClusterStatus) -> str:
@@ -278,8 +290,8 @@ def age_of(status: ClusterStatus) -> str:
     return f"{age}, and {less}" if status.behind else age
 
 
-def _out_of_touch(status: ClusterStatus) -> Problem:
-    voters = _voters(status)
+def _stale_status_problem(status: ClusterStatus) -> Problem:
+    voters = _count_voters(status)
     if voters.are_few:
         do = f"start brokers until {voters.needed} of the {voters.known} voters run; now {voters.here} can be"
         do += " reached. The cluster then recovers by itself, with everything that was acknowledged"
@@ -301,7 +313,7 @@ def _out_of_touch(status: ClusterStatus) -> Problem:
     )
 
 
-def _without_controller(brokers: Sequence[BrokerDescription]) -> list[Problem]:
+def _missing_controller_problems(brokers: Sequence[BrokerDescription]) -> list[Problem]:
     if any(broker.controller for broker in brokers):
         return []
     says = "no broker is the controller. Leaders cannot change, and topics cannot be created"
@@ -309,10 +321,10 @@ def _without_controller(brokers: Sequence[BrokerDescription]) -> list[Problem]:
     return [Problem(name="without_controller", count=1, says=says, do=do, first=())]
 
 
-def _of_brokers(status: ClusterStatus) -> Iterable[Problem]:
+def _broker_problems(status: ClusterStatus) -> Iterable[Problem]:
     """Report each broker with a problem once."""
     silent, not_ready = status.silent, status.not_ready
-    left = {each.id for each in _left(status)}
+    left = {each.id for each in _retired_brokers(status)}
     ready = [each for each in status.brokers if each.id not in not_ready and each.id not in left]
 
     def those(*, runs: bool, is_heard: bool) -> list[BrokerDescription]:
@@ -334,7 +346,7 @@ def _of_brokers(status: ClusterStatus) -> Iterable[Problem]:
         "start them: millpond broker --config FILE. Their logs say why they ended",
     )
     wait = "check again in some seconds; brokers that are down are then shown as such"
-    if (voters := _voters(status)).are_few:
+    if (voters := _count_voters(status)).are_few:
         wait = f"start those that are down; with {voters.here} of {voters.known} voters, nothing can change"
     yield from problem(
         "silent",
@@ -358,7 +370,7 @@ def _of_brokers(status: ClusterStatus) -> Iterable[Problem]:
     )
 
 
-_TOLD: Final = {
+_TROUBLE_TEXTS: Final = {
     "disk_full": (
         "with a full disk",
         "free space, or let topics keep less (millpond topic alter TOPIC --config retention_ms=MS{b})",
@@ -385,24 +397,24 @@ _TOLD: Final = {
     ),
 }
 """The troubles that brokers report about themselves, by kind: in words, and what to do."""
-_SEEN_OTHERWISE: Final = "too_few_in_sync"
-"""Left out, because the metadata show it as well, as `under_min_insync`."""
-_PERHAPS: Final = "address_unreachable"
-"""Not necessarily harmful, because clients may use another route than the broker itself."""
+_DUPLICATE_TROUBLE: Final = "too_few_in_sync"
+"""A kind of trouble that is not printed, because it is also reported as `under_min_insync`."""
+_POSSIBLY_HARMLESS_TROUBLE: Final = "address_unreachable"
+"""A kind of trouble that may be harmless, as clients may use another route than the broker itself."""
 
 
-def _told_by_brokers(status: ClusterStatus) -> Iterable[Problem]:
+def _problems_reported_by_brokers(status: ClusterStatus) -> Iterable[Problem]:
     """Report the troubles of the brokers by kind."""
     found: dict[str, list[str]] = {}
     for broker, troubles in sorted(status.troubles.items()):
         for trouble in troubles:
-            if trouble.kind != _SEEN_OTHERWISE:
+            if trouble.kind != _DUPLICATE_TROUBLE:
                 found.setdefault(trouble.kind, []).append(f"broker {broker}: {trouble.text}")
     for kind, told in found.items():
-        says, do = _TOLD.get(kind, ("with a problem", "see the log of that broker"))
+        says, do = _TROUBLE_TEXTS.get(kind, ("with a problem", "see the log of that broker"))
         says = f"{counted(len(told), 'broker')} {says}"
         named = tuple(told[:NAMED_MAX])
-        harmful = kind != _PERHAPS
+        harmful = kind != _POSSIBLY_HARMLESS_TROUBLE
         yield Problem(name=kind, count=len(told), says=says, do=do, first=named, harmful=harmful)
 
 
@@ -411,7 +423,7 @@ def _describe_broker(broker: BrokerDescription, why: str | None) -> str:
     return f"broker {broker.id} ({broker.state}, {broker.address}{reason})"
 
 
-def _see_logs(brokers: set[int]) -> str:
+def _advice_to_see_logs(brokers: set[int]) -> str:
     named = ", ".join(str(broker) for broker in sorted(brokers)[:NAMED_MAX])
     more = ", …" if len(brokers) > NAMED_MAX else ""
     where = "the log of broker" if len(brokers) == 1 else "the logs of brokers"
@@ -421,7 +433,9 @@ def _see_logs(brokers: set[int]) -> str:
     )
 
 
-def _of_kind(kind: _Kind, placed: Sequence[_PartitionHealth], answering: set[int]) -> Problem | None:
+def _partition_problem(
+    kind: _PartitionProblemKind, placed: Sequence[_PartitionHealth], answering: set[int]
+) -> Problem | None:
     found = [each for each in placed if kind.is_so(each)]
     if not found:
         return None
@@ -430,7 +444,7 @@ def _of_kind(kind: _Kind, placed: Sequence[_PartitionHealth], answering: set[int
         name=kind.name,
         count=len(found),
         says=f"{counted(len(found), 'partition')} {kind.says}",
-        do=_see_logs(behind) if kind.lacks_replicas and behind <= answering else kind.do,
+        do=_advice_to_see_logs(behind) if kind.lacks_replicas and behind <= answering else kind.do,
         first=tuple(each.name for each in found[:NAMED_MAX]),
         harmful=kind.harmful,
     )

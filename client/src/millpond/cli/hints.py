@@ -20,7 +20,7 @@ _KEY: Final = "millpond.given"
 
 
 class HintContext(NamedTuple):
-    """The arguments that hints repeat."""
+    """The arguments of the current command that suggested commands repeat."""
 
     bootstrap: str | None = None
     """The value of `-b`. None if the environment or the default names the cluster, which needs no repetition.
@@ -33,8 +33,8 @@ class HintContext(NamedTuple):
 
 
 def remember(bootstrap: str, options: Mapping[str, Any], encryption: Mapping[str, Any] | None = None) -> None:
-    """Remember what the hints of this command repeat. `options` has its own options by name, and `encryption`
-    those that encrypt connections.
+    """Store the arguments that suggested commands repeat. `options`: the command's own options by name.
+    `encryption`: its TLS and token file options.
     """
     context = click.get_current_context()
     source = context.get_parameter_source("bootstrap")
@@ -42,11 +42,11 @@ def remember(bootstrap: str, options: Mapping[str, Any], encryption: Mapping[str
     is_default = source is click.core.ParameterSource.DEFAULT
     topic = options.get("topic") or options.get("name")
     topic = topic if isinstance(topic, str) else HintContext().topic
-    words = [_as_given(name, value) for name, value in (encryption or {}).items() if value is not None]
+    words = [_option_text(name, value) for name, value in (encryption or {}).items() if value is not None]
     context.meta[_KEY] = HintContext(bootstrap if is_named else None, is_default, topic, "".join(words))
 
 
-def _as_given(name: str, value: str | bool) -> str:
+def _option_text(name: str, value: str | bool) -> str:
     if isinstance(value, bool):
         return f" --{name}" if value else f" --no-{name}"
     return f" --{name.replace('_', '-')} {shlex.quote(value)}"
@@ -64,11 +64,11 @@ def is_default_cluster() -> bool:
 
 
 def here(text: str) -> str:
-    """Return the text with commands that reach the same cluster as this one."""
-    return text.replace("{b}", _reach(_current_hint_context()))
+    """Replace `{b}` in the text with the connection options that the current command was given."""
+    return text.replace("{b}", _connect_flags(_current_hint_context()))
 
 
-def _reach(given: HintContext) -> str:
+def _connect_flags(given: HintContext) -> str:
     return ("" if given.bootstrap is None else f" -b {shlex.quote(given.bootstrap)}") + given.encryption
 
 
@@ -90,7 +90,7 @@ HINTS: Final[Mapping[type[errors.MillpondError], str]] = {
 
 
 def described(error: errors.MillpondError, command: str | None = None) -> str:
-    """Return the error in one line, with what to do about it in the failed command."""
+    """Return the error as one line, followed by advice. `command` is the subcommand that failed."""
     if isinstance(error, errors.UnknownTopic) and command == "topic":
         # A command that deletes or alters a topic is not fixed by creating one: the name is probably wrong.
         return here(f"{error}; list them with: millpond topic list{{b}}")
@@ -103,7 +103,7 @@ def described(error: errors.MillpondError, command: str | None = None) -> str:
         tried = ", ".join(f"{', '.join(addresses)} ({reason})" for reason, addresses in alike.items())
         if error.leader_of:
             return here(f"{error}; check the cluster with: millpond cluster status{{b}}")
-        return f"{_unreachable_text(error.tried)}: {tried}; {_to_reach_one(error.tried)}"
+        return f"{_unreachable_text(error.tried)}: {tried}; {_advice_for_unreachable(error.tried)}"
     if isinstance(error, errors.DeliveryFailed | errors.PartialDelivery):
         first = error.first if isinstance(error, errors.DeliveryFailed) else next(iter(error.failed.values()))
         return described(first) if isinstance(first, errors.MillpondError) else str(first)
@@ -113,25 +113,25 @@ def described(error: errors.MillpondError, command: str | None = None) -> str:
     if isinstance(error, errors.OffsetOutOfRange) and (time := as_time(error.offset)):
         hint = f"if you mean a time, write {time}"
     given = _current_hint_context()
-    return f"{error}; {hint.format_map({'topic': given.topic, **error.facts(), 'b': _reach(given)})}"
+    return f"{error}; {hint.format_map({'topic': given.topic, **error.facts(), 'b': _connect_flags(given)})}"
 
 
-def _is_there(tried: Mapping[str, str]) -> bool:
-    """Whether one of the addresses belongs to a running broker."""
+def _any_broker_answered(tried: Mapping[str, str]) -> bool:
+    """Whether a broker at one of the tried addresses answered that it is not ready."""
     from millpond._core.cluster_view import NotReady  # noqa: PLC0415 - help needs none of it
 
     return any(isinstance(reason, NotReady) for reason in tried.values())
 
 
 def _unreachable_text(tried: Mapping[str, str]) -> str:
-    return "no broker is ready" if _is_there(tried) else "no broker could be reached"
+    return "no broker is ready" if _any_broker_answered(tried) else "no broker could be reached"
 
 
-def _to_reach_one(tried: Mapping[str, str]) -> str:
+def _advice_for_unreachable(tried: Mapping[str, str]) -> str:
     """Say what to do if no broker could be reached."""
     from millpond._core.cluster_view import NotTrusted, Unreached  # noqa: PLC0415 - help needs none of it
 
-    if _is_there(tried):
+    if _any_broker_answered(tried):
         return (
             "try again in some seconds. A broker that starts waits for more than half of the voters: start"
             " those that are down, and see what their logs say"

@@ -22,7 +22,7 @@ FORMS: Final = ("lines", "text", "bytes", "json", "file")
 RECORD_BYTES_MAX: Final = 64 << 20
 """The limit for lines, JSON values and files. No topic accepts larger records."""
 
-_MARKS: Final[Mapping[bytes, str]] = MappingProxyType(
+_BYTE_ORDER_MARKS: Final[Mapping[bytes, str]] = MappingProxyType(
     {
         codecs.BOM_UTF32_LE: "utf-32-le",  # before UTF-16, because its mark begins with that of UTF-16
         codecs.BOM_UTF32_BE: "utf-32-be",
@@ -31,7 +31,7 @@ _MARKS: Final[Mapping[bytes, str]] = MappingProxyType(
         codecs.BOM_UTF8: "utf-8",
     }
 )
-_PACKED: Final[Mapping[bytes, str]] = MappingProxyType(
+_COMPRESSED_FORMATS: Final[Mapping[bytes, str]] = MappingProxyType(
     {
         b"\x1f\x8b": "compressed (gzip); unpack it first, as in: gunzip -c FILE | millpond produce …",
         b"\x28\xb5\x2f\xfd": "compressed (zstd); unpack it first, as in: zstd -dc FILE | millpond produce …",
@@ -41,15 +41,15 @@ _PACKED: Final[Mapping[bytes, str]] = MappingProxyType(
     }
 )
 """The first bytes of compressed files, and what to do with each format."""
-_BEGINNINGS: Final = (*_MARKS, *_PACKED)
+_BEGINNINGS: Final = (*_BYTE_ORDER_MARKS, *_COMPRESSED_FORMATS)
 _SNIFFED_BYTES: Final = 64
 
 
 def read_text(file: BinaryIO) -> str:
     """Return a whole file of text in any Unicode encoding, with each line end as a line feed."""
     data = file.read()
-    mark = next((mark for mark in _MARKS if data.startswith(mark)), b"")
-    encoding = _MARKS[mark] if mark else _guess_encoding(data)
+    mark = next((mark for mark in _BYTE_ORDER_MARKS if data.startswith(mark)), b"")
+    encoding = _BYTE_ORDER_MARKS[mark] if mark else _guess_encoding(data)
     try:
         text = data[len(mark) :].decode(encoding)
     except UnicodeDecodeError as error:
@@ -80,12 +80,12 @@ class Input:
         self._start: bytes | None = b""
         """The bytes that were read before the format was known."""
         self._decoder: _Decoder | None = None
-        self._newlines: _Newlines | None = None
+        self._newlines: _NewlineConverter | None = None
         self._splitter: _Splitter = _WholeInput() if form == "file" else Lines(RECORD_BYTES_MAX)
         self._is_first = True
 
     def place(self, number: int) -> str:
-        """Return the name of the record with this number, counted from 1, for messages."""
+        """Describe a record's position for error messages, such as "line 7". `number` counts from 1."""
         if self._form == "file" or self._start is not None:
             return "the input"
         unit = "record" if isinstance(self._splitter, JsonValues) else "line"
@@ -96,9 +96,9 @@ class Input:
         is_end = not piece
         if self._start is not None:
             self._start += piece
-            if not is_end and self._may_go_on(self._start):
+            if not is_end and self._needs_more_bytes(self._start):
                 return []
-            piece = self._begin(self._start)
+            piece = self._detect_format(self._start)
             if self.wrong is not None:
                 return []
             self._start = None
@@ -107,33 +107,33 @@ class Input:
         except ValueError as error:
             self.wrong = str(error)
             return []
-        self._look_at(records, is_end=is_end)
+        self._check_line_ends(records, is_end=is_end)
         return records
 
     # --- the beginning -----------------------------------------------------------------------------------
 
-    def _may_go_on(self, start: bytes) -> bool:
+    def _needs_more_bytes(self, start: bytes) -> bool:
         """Whether more bytes are needed to recognise the format."""
         if self._form in ("bytes", "file"):
             return False
         if self._form == "json":
             is_wide = b"\0" in start or start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
             is_in_a_character = is_wide and len(start) % 4 > 0
-            if is_in_a_character or not _has_a_line(start):
+            if is_in_a_character or not _has_line_or_array(start):
                 return len(start) <= RECORD_BYTES_MAX
         return any(len(start) < len(mark) and mark.startswith(start) for mark in _BEGINNINGS)
 
-    def _begin(self, start: bytes) -> bytes:
-        """Choose how to read the input, and return the rest of its beginning."""
+    def _detect_format(self, start: bytes) -> bytes:
+        """Choose the decoder and splitter from the first bytes, and return them without a byte order mark."""
         if self._form in ("bytes", "file"):
             return start
-        for begin, what in _PACKED.items():
+        for begin, what in _COMPRESSED_FORMATS.items():
             if start.startswith(begin):
                 self.wrong = f"is {what}; --input bytes sends its lines as they are"
                 return b""
-        mark = next((mark for mark in _MARKS if start.startswith(mark)), b"")
+        mark = next((mark for mark in _BYTE_ORDER_MARKS if start.startswith(mark)), b"")
         if mark:
-            encoding = _MARKS[mark]
+            encoding = _BYTE_ORDER_MARKS[mark]
         else:
             encoding = json.detect_encoding(start[:4]) if self._form == "json" else _guess_encoding(start)
         if not mark and encoding != "utf-8" and self._form == "lines":
@@ -146,10 +146,10 @@ class Input:
             self._decoder = _Decoder(encoding)
         if self._form == "json":
             text = start[len(mark) :].decode(encoding, "replace")
-            if _is_of_values(text):
+            if _is_array_or_multiline_json(text):
                 self._splitter = JsonValues(RECORD_BYTES_MAX)
         elif mark or self._form == "text":
-            self._newlines = _Newlines()
+            self._newlines = _NewlineConverter()
         return start[len(mark) :]
 
     # --- the rest ----------------------------------------------------------------------------------------
@@ -161,17 +161,17 @@ class Input:
         if self._newlines is not None:
             piece = self._newlines.feed(piece, is_end=is_end)
         records = self._splitter.feed(piece) if piece else []
-        self._learn_what_is_wrong()
+        self._copy_splitter_error()
         if is_end and self.wrong is None:
             records += self._splitter.end()
-            self._learn_what_is_wrong()
+            self._copy_splitter_error()
         return records
 
-    def _learn_what_is_wrong(self) -> None:
+    def _copy_splitter_error(self) -> None:
         if isinstance(self._splitter, JsonValues):
             self.wrong = self.wrong or self._splitter.wrong
 
-    def _look_at(self, records: list[bytes], *, is_end: bool) -> None:
+    def _check_line_ends(self, records: list[bytes], *, is_end: bool) -> None:
         """Set the notice if the first line shows that line ends remain in the values."""
         if not records or not self._is_first:
             return
@@ -184,13 +184,13 @@ class Input:
             self.notice = "lines end with a carriage return (CRLF), which was kept; --input text removes it"
 
 
-def _has_a_line(start: bytes) -> bool:
+def _has_line_or_array(start: bytes) -> bool:
     """Whether the text has a complete line that is not blank, or an array."""
     text = start.lstrip(b" \t\r\n\0\xef\xbb\xbf\xff\xfe")
     return text.startswith(b"[") or b"\n" in text
 
 
-def _is_of_values(text: str) -> bool:
+def _is_array_or_multiline_json(text: str) -> bool:
     """Whether the JSON text is an array, or has objects that are not on a line each."""
     text = text.lstrip()
     if text.startswith("["):
@@ -219,7 +219,7 @@ def _guess_encoding(start: bytes) -> str:
 
 
 class _Decoder:
-    """Converts text to UTF-8. Text before an invalid place is still returned."""
+    """Converts text to UTF-8. At an invalid byte it sets `wrong`, and returns the whole lines before it."""
 
     def __init__(self, encoding: str) -> None:
         self.wrong: str | None = None
@@ -240,7 +240,7 @@ class _Decoder:
             return valid[: valid.rfind("\n") + 1].encode()
 
 
-class _Newlines:
+class _NewlineConverter:
     """Converts CRLF and CR to newlines."""
 
     def __init__(self) -> None:
@@ -255,7 +255,7 @@ class _Newlines:
 
 
 class _WholeInput:
-    """Returns the whole input as one record."""
+    """A splitter that yields the whole input as one record."""
 
     def __init__(self) -> None:
         self._pieces: list[bytes] = []

@@ -21,13 +21,13 @@ twice, from the shell and from the system, and closing a terminal must not inter
 
 
 class Interrupts:
-    """Within the block, the first of these signals does not end the process. Before there is an event loop,
-    the second one raises KeyboardInterrupt. For the main thread only.
+    """Catches SIGINT, SIGTERM and SIGHUP in a `with` block, so that the first does not end the process. Until
+    `tell` is called, a second signal raises KeyboardInterrupt. For the main thread only.
     """
 
     def __init__(self) -> None:
         self._before: dict[signal.Signals, Any] = {}
-        self._untold = 0
+        self._undelivered_signals = 0
         self._is_asked = False
         self._call: Callable[[], object] | None = None
         self._wakes: tuple[socket.socket, ...] = ()
@@ -36,7 +36,7 @@ class Interrupts:
         for number in NUMBERS:
             if number is signal.SIGHUP and signal.getsignal(number) is signal.SIG_IGN:
                 continue  # nohup: the command must outlive the terminal
-            self._before[number] = signal.signal(number, self._caught)
+            self._before[number] = signal.signal(number, self._on_signal)
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -58,19 +58,21 @@ class Interrupts:
         wake.setblocking(False)
         signal.set_wakeup_fd(wake.fileno(), warn_on_full_buffer=False)
         loop.add_reader(heard, heard.recv, 4096)
-        untold, self._untold = self._untold, 0
+        untold, self._undelivered_signals = self._undelivered_signals, 0
         for _ in range(untold):
             loop.call_soon(call)
 
-    def _caught(self, number: int, _frame: FrameType | None) -> None:
+    def _on_signal(self, number: int, _frame: FrameType | None) -> None:
         # This runs between any two instructions of the main thread, so it only records the signal and raises
         # nothing.
         if number == signal.SIGHUP and self._is_asked:
             return
         self._is_asked = True
         if self._call is None:
-            self._untold += 1
-            if self._untold > 1:  # the second signal ends the command at once; no event loop is running yet
+            self._undelivered_signals += 1
+            if (
+                self._undelivered_signals > 1
+            ):  # the second signal ends the command at once; no event loop is running yet
                 raise KeyboardInterrupt
             return
         with contextlib.suppress(RuntimeError):  # the loop is closed, so everything has been stopped

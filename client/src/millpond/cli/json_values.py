@@ -15,7 +15,7 @@ _LONG_CHARACTERS: Final = 1 << 16
 
 
 def is_cut_off(error: json.JSONDecodeError) -> bool:
-    """Whether the text is only the beginning of a JSON value."""
+    """Whether the decoding error may only mean that the rest of the value has not been read yet."""
     is_at_the_end = error.pos >= len(error.doc.rstrip()) - _CUT_OFF_CHARACTERS
     return error.msg.startswith("Unterminated string") or is_at_the_end
 
@@ -43,23 +43,23 @@ class JsonValues:
         except UnicodeDecodeError:
             self.wrong = "is not UTF-8"
             return []
-        return self._values(is_end=False) if len(self._text) >= self._retry_at else []
+        return self._parse_values(is_end=False) if len(self._text) >= self._retry_at else []
 
     def end(self) -> list[bytes]:
         """Return the remaining values. Sets `wrong` if the last one is incomplete."""
-        values = self._values(is_end=True)
+        values = self._parse_values(is_end=True)
         if self.wrong is None and self._is_in_array:
             self.wrong = "is missing: the input ends before the array does"
         return values
 
-    def _values(self, *, is_end: bool) -> list[bytes]:
+    def _parse_values(self, *, is_end: bool) -> list[bytes]:
         found: list[bytes] = []
         text, at = self._text, 0
         while self.wrong is None:
             at = _end_of_space(text, at)
             if at == len(text):
                 break
-            if self._is_punctuation(text[at]):
+            if self._consume_punctuation(text[at]):
                 at += 1
                 continue
             try:
@@ -82,7 +82,7 @@ class JsonValues:
         self._retry_at = 2 * len(self._text) if len(self._text) > _LONG_CHARACTERS else 0
         return found
 
-    def _is_punctuation(self, character: str) -> bool:
+    def _consume_punctuation(self, character: str) -> bool:
         """Whether the character belongs to the array around the values. Updates the state of that array."""
         if not self._is_in_array:
             self._is_in_array = character == "["

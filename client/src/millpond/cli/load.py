@@ -39,7 +39,7 @@ class Measured:
         return self.messages / self.seconds
 
     def as_dict(self) -> dict[str, Any]:
-        """Return the numbers by name."""
+        """Return the message count, the rate and the latency percentiles as a JSON object."""
         found: dict[str, Any] = {"records": self.messages, "records_per_second": round(self.rate)}
         for name, taken_ns in (("acked", self.acked_ns), ("handled", self.handled_ns)):
             if taken_ns:
@@ -47,7 +47,7 @@ class Measured:
         return found
 
     def verdict(self, rate: float, p99_ms: float) -> str:
-        """Return "passed", or what is wrong."""
+        """Return "passed", or "failed: " and the reasons: lost messages, a low rate or a high p99."""
         reasons = []
         if lost := self.messages - len(self.handled_ns):
             reasons.append(f"{lost} messages were not handled")
@@ -83,7 +83,7 @@ class SteadyLoad:
             ):
                 working = tasks.create_task(worker.run(self._handle))
                 for _ in range(WARM_UP_MESSAGES):
-                    await producer.send(name, self._value(time.perf_counter_ns()))
+                    await producer.send(name, self._stamped_value(time.perf_counter_ns()))
                 seconds = await self._send(producer.topic(name))
                 with suppress(TimeoutError):
                     async with asyncio.timeout(HANDLED_SECONDS_MAX):
@@ -94,7 +94,7 @@ class SteadyLoad:
         handled = list(self._handled_ns.values())
         return Measured(messages=self._messages, seconds=seconds, acked_ns=self._acked_ns, handled_ns=handled)
 
-    def _value(self, sent_at: int) -> bytes:
+    def _stamped_value(self, sent_at: int) -> bytes:
         return sent_at.to_bytes(STAMP_BYTES, "big") + self._filling
 
     async def _handle(self, message: Any) -> None:
@@ -108,17 +108,17 @@ class SteadyLoad:
         """Send all messages at the steady rate, and return the seconds that it took."""
         sent: asyncio.Queue[tuple[int, Any]] = asyncio.Queue()
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._collect(sent))
+            tasks.create_task(self._await_acks(sent))
             self._began = time.perf_counter_ns()
             for number in range(self._messages):
                 early_s = number / self._rate - (time.perf_counter_ns() - self._began) / 1e9
                 if early_s > 0:
                     await asyncio.sleep(early_s)
                 sent_at = time.perf_counter_ns()
-                sent.put_nowait((sent_at, await topic.enqueue(self._value(sent_at))))
+                sent.put_nowait((sent_at, await topic.enqueue(self._stamped_value(sent_at))))
             return (time.perf_counter_ns() - self._began) / 1e9
 
-    async def _collect(self, sent: asyncio.Queue[tuple[int, Any]]) -> None:
+    async def _await_acks(self, sent: asyncio.Queue[tuple[int, Any]]) -> None:
         for _ in range(self._messages):
             sent_at, delivery = await sent.get()
             await delivery

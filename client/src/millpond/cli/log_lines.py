@@ -28,13 +28,13 @@ def readable(line: bytes) -> tuple[str, str]:
         level, name = str(logged["level"]), str(logged["event"])
     except (ValueError, TypeError, KeyError, OverflowError, RecursionError):
         return "", _printable_line(line.decode("utf-8", "replace"))
-    facts = [f"{key}={_value(value)}" for key, value in logged.items() if key not in _HEAD]
+    facts = [f"{key}={_format_value(value)}" for key, value in logged.items() if key not in _HEAD]
     if isinstance(trace := logged.get("trace"), str) and trace.strip():
-        facts.append(f"trace={_value(trace.strip().splitlines()[-1])}")  # the last line has the error
+        facts.append(f"trace={_format_value(trace.strip().splitlines()[-1])}")  # the last line has the error
     return level, _printable_line(" ".join((at[11:23], f"{level:<7}", name, *facts)))
 
 
-def _value(value: Any) -> str:
+def _format_value(value: Any) -> str:
     if isinstance(value, str) and value and not set(value) & set(" ='\"\n"):
         return value
     return json.dumps(value, ensure_ascii=False, separators=(",", ":"))

@@ -18,13 +18,13 @@ FORMATS_HELP: Final = "A table; JSON, one object per line; or YAML, one document
 
 
 def object_text(value: Mapping[str, object], form: str) -> str:
-    """Return one object with a newline. In ASCII, because some readers know other line ends."""
+    """Format an object as a JSON line or YAML document, in ASCII: some readers split lines at U+2028."""
     return yaml_document(value) if form == "yaml" else f"{json.dumps(value)}\n"
 
 
 def print_table(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
     """Print a table whose columns are as wide as their widest cell. Numbers are right-aligned."""
-    texts = [[_text(cell) for cell in row] for row in rows]
+    texts = [[_cell_text(cell) for cell in row] for row in rows]
     right = [
         bool(rows) and all(row[column] is None or type(row[column]) in (int, float) for row in rows)
         for column in range(len(columns))
@@ -38,7 +38,7 @@ def print_table(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> Non
         print("  ".join(cells).rstrip())
 
 
-def _text(cell: object) -> str:
+def _cell_text(cell: object) -> str:
     if cell is None:
         return "-"
     if isinstance(cell, bool):

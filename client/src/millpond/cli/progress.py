@@ -28,7 +28,7 @@ class Progress(Protocol):
 
 
 class NoProgress:
-    """Shows nothing, because standard error is not a terminal."""
+    """A `Progress` that shows nothing, for when standard error is not a terminal or the input is typed."""
 
     def __enter__(self) -> Self:
         return self
@@ -92,7 +92,7 @@ def progress_of(fd: int, stream: TextIO | None) -> Progress:
 
 
 class _Bar:
-    """A bar on standard error, if that is a terminal. A context manager."""
+    """The base of progress bars, which are context managers and only appear if `stream` is a terminal."""
 
     def __init__(self, stream: TextIO | None) -> None:
         self._bar: Any = None
@@ -144,7 +144,7 @@ class MoveBar(_Bar):
 
 
 def move_bar() -> MoveBar:
-    """A bar on standard error."""
+    """Return a progress bar for partition moves, on standard error."""
     return MoveBar(sys.stderr)
 
 
@@ -167,5 +167,5 @@ class RecordBar(_Bar):
 
 
 def record_bar() -> RecordBar:
-    """A bar on standard error."""
+    """Return a progress bar for the records of a backup or restore, on standard error."""
     return RecordBar(sys.stderr)

@@ -180,7 +180,7 @@ def _timestamp_of(value: object) -> int | None:
 
 
 def bytes_of(value: object, what: str) -> bytes | None:
-    """The inverse of `json_of`. Raises ValueError."""
+    """Convert a JSON text, {"base64": …} or null to bytes or None. Raises ValueError, which names `what`."""
     if value is None:
         return None
     if isinstance(value, str):
@@ -197,10 +197,10 @@ def bytes_of(value: object, what: str) -> bytes | None:
 
 
 def headers_of_json(value: object) -> tuple[tuple[str, bytes], ...]:
-    """The inverse of `json_of_headers`: takes a mapping, and pairs. Raises ValueError."""
+    """Convert a JSON object or a list of [name, value] pairs to headers. Raises ValueError."""
     if not value and (value is None or isinstance(value, dict | list)):
         return ()
-    pairs: Iterable[Any] = value.items() if isinstance(value, Mapping) else _pairs(value)
+    pairs: Iterable[Any] = value.items() if isinstance(value, Mapping) else _checked_header_pairs(value)
     headers = []
     for name, content in pairs:
         if not isinstance(name, str):
@@ -213,7 +213,7 @@ def headers_of_json(value: object) -> tuple[tuple[str, bytes], ...]:
     return tuple(headers)
 
 
-def _pairs(value: object) -> list[Any]:
+def _checked_header_pairs(value: object) -> list[Any]:
     if not isinstance(value, list) or not all(isinstance(pair, list) and len(pair) == 2 for pair in value):
         raise ValueError('has "headers" that are neither an object nor [name, value] pairs')
     return value

@@ -103,11 +103,11 @@ def _times_of(
     now = datetime.now(UTC)
     seconds = None if delay is None else seconds_of(delay)
     return Times(
-        seconds, None if at is None else _time(at, now), cron, timezone or "UTC", message_id, interval
+        seconds, None if at is None else _parse_time(at, now), cron, timezone or "UTC", message_id, interval
     )
 
 
-def _time(text: str, now: datetime) -> datetime:
+def _parse_time(text: str, now: datetime) -> datetime:
     try:
         found = position_of(text, (), now)
     except ValueError:
@@ -118,7 +118,7 @@ def _time(text: str, now: datetime) -> datetime:
 
 
 class ScheduleCounts(SendCounts):
-    """The progress of a `ScheduledSender`."""
+    """Counts the messages that a `ScheduledSender` has scheduled."""
 
     def told(self) -> str:
         """Return the counts in one line of text."""

@@ -79,14 +79,14 @@ class Screen:
         width = max(map(len, tails), default=0)
         shown = []
         for (name, tail), colour in zip(tails.items(), itertools.cycle(PREFIX_COLOURS), strict=False):
-            shown += self._new_of(tail, self._colourize(f"{name:<{width}} |", colour))
+            shown += self._format_new_lines(tail, self._colourize(f"{name:<{width}} |", colour))
         if shown:
             self._write(STDERR, "\n".join([*shown, ""]))
         for descriptor, line in said:
             self._write(descriptor, f"{line}\n")
         return bool(shown)
 
-    def _new_of(self, tail: LogTail, prefix: str) -> list[str]:
+    def _format_new_lines(self, tail: LogTail, prefix: str) -> list[str]:
         left_out, lines = tail.lines()
         shown = [f"{prefix} … {left_out:,} bytes left out here: {tail.path}"] if left_out else []
         for line in lines:

@@ -36,8 +36,8 @@ class BadInput(click.ClickException):
 
 @dataclass
 class SendCounts:
-    """The progress. `read` counts lines or other units of the input, and `sent` the records of finished
-    sends.
+    """The counters of a send command. `read` counts lines or other units of the input, and `sent` the records
+    of finished sends.
     """
 
     acks: str
@@ -49,7 +49,7 @@ class SendCounts:
 
     @property
     def done(self) -> int:
-        """The number of records that are finished."""
+        """The number of acknowledged records or, with acks=none, of sent records."""
         return self.sent if self.acks == "none" else self.acknowledged
 
     def told(self) -> str:
@@ -129,7 +129,7 @@ class Sender:
         self._sending: set[asyncio.Task[None]] = set()  # at most `ahead`
 
     async def send(self, columns: Columns) -> None:
-        """Send these columns. Waits only until the send can begin."""
+        """Start sending these columns in a task. Waits only while `ahead` sends are already running."""
         if not columns.values:
             return
         await self._room.acquire()
@@ -144,7 +144,7 @@ class Sender:
         try:
             await self._send_many(columns)
         except RecordTooLarge as error:
-            self._fail(await self._send_before(columns, error))
+            self._fail(await self._send_up_to_oversized(columns, error))
         except PartialDelivery as error:
             self._fail(self._invalid_records_error(columns, error) or self._undelivered_error(columns, error))
         except MillpondError as error:
@@ -168,11 +168,15 @@ class Sender:
         except RecordTooLarge:
             raise  # before anything was sent
         except MillpondError as error:
-            self._count(columns, count - len(error.failed) if isinstance(error, PartialDelivery) else 0)
+            self._add_to_counts(
+                columns, count - len(error.failed) if isinstance(error, PartialDelivery) else 0
+            )
             raise
-        self._count(columns, count)
+        self._add_to_counts(columns, count)
 
-    async def _send_before(self, columns: Columns, error: RecordTooLarge) -> MillpondError | BadInput:
+    async def _send_up_to_oversized(
+        self, columns: Columns, error: RecordTooLarge
+    ) -> MillpondError | BadInput:
         """Send the records before the one that is too large, and return the error to report."""
         index = columns.first_over(error.limit_bytes) if columns.numbers else None
         if index is None:  # not from an input, or over another limit than that of a record
@@ -210,7 +214,7 @@ class Sender:
         where = f"{self._place(columns.numbers[index])} is the first that was not acknowledged{doubt}"
         return BadInput(f"{described(first)}; {where}: resume there")
 
-    def _count(self, columns: Columns, acknowledged: int) -> None:
+    def _add_to_counts(self, columns: Columns, acknowledged: int) -> None:
         self.tally.sent += len(columns.values)
         self.tally.value_bytes += sum(len(value) for value in columns.values if value is not None)
         self.tally.acknowledged += acknowledged

@@ -50,7 +50,7 @@ class CommonOptions:
 
     @property
     def as_objects(self) -> bool:
-        """Whether the output is for a program."""
+        """Whether the output format is JSON or YAML, and not a table."""
         return self.output != "table"
 
     def print_object(self, value: Mapping[str, object]) -> None:
@@ -77,7 +77,7 @@ def common_with(timeout_help: str) -> Callable[[Callable[..., Any]], Callable[..
         def command(*, bootstrap: str, output: str, timeout: float | None, **options: Any) -> Any:
             encryption = {name: options.pop(name) for name in ENCRYPTION}
             remember(bootstrap, options, encryption)
-            with _in_environment(encryption):
+            with _options_in_environment(encryption):
                 return function(CommonOptions(bootstrap=bootstrap, output=output, timeout=timeout), **options)
 
         for option in reversed((*_OPTIONS, timeout_option)):
@@ -88,7 +88,7 @@ def common_with(timeout_help: str) -> Callable[[Callable[..., Any]], Callable[..
 
 
 def patient(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Like `common`, for a command that gives `PATIENT_SECONDS` to `with_client`."""
+    """Like `common`, for a slow command whose calls may take `PATIENT_SECONDS` by default."""
     each = f"[default: {TIMEOUT_SECONDS:g}, and then {PATIENT_SECONDS:g} for each answer]"
     return common_with(f"How many seconds to wait for the cluster.  {each}")(function)
 
@@ -107,9 +107,13 @@ TOKEN_BYTES_MAX: Final = 4096
 
 
 @contextlib.contextmanager
-def _in_environment(encryption: Mapping[str, str | bool | None]) -> Iterator[None]:
-    """Hand these options to every client that the command makes, in this process and in others."""
-    given = {ENCRYPTION[name]: _text(value) for name, value in encryption.items() if value is not None}
+def _options_in_environment(encryption: Mapping[str, str | bool | None]) -> Iterator[None]:
+    """Set the TLS and token options as environment variables during the block, so that every client of the
+    command uses them, also in child processes.
+    """
+    given = {
+        ENCRYPTION[name]: _variable_text(value) for name, value in encryption.items() if value is not None
+    }
     if (token_file := encryption.get("token_file")) is not None:
         given |= _token_variables(Path(str(token_file)))
     before = {name: os.environ.get(name) for name in given}
@@ -124,7 +128,7 @@ def _in_environment(encryption: Mapping[str, str | bool | None]) -> Iterator[Non
                 os.environ[name] = value
 
 
-def _text(value: str | bool) -> str:
+def _variable_text(value: str | bool) -> str:
     return str(int(value)) if isinstance(value, bool) else value
 
 
@@ -229,10 +233,10 @@ def with_client(
             task.cancel()
 
         # Only the main thread receives signals. A signal that the parent process ignored stays ignored.
-        if threading.current_thread() is threading.main_thread() and _ends_by(signal.SIGTERM):
+        if threading.current_thread() is threading.main_thread() and _has_default_handler(signal.SIGTERM):
             asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, terminate)
         try:
-            with _noting_interrupts(interrupts):
+            with _recording_interrupts(interrupts):
                 async with (
                     reach(timeout) if reach else connect(bootstrap, client_id=CLIENT_ID, timeout=timeout)
                 ) as client:
@@ -252,7 +256,7 @@ def with_client(
             raise Terminated from None
         raise
     except ExceptionGroup as group:
-        raise _first(group) from None
+        raise _root_cause(group) from None
 
 
 def _run_beside_program(work: Callable[[], Coroutine[Any, Any, T]]) -> T:
@@ -273,8 +277,8 @@ def _run_beside_program(work: Callable[[], Coroutine[Any, Any, T]]) -> T:
 
 
 @contextlib.contextmanager
-def _noting_interrupts(noted: list[int]) -> Iterator[None]:
-    """Note each Ctrl-C before it is handled as it would have been."""
+def _recording_interrupts(noted: list[int]) -> Iterator[None]:
+    """Append each SIGINT to `noted` during the block, and then call the previous handler."""
     handler = signal.getsignal(signal.SIGINT)
     if threading.current_thread() is not threading.main_thread() or not callable(handler):
         yield
@@ -292,12 +296,12 @@ def _noting_interrupts(noted: list[int]) -> Iterator[None]:
             signal.signal(signal.SIGINT, handler)
 
 
-def _ends_by(number: signal.Signals) -> bool:
+def _has_default_handler(number: signal.Signals) -> bool:
     return signal.getsignal(number) is signal.SIG_DFL
 
 
-def _first(group: BaseExceptionGroup[Any]) -> BaseException:
-    """Return the cause in a group of errors: a known error rather than its consequences."""
+def _root_cause(group: BaseExceptionGroup[Any]) -> BaseException:
+    """Return the error to report from an exception group: the first of a known type, or else the first."""
     leaves: list[BaseException] = []
     waiting: list[BaseException] = [group]
     while waiting:
@@ -324,8 +328,8 @@ def warn_on_stderr() -> None:
         logger.addHandler(_OneLineHandler(logging.WARNING))
 
 
-class _UnlessProgramLogs(logging.Handler):
-    """Prints the client's lines for as long as the program has no handler of its own for them."""
+class _FallbackLogHandler(logging.Handler):
+    """Prints the client's log records on standard error unless the root logger has a handler."""
 
     def emit(self, record: logging.LogRecord) -> None:
         if logging.getLogger().handlers:
@@ -339,7 +343,7 @@ def log_beside_program(level: str | None, *, logs_jobs: bool) -> None:
     """Set up the client's logging after the user's program was imported, keeping the program's setup."""
     logger = logging.getLogger("millpond")
     if not any(not isinstance(handler, logging.NullHandler) for handler in logger.handlers):
-        logger.addHandler(_UnlessProgramLogs())
+        logger.addHandler(_FallbackLogHandler())
     if level is not None:
         logger.setLevel(level.upper())
         if logging.lastResort is not None and not logging.getLogger().handlers:

@@ -24,7 +24,7 @@ CLOSED_CHECK_SECONDS: Final = 0.25
 _GONE: Final = select.POLLERR | select.POLLHUP | select.POLLNVAL
 
 
-class _Ready:
+class _ReadinessPoller:
     """Tells whether a descriptor is ready for reading or writing, and waits until it is."""
 
     def __init__(self, fd: int, event: int) -> None:
@@ -58,7 +58,7 @@ class Source:
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
-        self._ready = _Ready(fd, select.POLLIN)
+        self._ready = _ReadinessPoller(fd, select.POLLIN)
 
     async def read(self) -> bytes:
         """Return the available bytes, up to READ_BYTES, and wait for the first. Empty at the end."""
@@ -111,7 +111,7 @@ class Sink:
 
     def __init__(self) -> None:
         self._fd = -1
-        self._ready: _Ready | None = None
+        self._ready: _ReadinessPoller | None = None
         if sys.stdout is None:
             raise OSError("there is no standard output to write to")
         sys.stdout.flush()  # earlier printed text comes first
@@ -119,7 +119,7 @@ class Sink:
             self._fd = sys.stdout.fileno()
         except (OSError, ValueError):  # in a test or another program, standard output can be a Python object
             return
-        self._ready = _Ready(self._fd, select.POLLOUT)
+        self._ready = _ReadinessPoller(self._fd, select.POLLOUT)
 
     @property
     def interactive(self) -> bool:

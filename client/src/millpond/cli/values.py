@@ -75,11 +75,11 @@ class Seconds(click.FloatRange):
     """The type of an option that takes seconds, or a text such as 30m."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        """See `click.ParamType`."""
-        return super().convert(_number_or_time(value) if isinstance(value, str) else value, param, ctx)
+        """Convert a number or a duration such as 30m to seconds, and check the range."""
+        return super().convert(_parse_duration(value) if isinstance(value, str) else value, param, ctx)
 
 
-def _number_or_time(text: str) -> float:
+def _parse_duration(text: str) -> float:
     try:
         return float(text)
     except ValueError:
@@ -95,7 +95,7 @@ def retries_of(
     if text.endswith("x") and text[:-1].isdecimal():
         return int(text[:-1])
     try:
-        return [_number_or_time(wait) for wait in text.split(",") if wait.strip()]
+        return [_parse_duration(wait) for wait in text.split(",") if wait.strip()]
     except click.BadParameter:
         raise click.BadParameter(
             f"{text!r} is not a list of seconds such as 5,60,3600 or 5s,1m,1h, nor a count such as 3x"
@@ -132,7 +132,7 @@ def as_time(offset: int) -> str | None:
 def position(
     *words: str,
 ) -> Callable[[click.Context, click.Parameter, str | None], str | int | datetime | None]:
-    """Return the callback of an option for one of the words, an offset or a time. None if it is not given."""
+    """Return a click callback that parses one of `words`, an offset or a time, and passes None through."""
 
     def convert(
         _context: click.Context, _parameter: click.Parameter, text: str | None

@@ -17,19 +17,19 @@ _KEY_CHARACTERS_MAX: Final = 900
 
 
 def yaml_document(value: Mapping[str, object]) -> str:
-    """Return one document with its first line, so several can follow each other."""
+    """Return the value as a YAML document that begins with `---`, so that several can be concatenated."""
     return "\n".join(["---", *_lines(value), ""])
 
 
 def _lines(value: object) -> list[str]:
     if isinstance(value, Mapping) and value:
-        return [line for key, content in value.items() for line in _entry(str(key), content)]
+        return [line for key, content in value.items() for line in _mapping_entry_lines(str(key), content)]
     if isinstance(value, list | tuple) and value:
-        return [line for item in value for line in _item(item)]
+        return [line for item in value for line in _list_item_lines(item)]
     return [_scalar(value)]
 
 
-def _entry(key: str, content: object) -> list[str]:
+def _mapping_entry_lines(key: str, content: object) -> list[str]:
     name = _scalar(key)
     is_long = len(name) > _KEY_CHARACTERS_MAX
     before, start = ([f"? {name}"], ":") if is_long else ([], f"{name}:")
@@ -38,7 +38,7 @@ def _entry(key: str, content: object) -> list[str]:
     return [*before, f"{start} {_scalar(content)}"]
 
 
-def _item(item: object) -> list[str]:
+def _list_item_lines(item: object) -> list[str]:
     first, *others = _lines(item)
     return [f"- {first}", *(f"  {line}" for line in others)]
 
@@ -50,7 +50,7 @@ def _is_nested(value: object) -> bool:
 def _scalar(value: object) -> str:
     if isinstance(value, str):
         is_plain = _PLAIN.fullmatch(value) is not None and value.lower() not in _NOT_TEXT
-        return value if is_plain else _ESCAPED.sub(_escaped, json.dumps(value))
+        return value if is_plain else _ESCAPED.sub(_yaml_escape, json.dumps(value))
     if isinstance(value, float):
         if not math.isfinite(value):
             return ".nan" if math.isnan(value) else ".inf" if value > 0 else "-.inf"
@@ -61,7 +61,7 @@ def _scalar(value: object) -> str:
     return json.dumps(value)
 
 
-def _escaped(match: re.Match[str]) -> str:
+def _yaml_escape(match: re.Match[str]) -> str:
     """Replace surrogate pairs of JSON by one character, and escape DEL, as YAML requires."""
     if match[0] == "\x7f":
         return "\\x7f"

@@ -40,7 +40,7 @@ def command() -> None:
     """
 
 
-def _rule(function: click.Command) -> click.Command:
+def _rule_arguments(function: click.Command) -> click.Command:
     """Add the arguments that make up a rule to a command."""
     for name, kind in (("resource", None), ("operation", click.Choice(GRANTED)), ("subject", None)):
         function = click.argument(name, type=kind)(function)
@@ -48,7 +48,7 @@ def _rule(function: click.Command) -> click.Command:
 
 
 @command.command("add")
-@_rule  # type: ignore[arg-type]  # a decorator of functions, as click's own
+@_rule_arguments  # type: ignore[arg-type]  # a decorator of functions, as click's own
 @common
 def add(common: CommonOptions, subject: str, operation: Granted, resource: str) -> None:
     """Allow SUBJECT to read, write or administer RESOURCE.
@@ -69,7 +69,7 @@ def add(common: CommonOptions, subject: str, operation: Granted, resource: str) 
 
 
 @command.command("remove")
-@_rule  # type: ignore[arg-type]  # likewise
+@_rule_arguments  # type: ignore[arg-type]  # likewise
 @common
 def remove(common: CommonOptions, subject: str, operation: Granted, resource: str) -> None:
     """Remove a rule. Who has lost a right by that is refused at once.
@@ -159,7 +159,7 @@ def add_member(common: CommonOptions, party: str, principals: tuple[str, ...]) -
         await client.admin.add_members(party, *principals)
 
     with_client(common, work)
-    _members(common, party, principals, "added")
+    _print_member_change(common, party, principals, "added")
 
 
 @command.command("remove-member")
@@ -179,10 +179,10 @@ def remove_member(common: CommonOptions, party: str, principals: tuple[str, ...]
         await client.admin.remove_members(party, *principals)
 
     with_client(common, work)
-    _members(common, party, principals, "removed")
+    _print_member_change(common, party, principals, "removed")
 
 
-def _members(common: CommonOptions, party: str, principals: tuple[str, ...], done: str) -> None:
+def _print_member_change(common: CommonOptions, party: str, principals: tuple[str, ...], done: str) -> None:
     if common.as_objects:
         common.print_object({"party": party, done: list(principals)})
     else:

@@ -67,7 +67,7 @@ def command(
     """
     from millpond.backup import back_up, opened  # noqa: PLC0415 - help needs none of it
 
-    directory = None if data_dir is None else _Directory(data_dir, where, common)
+    directory = None if data_dir is None else _StoppedDataDirectory(data_dir, where, common)
 
     async def work(client: Client) -> Saved:
         async with opened(where, is_new=True, is_dry=dry_run, timeout=client.connection.timeout) as store:
@@ -85,12 +85,14 @@ def command(
     saved = with_client(common, work, patience=PATIENT_SECONDS, reach=directory.reach if directory else None)
     for note in (*saved.notes, *(f"incomplete: {text}" for text in saved.missing)):
         say(f"millpond: {note}")
-    _print(common, where, saved, dry_run=dry_run)
+    _print_backup_result(common, where, saved, dry_run=dry_run)
     return INCOMPLETE if saved.missing else 0
 
 
-class _Directory:
-    """A stopped data directory as the source of a backup. `lacks` is set by `reach`."""
+class _StoppedDataDirectory:
+    """A stopped broker's data directory as the source of a backup. `reach` sets `lacks` to the data that is
+    missing from it.
+    """
 
     def __init__(self, path: Path, where: str, common: CommonOptions) -> None:
         context = click.get_current_context()
@@ -120,7 +122,7 @@ class _Directory:
                 yield client
 
 
-def _print(common: CommonOptions, where: str, saved: Saved, *, dry_run: bool) -> None:
+def _print_backup_result(common: CommonOptions, where: str, saved: Saved, *, dry_run: bool) -> None:
     if common.as_objects:
         common.print_object({"where": where, "dry_run": dry_run, **saved.as_dict()})
         return

@@ -69,7 +69,9 @@ def command() -> None:
 Measure = Callable[["Client", BenchOptions], Awaitable[dict[str, Any]]]
 
 
-def _load(records: int, records_max: int | None = None) -> Callable[[Measure], Callable[..., Any]]:
+def _with_bench_options(
+    records: int, records_max: int | None = None
+) -> Callable[[Measure], Callable[..., Any]]:
     """Add the options that all benchmarks share, including those of `common`."""
     options = (
         click.option(
@@ -107,7 +109,7 @@ def _load(records: int, records_max: int | None = None) -> Callable[[Measure], C
 
     def decorate(measure: Measure) -> Callable[..., Any]:
         def measured(common: CommonOptions, **asked: Any) -> None:
-            _print(common, with_client(common, lambda client: measure(client, BenchOptions(**asked))))
+            _print_result(common, with_client(common, lambda client: measure(client, BenchOptions(**asked))))
 
         measured.__doc__ = measure.__doc__
         decorated: Callable[..., Any] = measured
@@ -119,7 +121,7 @@ def _load(records: int, records_max: int | None = None) -> Callable[[Measure], C
 
 
 @command.command("produce")
-@_load(RECORDS)
+@_with_bench_options(RECORDS)
 async def produce(client: Client, load: BenchOptions) -> dict[str, Any]:
     """Measure how many records per second can be produced.
 
@@ -129,15 +131,15 @@ async def produce(client: Client, load: BenchOptions) -> dict[str, Any]:
       millpond bench produce
       millpond bench produce --size 1000 --batch-bytes 1048576
     """
-    async with _topic(client, load) as topic:
+    async with _bench_topic(client, load) as topic:
         seconds = await _produce(client, load, topic.name)
-        return _throughput(
+        return _throughput_result(
             "produce", load, topic, records=load.records, size_bytes=load.records * load.size, seconds=seconds
         )
 
 
 @command.command("consume")
-@_load(RECORDS)
+@_with_bench_options(RECORDS)
 async def consume(client: Client, load: BenchOptions) -> dict[str, Any]:
     """Measure how many records per second can be consumed.
 
@@ -148,7 +150,7 @@ async def consume(client: Client, load: BenchOptions) -> dict[str, Any]:
       millpond bench consume --records 1000000
       millpond bench consume --topic orders
     """
-    async with _topic(client, load) as topic:
+    async with _bench_topic(client, load) as topic:
         if load.topic is None:
             await _produce(client, load, topic.name)
         count = size = 0
@@ -160,11 +162,11 @@ async def consume(client: Client, load: BenchOptions) -> dict[str, Any]:
                 if count >= load.records:
                     break
             seconds = time.perf_counter() - began
-        return _throughput("consume", load, topic, records=count, size_bytes=size, seconds=seconds)
+        return _throughput_result("consume", load, topic, records=count, size_bytes=size, seconds=seconds)
 
 
 @command.command("latency")
-@_load(LATENCY_RECORDS, LATENCY_RECORDS_MAX)
+@_with_bench_options(LATENCY_RECORDS, LATENCY_RECORDS_MAX)
 async def latency(client: Client, load: BenchOptions) -> dict[str, Any]:
     """Measure how long an acknowledgement takes.
 
@@ -178,7 +180,7 @@ async def latency(client: Client, load: BenchOptions) -> dict[str, Any]:
     clock = time.perf_counter_ns
     taken_ns: list[int] = []
     async with (
-        _topic(client, load) as topic,
+        _bench_topic(client, load) as topic,
         client.producer(acks="all", batch_bytes=load.batch_bytes) as producer,
     ):
         for _ in range(WARM_UP_RECORDS):
@@ -189,7 +191,7 @@ async def latency(client: Client, load: BenchOptions) -> dict[str, Any]:
             await producer.send(topic.name, value)
             taken_ns.append(clock() - sent_at)
         seconds = (clock() - began) / 1e9
-        result = _throughput(
+        result = _throughput_result(
             "latency", load, topic, records=load.records, size_bytes=load.records * load.size, seconds=seconds
         )
     return {**result, **latencies_of(taken_ns)}
@@ -224,14 +226,14 @@ def load(common: CommonOptions, *, rate: float, seconds: float, size: int, p99_m
     steady = SteadyLoad(round(rate * seconds), rate, size)
     measured = with_client(common, steady.run)
     result = {"bench": "load", **measured.as_dict(), "verdict": measured.verdict(rate, p99_ms)}
-    _print(common, result)
+    _print_result(common, result)
     if result["verdict"] != "passed":
         raise click.exceptions.Exit(FAILED)
 
 
 @asynccontextmanager
-async def _topic(client: Client, load: BenchOptions) -> AsyncIterator[TopicDescription]:
-    """Enter the topic to measure. A topic that the benchmark created is always deleted at the end."""
+async def _bench_topic(client: Client, load: BenchOptions) -> AsyncIterator[TopicDescription]:
+    """Yield the topic to measure. A topic that the benchmark created is always deleted at the end."""
     if load.topic is not None:
         yield await client.admin.describe_topic(load.topic)
         return
@@ -263,7 +265,7 @@ async def _produce(client: Client, load: BenchOptions, topic: str) -> float:
         return time.perf_counter() - began
 
 
-def _throughput(
+def _throughput_result(
     what: str, load: BenchOptions, topic: TopicDescription, *, records: int, size_bytes: int, seconds: float
 ) -> dict[str, Any]:
     return {
@@ -280,7 +282,7 @@ def _throughput(
     }
 
 
-def _print(common: CommonOptions, result: dict[str, Any]) -> None:
+def _print_result(common: CommonOptions, result: dict[str, Any]) -> None:
     if common.as_objects:
         common.print_object(result)
         return

@@ -48,7 +48,7 @@ def brokers(common: CommonOptions) -> None:
 
     found = with_client(common, work)
     if not found.current:
-        say(here(f"millpond: {_how_old(found)}; see: millpond cluster status{{b}}"))
+        say(here(f"millpond: {_stale_status_text(found)}; see: millpond cluster status{{b}}"))
     if common.as_objects:
         for broker in found.brokers:
             common.print_object(broker.as_dict())
@@ -62,7 +62,7 @@ def _state_of(broker: BrokerDescription) -> str:
     return f"{broker.state},leaving" if broker.leaving else broker.state
 
 
-def _how_old(status: ClusterStatus) -> str:
+def _stale_status_text(status: ClusterStatus) -> str:
     return f"{age_of(status)}; this is the last known state"
 
 
@@ -96,33 +96,33 @@ def status(common: CommonOptions) -> None:
     for name, value in {"healthy": "yes" if healthy else "no", **facts}.items():
         print(f"{name.replace('_', ' ') + ':':<20}{'-' if value is None else value}")
     if not found.current:
-        print(f"\n{_how_old(found)}, except for ANSWERS")
+        print(f"\n{_stale_status_text(found)}, except for ANSWERS")
     print()
-    print_table("ID ADDRESS STATE ANSWERS CONTROLLER LEADS REPLICAS".split(), _shares(found, topics))
+    print_table("ID ADDRESS STATE ANSWERS CONTROLLER LEADS REPLICAS".split(), _broker_rows(found, topics))
     for problem in problems:
         print(f"\n{problem.line}\n    {here(problem.do)}")
 
 
-def _shares(status: ClusterStatus, topics: Sequence[TopicDescription]) -> list[tuple[object, ...]]:
+def _broker_rows(status: ClusterStatus, topics: Sequence[TopicDescription]) -> list[tuple[object, ...]]:
     """Return a row for each broker: its state, whether it answers, and the partitions it leads and has."""
     partitions = [partition for topic in topics for partition in topic.partitions]
     leads = Counter(partition.leader for partition in partitions)
     replicas = Counter(replica for partition in partitions for replica in partition.replicas)
     return [
         (
-            *(each.id, each.address, _state_of(each), _answers(each.id, status), each.controller),
+            *(each.id, each.address, _state_of(each), _reachability_cell(each.id, status), each.controller),
             *(leads[each.id], replicas[each.id]),
         )
         for each in status.brokers
     ]
 
 
-def _answers(broker: int, status: ClusterStatus) -> bool | str:
+def _reachability_cell(broker: int, status: ClusterStatus) -> bool | str:
     return "not ready" if broker in status.not_ready else broker not in status.silent
 
 
 def status_of(brokers: Sequence[BrokerDescription], topics: Sequence[TopicDescription]) -> dict[str, Any]:
-    """Return the state of the cluster in a few numbers, which include internal topics."""
+    """Return the controller's id and counts of brokers, topics and partitions, including internal topics."""
     partitions = [(topic, partition) for topic in topics for partition in topic.partitions]
     return {
         "controller": next((broker.id for broker in brokers if broker.controller), None),
@@ -174,10 +174,10 @@ def elect_leaders(
     async def work(client: Client) -> dict[TopicPartition, int]:
         return await client.admin.elect_leaders(topic, partitions=partition or None, unclean=unclean)
 
-    _print_led(common, with_client(common, work))
+    _print_new_leaders(common, with_client(common, work))
 
 
-def _print_led(common: CommonOptions, led: Mapping[TopicPartition, int]) -> None:
+def _print_new_leaders(common: CommonOptions, led: Mapping[TopicPartition, int]) -> None:
     rows = [(key.topic, key.partition, leader) for key, leader in sorted(led.items())]
     if not common.as_objects:
         if rows:
@@ -206,7 +206,7 @@ def drain(common: CommonOptions, broker: int) -> None:
         return await client.admin.drain(broker)
 
     moved, remaining = with_client(common, work)
-    _print_led(common, moved)
+    _print_new_leaders(common, moved)
     if remaining:
         first = min(remaining)
         raise click.ClickException(

@@ -29,7 +29,9 @@ Start = int | datetime | Literal["beginning", "end"]
 Until = int | datetime | Literal["end"]
 
 
-def _fields(_context: click.Context, _parameter: click.Parameter, text: str | None) -> tuple[str, ...] | None:
+def _parse_fields(
+    _context: click.Context, _parameter: click.Parameter, text: str | None
+) -> tuple[str, ...] | None:
     if text is None:
         return None
     fields = tuple(text.split(","))
@@ -77,7 +79,7 @@ def _fields(_context: click.Context, _parameter: click.Parameter, text: str | No
 @click.option(
     "--print",
     "fields",
-    callback=_fields,
+    callback=_parse_fields,
     metavar="FIELD,…",
     help=f"Fields to print, separated by tabs: {', '.join(FIELDS)}.  [default: value]",
 )
@@ -135,7 +137,7 @@ def command(
         raise click.UsageError("--until and --follow exclude each other")
     if follow is None:
         follow = sink.interactive and until is None
-    lines = _exact(common, fields) if exact else _formatter(common, fields)
+    lines = _exact_formatter(common, fields) if exact else _formatter(common, fields)
     options: dict[str, Any] = {
         "start": start,
         "buffer_bytes": BUFFER_BYTES,
@@ -151,14 +153,14 @@ def command(
     async def work(client: Client) -> None:
         ends: dict[int, int] | None = None
         if until is not None:
-            ends = await _ends(client, topic, start, until, partitions, isolation=isolation)
+            ends = await _stop_offsets(client, topic, start, until, partitions, isolation=isolation)
             if not ends:
                 return
             options["partitions"] = tuple(ends)
         async with asyncio.TaskGroup() as tasks:
             watching = tasks.create_task(sink.closed(), name="watching standard output")
             async with client.consumer(topic, **options) as consumer:
-                await _copy(consumer, max_records, ends, lines, sink, commits=group is not None)
+                await _print_records(consumer, max_records, ends, lines, sink, commits=group is not None)
             watching.cancel()
 
     with_client(common, work)
@@ -173,7 +175,7 @@ def patience_s(common: CommonOptions, *, follow: bool) -> float:
     return math.inf if follow else TIMEOUT_SECONDS
 
 
-async def _ends(
+async def _stop_offsets(
     client: Client, topic: str, start: Start, until: Until, partitions: tuple[int, ...], *, isolation: Any
 ) -> dict[int, int]:
     """Return the first offset that is not printed for each partition that has something to print."""
@@ -207,7 +209,7 @@ async def _ends(
     }
 
 
-def _exact(common: CommonOptions, fields: Sequence[str] | None) -> Callable[[Any], bytes]:
+def _exact_formatter(common: CommonOptions, fields: Sequence[str] | None) -> Callable[[Any], bytes]:
     if common.as_objects:
         raise click.UsageError(
             "--exact prints bytes, and -o json and -o yaml print objects: give one of them"
@@ -225,7 +227,7 @@ def _formatter(common: CommonOptions, fields: Sequence[str] | None) -> Callable[
     return lambda batch: plain_lines(batch, fields or ("value",))
 
 
-async def _copy(
+async def _print_records(
     consumer: Consumer[bytes | None, bytes | None],
     records_max: int | None,
     ends: dict[int, int] | None,
@@ -234,7 +236,7 @@ async def _copy(
     *,
     commits: bool,
 ) -> None:
-    """Print records up to the given number and the given offsets. Changes `ends`."""
+    """Print up to `records_max` records, before the offsets in `ends`. Finished partitions leave `ends`."""
     left = sys.maxsize if records_max is None else records_max
     if not left:
         return

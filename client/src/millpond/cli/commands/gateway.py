@@ -17,7 +17,7 @@ from millpond.cli.session import CommonOptions, common_with, warn_on_stderr
 
 HTTP: Final = "127.0.0.1:7075"
 DELIVERY_SECONDS: Final = 5.0
-"""Longer than a fail-over takes, and shorter than callers wait."""
+"""The default delivery timeout: longer than a fail-over takes, and shorter than callers wait."""
 
 
 @click.command("gateway", cls=Command)
@@ -156,15 +156,15 @@ def command(
     """
     if http_key and not http_certificate:
         raise click.UsageError("--http-key needs --http-certificate")
-    mqtt_options = _options_of("mqtt", mqtt, options)
-    kafka_options = _options_of("kafka", kafka, options)
+    mqtt_options = _protocol_options("mqtt", mqtt, options)
+    kafka_options = _protocol_options("kafka", kafka, options)
     from millpond_gateway.process import Kafka, Mqtt, run  # noqa: PLC0415 - needs the extra, for this command only
 
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # our errors contain the same in one line
     warn_on_stderr()
 
     def ready(addresses: Mapping[str, str]) -> None:
-        _show(addresses, "https" if http_certificate else "http", common.output)
+        _print_addresses(addresses, "https" if http_certificate else "http", common.output)
 
     bootstrap = None if is_default_cluster() else common.bootstrap
     delivery_s = common.timeout or DELIVERY_SECONDS
@@ -185,8 +185,8 @@ def command(
     )
 
 
-def _options_of(protocol: str, address: str | None, options: Mapping[str, Any]) -> dict[str, Any]:
-    """The options of one protocol, without its name before theirs. Raises UsageError."""
+def _protocol_options(protocol: str, address: str | None, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options of one protocol, without the protocol's prefix in their names. Raises UsageError."""
     found = {
         name.removeprefix(f"{protocol}_"): value
         for name, value in options.items()
@@ -200,7 +200,7 @@ def _options_of(protocol: str, address: str | None, options: Mapping[str, Any]) 
     return found
 
 
-def _show(addresses: Mapping[str, str], scheme: str, output: str) -> None:
+def _print_addresses(addresses: Mapping[str, str], scheme: str, output: str) -> None:
     """Say where the gateway can be reached."""
     if output != "table":
         print(object_text({"event": "ready", **addresses}, output), end="", flush=True)

@@ -91,10 +91,10 @@ def describe(common: CommonOptions, group: str) -> None:
     print_table("TOPIC PARTITION COMMITTED LOG-END LAG LAG-SECONDS MEMBER".split(), rows)
     for each in found.offsets:
         if each.held_up is not None:
-            print(f"{each.topic}-{each.partition} is held up {_where_and_why(each.held_up)}")
+            print(f"{each.topic}-{each.partition} is held up {_describe_blocking_transaction(each.held_up)}")
 
 
-def _where_and_why(held_up: HeldUp) -> str:
+def _describe_blocking_transaction(held_up: HeldUp) -> str:
     name = held_up.transactional_id
     which = "a transaction" if name is None else f"transaction {name!r}"
     age = "" if held_up.seconds is None else f", open for {held_up.seconds:.1f} s"

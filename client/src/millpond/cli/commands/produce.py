@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from millpond.schedules import Scheduled
 
 DELIVERY_SECONDS: Final = 120.0
-"""The default of the SDK. Records survive a cluster that is down for a minute."""
+"""The delivery timeout, as in the SDK. Records survive a cluster that is down for a minute."""
 SETTLE_SECONDS: Final = 5.0
 """The seconds to wait for acknowledgements after an interrupt. `docker stop` kills after ten."""
 
@@ -160,7 +160,7 @@ def _produce(
     make: Callable[..., Sender] = Sender
     if times is not None:
         tally = ScheduleCounts(options["acks"])
-        make = partial(ScheduledSender, times=times, tell=partial(_tell, common))
+        make = partial(ScheduledSender, times=times, tell=partial(_print_scheduled, common))
     with _open_input(file) as fd:
 
         async def work(client: Client) -> None:
@@ -176,7 +176,7 @@ def _produce(
                         await sender.settle(SETTLE_SECONDS)
                         raise
 
-        _run(common, topic, work, tally)
+        _send_and_report(common, topic, work, tally)
     if records.notice is not None:
         say(f"millpond: {records.notice}")
 
@@ -196,14 +196,14 @@ def _format_of(form: str, key: str | None, key_separator: str | None, headers: t
     )
 
 
-def _tell(common: CommonOptions, scheduled: Scheduled) -> None:
+def _print_scheduled(common: CommonOptions, scheduled: Scheduled) -> None:
     if common.as_objects:
         common.print_object(scheduled.as_dict())
     else:
         print(f"{scheduled.id}  {scheduled.at.isoformat(timespec='seconds')}")
 
 
-def _run(
+def _send_and_report(
     common: CommonOptions, topic: str, work: Callable[[Client], Awaitable[None]], tally: SendCounts
 ) -> None:
     """Send the records, and always report how many were sent."""
@@ -241,7 +241,7 @@ def _open_input(file: str) -> Iterator[int]:
 
 
 async def _check_topic(client: Client, topic: str, partition: int | None) -> None:
-    """Raise the error for a missing topic before the user has typed a line."""
+    """Raise UnknownTopic or UnknownPartition early, before the user has typed a line."""
     found = await client.admin.describe_topic(topic)
     if partition is not None and partition >= len(found.partitions):
         raise UnknownPartition(topic=topic, partition=partition, partitions=len(found.partitions))

@@ -40,7 +40,9 @@ class QueueGroup(CommandGroup):
     aliases = {"ls": "list"}  # noqa: RUF012 - as the base class declares it
 
 
-def _since(_context: click.Context, _parameter: click.Parameter, text: str | None) -> int | datetime | None:
+def _parse_since(
+    _context: click.Context, _parameter: click.Parameter, text: str | None
+) -> int | datetime | None:
     if text is None:
         return None
     if MILLISECONDS.fullmatch(text):
@@ -51,27 +53,29 @@ def _since(_context: click.Context, _parameter: click.Parameter, text: str | Non
         raise click.BadParameter(str(error)) from None
 
 
-def _all(*options: Decorator) -> Decorator:
+def _combine_options(*options: Decorator) -> Decorator:
     return lambda command: reduce(lambda made, option: option(made), reversed(options), command)
 
 
 _OF_GROUP: Final = click.option(
     "--group", metavar="GROUP", help="The group of workers.  [default: the only one that the topic has]"
 )
-_FILTERS: Final = _all(
-    click.option("--since", callback=_since, metavar="TIME", help="Only messages that are newer than this."),
+_FILTERS: Final = _combine_options(
+    click.option(
+        "--since", callback=_parse_since, metavar="TIME", help="Only messages that are newer than this."
+    ),
     click.option(
         "--reason", metavar="TEXT", help="Only messages whose latest failure has this in its reason."
     ),
 )
-_CHANGES: Final = _all(
+_CHANGES: Final = _combine_options(
     click.option(
         "--id", "message_id", metavar="ID", help="Only the message with this id, such as emails-0-17."
     ),
     click.option("--limit", type=click.IntRange(min=1), metavar="N", help="At most N messages."),
     click.option("--dry-run", is_flag=True, help="Count the messages and change nothing."),
 )
-_SETTINGS: Final = _all(
+_SETTINGS: Final = _combine_options(
     click.option(
         "--retries",
         callback=retries_of,
@@ -135,7 +139,7 @@ def list_queues(common: CommonOptions, topic: str | None) -> None:
     for each in described:
         if not isinstance(each, BaseException):  # an unreachable broker hides only the workers' own settings
             name = each.topic, each.group
-            settings[name] = _with_brought(settings[name], each.members)
+            settings[name] = _with_worker_overrides(settings[name], each.members)
     _print_settings(common, settings)
 
 
@@ -187,7 +191,7 @@ def describe(common: CommonOptions, topic: str, group: str | None) -> None:
         print_table(("GROUP", "FAILURES", "REASON"), reasons)
 
 
-def _with_brought(settings: QueueSettings, members: Sequence[QueueWorker]) -> QueueSettings:
+def _with_worker_overrides(settings: QueueSettings, members: Sequence[QueueWorker]) -> QueueSettings:
     """The settings in effect: the queue's, overridden by those that all its workers have set alike."""
     changed: dict[str, Any] = {}
     for name in ("order", "retries", "rate"):
@@ -199,11 +203,11 @@ def _with_brought(settings: QueueSettings, members: Sequence[QueueWorker]) -> Qu
 
 def _worker_row(member: Any) -> tuple[object, ...]:
     who = f"{member.client_id or 'worker'} ({member.id[:8]})"
-    retries = None if member.retries is None else _delays_shown(member.retries)
+    retries = None if member.retries is None else _format_delays(member.retries)
     return who, member.address, member.concurrency, member.leased, member.order, retries, member.rate
 
 
-def _delays_shown(delays: Iterable[float]) -> str:
+def _format_delays(delays: Iterable[float]) -> str:
     return ",".join(f"{delay:g}" for delay in delays) or "none"
 
 
@@ -234,7 +238,7 @@ def alter(
         raise click.UsageError("give at least one setting, such as --rate 50")
 
     async def work(client: Client, group: str) -> tuple[QueueListing, str | None]:
-        return await _with_secret(
+        return await _change_with_webhook_secret(
             changed, lambda: client.admin.alter_queue(topic, group, **changed, **dict.fromkeys(unset))
         )
 
@@ -265,7 +269,7 @@ def defaults(common: CommonOptions, pattern: str | None, *, remove: bool, **sett
     async def work(client: Client) -> tuple[dict[str, QueueSettings], str | None]:
         secret = None
         if pattern is not None:
-            _, secret = await _with_secret(
+            _, secret = await _change_with_webhook_secret(
                 changed, lambda: client.admin.set_queue_defaults(pattern, **changed)
             )
         return await client.admin.queue_defaults(), secret
@@ -278,7 +282,7 @@ def defaults(common: CommonOptions, pattern: str | None, *, remove: bool, **sett
                 {"pattern": name, **each.as_dict(), **({"webhook_secret": secret} if is_new else {})}
             )
         return
-    print_table(("PATTERN", *_COLUMNS), [(name, *_row(each)) for name, each in found.items()])
+    print_table(("PATTERN", *_COLUMNS), [(name, *_settings_row(each)) for name, each in found.items()])
     _print_secret(secret)
 
 
@@ -422,7 +426,7 @@ def delete(common: CommonOptions, topic: str, group: str | None) -> None:
 def _with_queue(
     common: CommonOptions, topic: str, group: str | None, work: Callable[[Client, str], Awaitable[Any]]
 ) -> Any:
-    """Do the work for this group, or for the only one that the topic has."""
+    """Run `work` with a client and `group`, which defaults to the topic's only queue."""
 
     async def named(client: Client) -> Any:
         if group is not None:
@@ -442,14 +446,16 @@ def _with_queue(
 _COLUMNS: Final = ("ORDER", "RETRIES", "LEASE", "TTL", "DEPTH", "RATE", "DEAD-LETTER", "PAUSED", "WEBHOOK")
 
 
-def _row(settings: QueueSettings) -> list[object]:
+def _settings_row(settings: QueueSettings) -> list[object]:
     values = settings.as_dict()
     retries = values["retries"]
-    values["retries"] = None if retries is None else _delays_shown(retries)
+    values["retries"] = None if retries is None else _format_delays(retries)
     return [values[name.lower().replace("-", "_")] for name in _COLUMNS]
 
 
-async def _with_secret(changed: dict[str, Any], change: Callable[[], Awaitable[T]]) -> tuple[T, str | None]:
+async def _change_with_webhook_secret(
+    changed: dict[str, Any], change: Callable[[], Awaitable[T]]
+) -> tuple[T, str | None]:
     """Change settings. If a webhook needs a secret, and none was given, make one and return it, too."""
     from millpond.admin.queues import new_webhook_secret  # noqa: PLC0415 - most commands do without the client
 
@@ -471,7 +477,9 @@ def _print_settings(
             more = {} if secret is None else {"webhook_secret": secret}
             common.print_object({"topic": topic, "group": group, **settings.as_dict(), **more})
         return
-    print_table(("TOPIC", "GROUP", *_COLUMNS), [(*name, *_row(each)) for name, each in queues.items()])
+    print_table(
+        ("TOPIC", "GROUP", *_COLUMNS), [(*name, *_settings_row(each)) for name, each in queues.items()]
+    )
     _print_secret(secret)
 
 

@@ -39,7 +39,7 @@ def command() -> None:
     """
 
 
-def _limits(
+def _parse_limits(
     _context: click.Context, _param: click.Parameter, words: tuple[str, ...]
 ) -> dict[str, int | None]:
     found: dict[str, int | None] = {}
@@ -47,11 +47,11 @@ def _limits(
         name, equals, text = word.partition("=")
         if not equals or name not in LIMITS:
             raise click.BadParameter(f"{word!r} is not LIMIT=VALUE with one of {', '.join(LIMITS)}")
-        found[name] = None if text == "none" else _number(text)
+        found[name] = None if text == "none" else _parse_quantity(text)
     return found
 
 
-def _number(text: str) -> int:
+def _parse_quantity(text: str) -> int:
     found = _NUMBER.fullmatch(text)
     if found is None:
         raise click.BadParameter(f"{text!r} is not a number such as 500, 64kB, 10MB or 2GB")
@@ -60,7 +60,7 @@ def _number(text: str) -> int:
 
 @command.command("set")
 @click.argument("subject")
-@click.argument("limits", nargs=-1, required=True, callback=_limits, metavar="LIMIT=VALUE...")
+@click.argument("limits", nargs=-1, required=True, callback=_parse_limits, metavar="LIMIT=VALUE...")
 @common
 def set_quota(common: CommonOptions, subject: str, limits: dict[str, Any]) -> None:
     """Change limits of SUBJECT: a principal, or tenant:NAME. The value `none` removes a limit.

@@ -104,7 +104,7 @@ def command(
         raise click.ClickException(f"{which} the topic {error.topic!r}") from None
     for note in (*restored.notes, *(f"incomplete: {text}" for text in restored.missing)):
         say(f"millpond: {note}")
-    _print(common, where, restored, dry_run=dry_run)
+    _print_restore_result(common, where, restored, dry_run=dry_run)
     return INCOMPLETE if restored.missing else 0
 
 
@@ -127,7 +127,7 @@ def _restore_rights(common: CommonOptions, where: str, snapshot: str | None, *, 
         print(f"nothing to add from snapshot {restored.id}")
 
 
-def _print(common: CommonOptions, where: str, restored: Restored, *, dry_run: bool) -> None:
+def _print_restore_result(common: CommonOptions, where: str, restored: Restored, *, dry_run: bool) -> None:
     if common.as_objects:
         common.print_object({"where": where, "dry_run": dry_run, **restored.as_dict()})
         return
@@ -140,12 +140,12 @@ def _print(common: CommonOptions, where: str, restored: Restored, *, dry_run: bo
 
 def _print_list(common: CommonOptions, snapshots: Sequence[Listed]) -> None:
     if not common.as_objects:
-        rows = [(*each, _state(each)) for each in snapshots]
+        rows = [(*each, _snapshot_state(each)) for each in snapshots]
         print_table(("SNAPSHOT", "TOPICS", "RECORDS", "STATE"), rows)
         return
     for each in snapshots:
         common.print_object({**each._asdict(), "missing": list(each.missing)})
 
 
-def _state(listed: Listed) -> str:
+def _snapshot_state(listed: Listed) -> str:
     return "damaged" if listed.topics is None else "incomplete" if listed.missing else "complete"

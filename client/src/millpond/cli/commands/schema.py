@@ -43,7 +43,7 @@ def command() -> None:
     """
 
 
-def _schema(file: Callable[..., None]) -> Callable[..., None]:
+def _schema_arguments(file: Callable[..., None]) -> Callable[..., None]:
     """Add the arguments of commands that read a schema."""
     for option in (
         click.option(
@@ -65,13 +65,13 @@ def _schema(file: Callable[..., None]) -> Callable[..., None]:
     return file
 
 
-def _read(file: BinaryIO, kind: str | None, references: tuple[str, ...]) -> Schema:
+def _read_schema(file: BinaryIO, kind: str | None, references: tuple[str, ...]) -> Schema:
     name, text = str(getattr(file, "name", "the input")), read_text(file)
     found = next((each for each in KINDS if kind is not None and each == kind.upper()), None)
     found = found or KIND_BY_ENDING.get(Path(name).suffix.lower())
     if found is None and _is_avro(text):
         raise click.UsageError(f"{name} looks like an Avro schema; add --kind avro")
-    return Schema(text=text, kind=found or "JSON", references=tuple(map(_reference, references)))
+    return Schema(text=text, kind=found or "JSON", references=tuple(map(_parse_reference, references)))
 
 
 def _is_avro(text: str) -> bool:
@@ -83,7 +83,7 @@ def _is_avro(text: str) -> bool:
     return isinstance(parsed, dict) and parsed.get("type") in ("record", "enum", "fixed")
 
 
-def _reference(text: str) -> SchemaReference:
+def _parse_reference(text: str) -> SchemaReference:
     name, _, rest = text.rpartition("=")
     subject, _, version = rest.rpartition(":")
     if not (name and subject and version.isdecimal()):
@@ -92,7 +92,7 @@ def _reference(text: str) -> SchemaReference:
 
 
 @command.command("register")
-@_schema
+@_schema_arguments
 @common
 def register(
     common: CommonOptions, subject: str, file: BinaryIO, *, kind: str | None, references: tuple[str, ...]
@@ -105,7 +105,7 @@ def register(
       millpond schema register orders-value order.avsc
       millpond schema register orders-value order.proto --reference money.proto=money:1
     """
-    schema = _read(file, kind, references)
+    schema = _read_schema(file, kind, references)
 
     async def work(client: Client) -> SchemaVersion:
         return await client.admin.register_schema(subject, schema)
@@ -118,7 +118,7 @@ def register(
 
 
 @command.command("check")
-@_schema
+@_schema_arguments
 @common
 def check(
     common: CommonOptions, subject: str, file: BinaryIO, *, kind: str | None, references: tuple[str, ...]
@@ -128,7 +128,7 @@ def check(
     Examples:
       millpond schema check orders-value order.avsc
     """
-    schema = _read(file, kind, references)
+    schema = _read_schema(file, kind, references)
 
     async def work(client: Client) -> tuple[str, ...]:
         reasons = await client.admin.check_schema(subject, schema)

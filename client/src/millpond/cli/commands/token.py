@@ -80,7 +80,13 @@ def list_tokens(common: CommonOptions) -> None:
             common.print_object(token.as_dict())
         return
     rows = [
-        (token.id, token.name, _minute(token.created), _minute(token.expires), token.state)
+        (
+            token.id,
+            token.name,
+            _format_to_minute(token.created),
+            _format_to_minute(token.expires),
+            token.state,
+        )
         for token in tokens
     ]
     print_table("ID NAME CREATED EXPIRES STATE".split(), rows)
@@ -110,5 +116,5 @@ def revoke(common: CommonOptions, ids: tuple[str, ...]) -> None:
             print(f"revoked {token_id}")
 
 
-def _minute(time: datetime | None) -> str | None:
+def _format_to_minute(time: datetime | None) -> str | None:
     return None if time is None else time.isoformat(timespec="minutes")

@@ -227,7 +227,7 @@ def alter(
         print(f"  {key} = {topic.config.get(key)}")
 
 
-def _broker_ids(_context: click.Context, _parameter: click.Parameter, value: str) -> tuple[int, ...]:
+def _parse_broker_ids(_context: click.Context, _parameter: click.Parameter, value: str) -> tuple[int, ...]:
     words = [word.strip() for word in value.split(",")]
     if not all(word.isascii() and word.isdecimal() and len(word) < BROKER_DIGITS_MAX for word in words):
         raise click.BadParameter(
@@ -241,7 +241,7 @@ def _broker_ids(_context: click.Context, _parameter: click.Parameter, value: str
 @click.option("--partition", type=click.IntRange(min=0), required=True, help="The partition to move.")
 @click.option(
     "--replicas",
-    callback=_broker_ids,
+    callback=_parse_broker_ids,
     metavar="ID[,ID…]",
     required=True,
     help="Ids of the brokers that will hold it. The first one is its preferred leader.",

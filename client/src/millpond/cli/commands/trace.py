@@ -53,9 +53,9 @@ def command(
 
     found = with_client(common, work, patience=PATIENT_SECONDS)
     if common.as_objects:
-        common.print_object(_object_of(found))
+        common.print_object(_trace_as_json(found))
         return
-    for name, text in _facts(found, datetime.now(UTC)):
+    for name, text in _summary_lines(found, datetime.now(UTC)):
         print(f"{name + ':':<12}{text}")
     if found.groups:
         print()
@@ -70,19 +70,21 @@ def command(
         print_table("QUEUE STATE FAILURES WORKER DEAD-LETTER REASON WHY".split(), queues)
 
 
-def _object_of(found: MessageTrace) -> dict[str, Any]:
+def _trace_as_json(found: MessageTrace) -> dict[str, Any]:
     record = found.record
     shown = {} if record is None else {"key": json_of(record.key), "value": json_of(record.value)}
     headers = {} if record is None else json_of_headers(record.headers)
     return {**found.as_dict(), "key": None, "value": None, **shown, "headers": headers}
 
 
-def _facts(found: MessageTrace, now: datetime) -> list[tuple[str, str]]:
+def _summary_lines(found: MessageTrace, now: datetime) -> list[tuple[str, str]]:
     """The facts about a message that do not depend on a group, as (name, text)."""
     record, facts = found.record, [("message", found.id)]
     if record is not None:
         age_s = (now - record.datetime).total_seconds()
-        facts.append(("written", f"{record.datetime.isoformat(timespec='milliseconds')}, {_ago(age_s)}"))
+        facts.append(
+            ("written", f"{record.datetime.isoformat(timespec='milliseconds')}, {_format_age(age_s)}")
+        )
         if record.key is not None:
             facts.append(("key", record.key.decode(errors="backslashreplace")))
         facts.append(("size", counted(len(record.value or b""), "byte")))
@@ -96,7 +98,7 @@ def _facts(found: MessageTrace, now: datetime) -> list[tuple[str, str]]:
     return facts
 
 
-def _ago(seconds: float) -> str:
+def _format_age(seconds: float) -> str:
     for unit, name in ((86_400, "d"), (3600, "h"), (60, "min")):
         if seconds >= 2 * unit:
             return f"{seconds / unit:.0f} {name} ago"

@@ -24,7 +24,9 @@ STEPS_SHOWN: Final = 8
 """The most steps shown for each trace in a list."""
 
 
-def _time(_context: click.Context, _parameter: click.Parameter, text: str | None) -> int | datetime | None:
+def _parse_time(
+    _context: click.Context, _parameter: click.Parameter, text: str | None
+) -> int | datetime | None:
     if text is None or MILLISECONDS.fullmatch(text):
         return None if text is None else int(text)
     try:
@@ -33,8 +35,8 @@ def _time(_context: click.Context, _parameter: click.Parameter, text: str | None
         raise click.BadParameter(str(error)) from None
 
 
-def _when(name: str, text: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    return click.option(name, callback=_time, metavar="TIME", help=text)
+def _time_option(name: str, text: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    return click.option(name, callback=_parse_time, metavar="TIME", help=text)
 
 
 @click.command("traces", cls=Command, epilog=TIMES)
@@ -43,8 +45,8 @@ def _when(name: str, text: str) -> Callable[[Callable[..., Any]], Callable[..., 
 @click.option("--partition", type=click.IntRange(min=0), help="Only those of this partition.")
 @click.option("--group", metavar="GROUP", help="Only those that this group got.")
 @click.option("--status", type=click.Choice(("ok", "error")), help="Only those that succeeded, or failed.")
-@_when("--since", "Only those that began since then.  [default: -1h]")
-@_when("--until", "Only those that began before.")
+@_time_option("--since", "Only those that began since then.  [default: -1h]")
+@_time_option("--until", "Only those that began before.")
 @click.option("--limit", type=click.IntRange(min=1), default=50, show_default=True, help="How many.")
 @click.option("--count", is_flag=True, help="Count them, and show how long their steps took.")
 @common
@@ -65,16 +67,16 @@ def command(common: CommonOptions, trace_id: str | None, *, count: bool, limit: 
             raise click.UsageError("an ID names one trace; leave the other options out")
         if not TRACE_ID.fullmatch(trace_id):
             raise click.BadParameter(f"{trace_id!r} is not 32 hexadecimal digits", param_hint="ID")
-        _show(common, trace_id)
+        _show_trace(common, trace_id)
     elif count:
         if unknown := given.keys() - {"topic", "since", "until"}:
             raise click.UsageError(f"--count does not take --{min(unknown)}")
-        _count(common, given)
+        _print_trace_stats(common, given)
     else:
-        _list(common, given, limit)
+        _list_traces(common, given, limit)
 
 
-def _list(common: CommonOptions, only: dict[str, Any], limit: int) -> None:
+def _list_traces(common: CommonOptions, only: dict[str, Any], limit: int) -> None:
     async def work(client: Client) -> list[Trace]:
         return await client.admin.list_traces(**only, limit=limit)
 
@@ -92,29 +94,29 @@ def _list(common: CommonOptions, only: dict[str, Any], limit: int) -> None:
             trace.start.isoformat(timespec="milliseconds"),
             f"{trace.duration_ms:.1f}",
             trace.status,
-            _message(trace),
-            _steps(trace),
+            _first_message_id(trace),
+            _step_names(trace),
         )
         for trace in found
     ]
     print_table("ID START MS STATUS MESSAGE STEPS".split(), rows)
 
 
-def _steps(trace: Trace) -> str:
+def _step_names(trace: Trace) -> str:
     """The names of the first steps, and of the last one, which tells how it ended."""
     names = [span.name for span in trace.spans]
     return " ".join(names if len(names) <= STEPS_SHOWN else [*names[: STEPS_SHOWN - 2], "…", names[-1]])
 
 
-def _message(trace: Trace) -> str:
-    """The first message of a trace."""
+def _first_message_id(trace: Trace) -> str:
+    """Return `topic-partition-offset` of a trace's first message, or its topic if no span has an offset."""
     for span in trace.spans:
         if "offset" in span.attributes:
             return "-".join(str(span.attributes[name]) for name in ("topic", "partition", "offset"))
     return str(trace.spans[0].attributes.get("topic", ""))
 
 
-def _show(common: CommonOptions, trace_id: str) -> None:
+def _show_trace(common: CommonOptions, trace_id: str) -> None:
     async def work(client: Client) -> Trace:
         return await client.admin.describe_trace(trace_id)
 
@@ -128,7 +130,7 @@ def _show(common: CommonOptions, trace_id: str) -> None:
         (
             f"{(span.start_ns - begin) / 1_000_000:.1f}",
             f"{(span.end_ns - span.start_ns) / 1_000_000:.1f}",
-            "  " * _depth(trace, span) + span.name,
+            "  " * _span_depth(trace, span) + span.name,
             " ".join(f"{name}={value}" for name, value in span.attributes.items()),
             span.error,
         )
@@ -137,8 +139,8 @@ def _show(common: CommonOptions, trace_id: str) -> None:
     print_table("AT-MS MS STEP ABOUT ERROR".split(), rows)
 
 
-def _depth(trace: Trace, span: Span) -> int:
-    """How many spans are above this one."""
+def _span_depth(trace: Trace, span: Span) -> int:
+    """Return the number of a span's ancestors in its trace."""
     above = {each.span_id: each.parent_id for each in trace.spans}
     depth, at = 0, span.parent_id
     while at in above and depth < len(above):
@@ -146,7 +148,7 @@ def _depth(trace: Trace, span: Span) -> int:
     return depth
 
 
-def _count(common: CommonOptions, only: dict[str, Any]) -> None:
+def _print_trace_stats(common: CommonOptions, only: dict[str, Any]) -> None:
     async def work(client: Client) -> TraceStats:
         return await client.admin.trace_stats(**only)
 

@@ -45,13 +45,13 @@ def create(common: CommonOptions, name: str) -> None:
       millpond user create anna
       millpond user create anna < password.txt
     """
-    password = _new_password(name)
+    password = _read_new_password(name)
 
     async def work(client: Client) -> None:
         await client.admin.create_user(name, password)
 
     with_client(common, work)
-    _tell(common, name, "created")
+    _print_user_change(common, name, "created")
 
 
 @command.command("password")
@@ -63,13 +63,13 @@ def password(common: CommonOptions, name: str) -> None:
     Examples:
       millpond user password anna
     """
-    new = _new_password(name)
+    new = _read_new_password(name)
 
     async def work(client: Client) -> None:
         await client.admin.set_password(name, new)
 
     with_client(common, work)
-    _tell(common, name, "changed")
+    _print_user_change(common, name, "changed")
 
 
 @command.command("list")
@@ -115,14 +115,14 @@ def delete(common: CommonOptions, name: str, *, with_tokens: bool) -> None:
         return [] if with_tokens else tokens, rules
 
     tokens, rules = with_client(common, work)
-    _tell(common, name, "deleted")
+    _print_user_change(common, name, "deleted")
     if tokens:
         say(here(f"millpond: {name} still has tokens: millpond token revoke {' '.join(tokens)}{{b}}"))
     if rules:
         say(here(f"millpond: {counted(rules, 'rule')} for {name} stayed: millpond acl list{{b}}"))
 
 
-def _new_password(name: str) -> str:
+def _read_new_password(name: str) -> str:
     """Ask for a password, which is never an argument: other users of a machine can see those."""
     if sys.stdin is None or not sys.stdin.isatty():
         text = "" if sys.stdin is None else sys.stdin.readline().rstrip("\r\n")
@@ -133,7 +133,7 @@ def _new_password(name: str) -> str:
     return str(text)
 
 
-def _tell(common: CommonOptions, name: str, done: str) -> None:
+def _print_user_change(common: CommonOptions, name: str, done: str) -> None:
     if common.as_objects:
         common.print_object({"name": name, done: True})
     else:

@@ -27,7 +27,7 @@ LEVELS: Final = ("debug", "info", "warning", "error")
 PORT_MAX: Final = 65_535
 
 
-def _address(
+def _parse_http_address(
     _context: click.Context, _parameter: click.Parameter, text: str | None
 ) -> tuple[str, int] | None:
     if text is None:
@@ -125,7 +125,7 @@ def _address(
 @click.option(
     "--http",
     metavar="[HOST:]PORT",
-    callback=_address,
+    callback=_parse_http_address,
     help="Serve the worker's health there: 200, or 503 with the reason. /metrics is for Prometheus."
     "  [default host: 127.0.0.1]",
 )
@@ -172,19 +172,19 @@ def command(
     """
     named = [None if each is None else _import_function(each) for each in (function, on_start, around)]
     log_beside_program(log_level, logs_jobs=log_jobs)
-    _check(named[0])
+    _check_handler_usage(named[0])
     running: dict[str, Any] = {"on_start": named[1], "around": named[2], "log_jobs": log_jobs}
     handler: Any = named[0]
     if processes or max_jobs or max_memory:
         options["concurrency"] *= processes or 1
-        handler = _Named(function)
+        handler = _FunctionByName(function)
         running |= {
             "run_in": "process",
             "processes": processes or 1,
             "max_jobs": max_jobs,
             "max_memory": max_memory and max_memory << 20,
-            "on_start": _Start(on_start, log_level, log_jobs),
-            "around": around and _Named(around),
+            "on_start": _ProcessInitializer(on_start, log_level, log_jobs),
+            "around": around and _FunctionByName(around),
         }
     options |= {"retries": retries, "stop": None if follow else "end"}
     if is_json:
@@ -204,7 +204,7 @@ def command(
     return 0
 
 
-def _check(handler: Any) -> None:
+def _check_handler_usage(handler: Any) -> None:
     from millpond._transport.runner.job import check_handler  # noqa: PLC0415 - --help does not need it
 
     try:
@@ -213,8 +213,10 @@ def _check(handler: Any) -> None:
         raise click.UsageError(str(error)) from None
 
 
-class _Named:
-    """MODULE:FUNCTION. Another process gets the function itself for it, also one that cannot be pickled."""
+class _FunctionByName:
+    """A function given as MODULE:FUNCTION. Unpickling imports it, so that pool processes can call even a
+    function that cannot be pickled.
+    """
 
     def __init__(self, text: str) -> None:
         self.text = text
@@ -227,8 +229,8 @@ class _Named:
 
 
 @dataclass(frozen=True)
-class _Start:
-    """What a process of the pool does first."""
+class _ProcessInitializer:
+    """Runs first in each pool process: sets up logging and calls the `--on-start` function."""
 
     on_start: str | None
     log_level: str | None
