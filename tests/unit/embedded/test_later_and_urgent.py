@@ -72,7 +72,7 @@ def test_a_kill_at_any_step_of_posting_neither_loses_nor_repeats(
     with embedded.open(directory) as queue, embedded.producer(directory) as producer:
         queue.schedule(b"a", b"inside", delay=HOUR)
         producer.schedule(b"b", b"outside", delay=HOUR)
-    copies, wait = [], scheduled.Scheduler._wait
+    copies, wait = [], scheduled.Scheduler._wait_durable
 
     def wait_and_copy(self, ticket) -> None:
         wait(self, ticket)
@@ -80,7 +80,7 @@ def test_a_kill_at_any_step_of_posting_neither_loses_nor_repeats(
 
     clock.ahead = 2 * HOUR
     with monkeypatch.context() as patch:
-        patch.setattr(scheduled.Scheduler, "_wait", wait_and_copy)
+        patch.setattr(scheduled.Scheduler, "_wait_durable", wait_and_copy)
         entered(directory)
     assert len(copies) >= 3
     for copy in copies:

@@ -104,13 +104,13 @@ def test_what_was_read_is_synced_also_if_another_file_cannot_be(
         with embedded.producer(directory) as producer:
             producer.produce(None, b"%d" % number)
     _, broken = sorted((directory / "spool").iterdir())
-    read = spool._Spool._read
+    read = spool._Spool._append_from_file
 
     def fails(self, name, tickets):
         if name == broken.name:
             raise OSError(errno.EMFILE, "a test")
         read(self, name, tickets)
 
-    monkeypatch.setattr(spool._Spool, "_read", fails)
+    monkeypatch.setattr(spool._Spool, "_append_from_file", fails)
     with embedded.open(directory) as queue:
         assert len(drained(queue)) == 1

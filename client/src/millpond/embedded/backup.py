@@ -33,8 +33,9 @@ _READ_BYTES: Final = 1 << 20
 
 
 class Source:
-    """The logs of the open queue. `positions` hold the progress of groups and workers, and the scheduled
-    messages. While `pause` is held, no scheduled message enters one of the `records` logs.
+    """The logs to back up. `records` returns the logs of messages. `positions` are the logs with the progress
+    of groups and workers, and with scheduled messages. Holding `pause` stops scheduled messages from being
+    posted.
     """
 
     def __init__(
@@ -54,7 +55,7 @@ class Source:
 
 
 def back_up(files: Files, source: Source, to: Path) -> None:
-    """Copy a queue, or what is new in it. See `Queue.backup` for the errors."""
+    """Copy a queue to `to`, or add the new records to an earlier copy. Raises as `Queue.backup`."""
     try:
         _back_up(files, source, to)
     except OSError as error:
@@ -78,10 +79,10 @@ def _back_up(files: Files, source: Source, to: Path) -> None:
     with ExitStack() as taken:
         directory = DataDirectory.open(files, path, role="embedded", new_id=uuid.uuid4().hex)
         taken.callback(directory.close)
-        _check_queue(files, source.path, path)
+        _check_same_queue(files, source.path, path)
         group_commit = GroupCommit(files, directory.partitions)
         taken.callback(group_commit.close)
-        _Copy(files, directory, Commits(group_commit), taken).run(source)
+        _BackupWriter(files, directory, Commits(group_commit), taken).run(source)
     if is_first:
         if is_there:
             files.remove_directory(to)
@@ -89,7 +90,7 @@ def _back_up(files: Files, source: Source, to: Path) -> None:
         files.sync_directory(to.parent)
 
 
-def _check_queue(files: Files, source: Path, path: Path) -> None:
+def _check_same_queue(files: Files, source: Path, path: Path) -> None:
     """Raise NotADataDirectory if the copy belongs to another queue."""
     settings, found = stored_settings(files, source), stored_settings(files, path)
     assert settings is not None, "the queue is open"
@@ -99,8 +100,8 @@ def _check_queue(files: Files, source: Path, path: Path) -> None:
         raise NotADataDirectory(path=str(path), reason="it has a copy of another queue")
 
 
-class _Copy:
-    """The copy while it is being written. Its logs are closed by the `taken` stack."""
+class _BackupWriter:
+    """Writes the logs of a backup directory. The `taken` stack closes them."""
 
     def __init__(self, files: Files, directory: DataDirectory, commits: Commits, taken: ExitStack) -> None:
         self._files = files
@@ -111,15 +112,15 @@ class _Copy:
         self._inventory.begin()
 
     def run(self, source: Source) -> None:
-        """Add what is new, and delete what the queue has deleted."""
+        """Append the queue's new records and positions to the copy, and trim what the queue has trimmed."""
         positions = [(each, self._open(each, source)) for each in source.positions]
         with source.pause:  # each scheduled message is then either still waiting in the copy, or posted
             starts = {each: each.bounds()[0] for each in source.positions}
-            read = [list(_new_in(each, copy.log.log_end)) for each, copy in positions]
+            read = [list(_batches_from(each, copy.log.log_end)) for each, copy in positions]
             ends = {each: each.bounds()[1] for each in source.records()}
         records = [(each, self._open(each, source)) for each in ends]
         for each, copy in records:
-            for piece in _new_in(each, copy.log.log_end, ends[each]):
+            for piece in _batches_from(each, copy.log.log_end, ends[each]):
                 _append(copy, piece)
         self._sync([copy for _, copy in records])
         for (_, copy), pieces in zip(positions, read, strict=True):
@@ -139,7 +140,7 @@ class _Copy:
         self._taken.callback(log.abandon)
         if source.is_compacted and log.log_end:  # otherwise keys deleted since could come back
             log.restart_at(0)
-        if not _continues(partition, log):
+        if not _is_continuation_of(partition, log):
             reason = "it has records that the queue does not have; use a new directory"
             raise NotADataDirectory(path=str(self._directory.path), reason=reason)
         return Partition(log, waits_for_sync=True)
@@ -151,7 +152,7 @@ class _Copy:
                 raise copy.log.failure
 
 
-def _continues(partition: Partition, copy: Log) -> bool:
+def _is_continuation_of(partition: Partition, copy: Log) -> bool:
     """Whether the last batch of a copy matches the log, or lies before the log's start."""
     with partition.lock:
         log, end = partition.log, copy.log_end
@@ -163,7 +164,7 @@ def _continues(partition: Partition, copy: Log) -> bool:
         return theirs.batch.header.crc == ours.batch.header.crc
 
 
-def _new_in(partition: Partition, offset: int, end: int = 1 << 63) -> Iterator[Framed]:
+def _batches_from(partition: Partition, offset: int, end: int = 1 << 63) -> Iterator[Framed]:
     """Yield a log's batches from `offset`, or from its start if that is later, up to `end`."""
     while True:
         with partition.lock:

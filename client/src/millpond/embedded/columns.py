@@ -20,7 +20,7 @@ Pair = tuple[bytes | None, bytes | None]
 """Key and value."""
 
 
-def _anonymous(_records: int) -> Producer:
+def _anonymous_producer(_records: int) -> Producer:
     return ANONYMOUS
 
 
@@ -47,8 +47,10 @@ class Column:
         self._keys.append(key)
         self._values.append(value)
 
-    def batches(self, now_ms: int, producer_of: Callable[[int], Producer] = _anonymous) -> list[Batch]:
-        """Encode all records. `producer_of` is given the number of records of each batch."""
+    def batches(
+        self, now_ms: int, producer_of: Callable[[int], Producer] = _anonymous_producer
+    ) -> list[Batch]:
+        """Encode the records as batches. `producer_of(count)` gives each its producer id and sequence."""
         ends = [*self._cuts[1:], len(self.indexes)]
         return [
             encode_batch(

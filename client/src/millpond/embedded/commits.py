@@ -25,7 +25,7 @@ runs the sync waits for the disk without a limit, since the system call cannot b
 
 
 class Commits:
-    """Makes appends durable. Thread-safe."""
+    """Group commit: threads wait here until their appends are durable, and share syncs. Thread-safe."""
 
     def __init__(self, group_commit: GroupCommit) -> None:
         self._group_commit = group_commit
@@ -60,9 +60,9 @@ class Commits:
                     self._wanted.update(dict.fromkeys(ticket.partition for ticket in waiting))
                     partitions, self._wanted = list(self._wanted), {}
                     self._syncer = threading.get_ident()
-                self._run(partitions)
+                self._run_sync(partitions)
             finally:
-                self._end_turn()
+                self._release_syncer_role()
         return failed
 
     def sync(self, partitions: Sequence[Partition]) -> None:
@@ -77,11 +77,11 @@ class Commits:
                 ):
                     raise DeliveryTimeout(timeout=SYNC_SECONDS_MAX)
                 self._syncer = threading.get_ident()
-            self._run(partitions)
+            self._run_sync(partitions)
         finally:
-            self._end_turn()
+            self._release_syncer_role()
 
-    def _run(self, partitions: Sequence[Partition]) -> None:
+    def _run_sync(self, partitions: Sequence[Partition]) -> None:
         """Run one sync in this thread."""
         try:
             pending = []
@@ -100,7 +100,7 @@ class Commits:
                     partition.log.abandon_syncs(interrupted)
             raise
 
-    def _end_turn(self) -> None:
+    def _release_syncer_role(self) -> None:
         """Let another thread run the next sync, if this thread ran the current one."""
         if self._syncer == threading.get_ident():
             with self._turn:

@@ -1,4 +1,4 @@
-"""Gives the messages of an embedded worker to the runner of handlers, which works on an event loop."""
+"""Feeds the messages of an embedded worker to the handler runner, which runs on an event loop."""
 
 from __future__ import annotations
 
@@ -16,7 +16,9 @@ from millpond.embedded.work import Group, Taker
 
 
 class Handling:
-    """One call of `Worker.run`, and the `Source` of its handlers. Can be created in any thread."""
+    """Supplies messages to the handlers during one call of `Worker.run`, as their `Source`. Can be created in
+    any thread.
+    """
 
     is_shared = has_ready = True
 
@@ -36,16 +38,16 @@ class Handling:
         try:
             with forks.guarded():
                 self._handlers = handlers = await made(self, work)
-                self._taker.listeners[self._tell] = None
+                self._taker.listeners[self._schedule_progress] = None
                 try:
                     handlers.start()
-                    self._progress()
+                    self._on_worker_change()
                     await self._over.wait()
                 finally:
                     self._taker.end()
                     await handlers.finish(grace)
         finally:
-            self._taker.listeners.pop(self._tell, None)
+            self._taker.listeners.pop(self._schedule_progress, None)
             self.has_ended = True
             self._taker.arrivals.notify()
         self._group.check()
@@ -54,17 +56,17 @@ class Handling:
 
     # --- in any thread ----------------------------------------------------------------------------------
 
-    def _tell(self) -> None:
+    def _schedule_progress(self) -> None:
         if not self._is_told:
             self._is_told = True
-            self._call(self._progress)
+            self._call_on_loop(self._on_worker_change)
 
     def hurry(self, seconds: float) -> None:
         """Shorten the time that handlers have to finish to `seconds`."""
         if self._handlers is not None:
-            self._call(self._handlers.hurry, seconds)
+            self._call_on_loop(self._handlers.hurry, seconds)
 
-    def _call(self, function: Callable[..., None], *given: object) -> None:
+    def _call_on_loop(self, function: Callable[..., None], *given: object) -> None:
         assert self._loop is not None, "it runs"
         with suppress(RuntimeError):  # the loop has ended
             self._loop.call_soon_threadsafe(function, *given)
@@ -75,12 +77,12 @@ class Handling:
 
     @property
     def troubles(self) -> list[str]:
-        """See `Handlers.troubles`."""
+        """The problems that the running handlers report for health checks; see `Handlers.troubles`."""
         return [] if self._handlers is None else self._handlers.troubles
 
     # --- on the event loop ------------------------------------------------------------------------------
 
-    def _progress(self) -> None:
+    def _on_worker_change(self) -> None:
         assert self._handlers is not None, "it runs"
         self._is_told = False
         if self.is_over:
@@ -91,7 +93,7 @@ class Handling:
 
     @property
     def is_over(self) -> bool:
-        """Implements `Source`, as do the methods below."""
+        """Whether no more messages will come, because the worker is ending or its group has failed."""
         return self._taker.is_ending or self._group.failure is not None
 
     async def wait(self) -> None:

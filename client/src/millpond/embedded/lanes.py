@@ -30,12 +30,12 @@ _SCHEDULED_SEGMENT_BYTES: Final = 1 << 20
 
 
 def place_of(priority: str) -> int | None:
-    """The place of the messages with a priority; None: they are in the partitions."""
+    """The number of the log for a priority, or None for "normal", whose messages are in the partitions."""
     return next((place for place, name in _PRIORITY_AT.items() if name == priority), None)
 
 
 def priority_at(place: int) -> str:
-    """The priority of the messages in a place."""
+    """The priority of the messages in the log with this number."""
     return _PRIORITY_AT.get(place, "normal")
 
 
@@ -63,7 +63,7 @@ class Lanes:
                 self.at(place)
 
     def at(self, place: int) -> Partition:
-        """The log of a place, which is created if there is none. Raises the errors of `Log.open`."""
+        """Return the log with this number, creating it if needed. Raises the errors of `Log.open`."""
         if (found := self.messages.get(place)) is not None:
             return found
         with self._lock:

@@ -25,7 +25,7 @@ _logger = logging.getLogger("millpond.embedded")
 
 
 class GroupOffsets:
-    """The next offset of each group and partition. Thread-safe."""
+    """Stores the committed offset (the next to read) of each consumer group and partition. Thread-safe."""
 
     def __init__(self, partition: Partition, commits: Commits, now_ms: Callable[[], int]) -> None:
         self._partition = partition
@@ -45,7 +45,7 @@ class GroupOffsets:
         try:
             while records := self._partition.read(offset, _READ_BYTES):
                 for record in records:
-                    key, next_offset = _decode(record)
+                    key, next_offset = _decode_commit(record)
                     self._next[key] = next_offset
                 offset = records[-1].offset + 1
         except CorruptBatch as error:
@@ -76,7 +76,7 @@ class GroupOffsets:
             raise self.damage
         ticket = self._append(group, partition, next_offset)
         if self._partition.waits_for_sync:
-            self._wait(ticket)
+            self._wait_durable(ticket)
         log = self._partition.log
         if len(log.segments()) > 1 and log.size_bytes > 2 * self._kept_bytes:
             self._compact()
@@ -96,14 +96,14 @@ class GroupOffsets:
                     self.take_back(group, number, log.log_end)
 
     def take_back(self, group: str, partition: int, next_offset: int) -> None:
-        """Correct a commit whose records were lost. Raises the errors of `commit`.
+        """Move a committed offset back after its records were lost. Raises the errors of `commit`.
 
         The correction is durable when this returns, whatever the queue's flush setting: new records get the
         lost offsets, and the error could not be detected later. If the log is damaged, only the memory is
         corrected.
         """
         if self.damage is None:
-            self._wait(self._append(group, partition, next_offset))
+            self._wait_durable(self._append(group, partition, next_offset))
         with self._lock:
             self._next[group, partition] = next_offset
 
@@ -113,15 +113,15 @@ class GroupOffsets:
         The lock is not held during the sync, so that commits of many threads share one.
         """
         with self._lock:
-            ticket = self._partition.append([self._batch({(group, partition): next_offset})])
+            ticket = self._partition.append([self._encode_offsets({(group, partition): next_offset})])
             self._next[group, partition] = next_offset
         return ticket
 
-    def _wait(self, ticket: PendingAppend) -> None:
+    def _wait_durable(self, ticket: PendingAppend) -> None:
         for error in self._commits.wait([ticket]).values():
             raise error
 
-    def _batch(self, offsets: Mapping[tuple[str, int], int]) -> Batch:
+    def _encode_offsets(self, offsets: Mapping[tuple[str, int], int]) -> Batch:
         keys = [b"%s\0%d" % (group.encode(), partition) for group, partition in offsets]
         return encode_batch(list(map(_NEXT_OFFSET.pack, offsets.values())), self._now_ms(), keys=keys)
 
@@ -132,8 +132,8 @@ class GroupOffsets:
         """
         try:
             with self._lock:
-                ticket = self._partition.append([self._batch(self._next)])
-            self._wait(ticket)
+                ticket = self._partition.append([self._encode_offsets(self._next)])
+            self._wait_durable(ticket)
             with self._partition.lock:
                 log = self._partition.log
                 log.trim(max(log.log_start, ticket.base_offset))
@@ -142,7 +142,7 @@ class GroupOffsets:
             _logger.warning("the log of committed offsets could not be compacted: %s", str(error))
 
 
-def _decode(record: RawRecord) -> tuple[tuple[str, int], int]:
+def _decode_commit(record: RawRecord) -> tuple[tuple[str, int], int]:
     """Decode a record to ((group, partition), next offset). Raises CorruptBatch if it is not a commit."""
     try:
         group, _, number = (record.key or b"").rpartition(b"\0")

@@ -19,7 +19,7 @@ RawRecord = Record[bytes | None, bytes | None]
 
 
 class PendingAppend(NamedTuple):
-    """An append that waits to be durable, up to `next_offset` in the log's `generation`."""
+    """A ticket for an append that may not be durable yet: its offsets, and the log's `generation` then."""
 
     partition: Partition
     generation: int
@@ -56,9 +56,9 @@ class Partition:
         40).
         """
         with self.lock:
-            self._back_in_service()
+            self._ensure_writable()
 
-    def _back_in_service(self) -> None:
+    def _ensure_writable(self) -> None:
         if self.log.failure is not None and self.waits_for_sync:
             try:
                 self.log.reopen()
@@ -71,7 +71,7 @@ class Partition:
     def append(self, batches: Sequence[Batch]) -> PendingAppend:
         """Append batches. The caller must wait for the ticket. Raises the errors of `Log.append`."""
         with self.lock:
-            self._back_in_service()
+            self._ensure_writable()
             appended = self.log.append(batches, LEADER_EPOCH)
             return PendingAppend(self, self.log.generation, *appended)
 
@@ -80,7 +80,7 @@ class Partition:
         for the ticket. Raises the errors of `append`.
         """
         with self.lock:
-            self._back_in_service()
+            self._ensure_writable()
             try:
                 if self.log.producers.check(batch.header) is not None:
                     return None

@@ -79,8 +79,8 @@ class Producer:
     def __init__(self, files: Files, path: Path, settings: Settings, *, bytes_max: int) -> None:
         self.path = path
         is_synced = settings.flush == "commit"
-        self._plain = _Writer(files, path / DIRECTORY, is_synced=is_synced)
-        self._more = _Writer(files, path / MORE_DIRECTORY, is_synced=is_synced)
+        self._plain = _SpoolWriter(files, path / DIRECTORY, is_synced=is_synced)
+        self._more = _SpoolWriter(files, path / MORE_DIRECTORY, is_synced=is_synced)
         self._partitions = settings.partitions
         self._bytes_max = bytes_max
         self._turn = threading.Lock()
@@ -120,7 +120,7 @@ class Producer:
         priority: Priority | None = None,
         ttl: Duration | None = None,
     ) -> None:
-        """Let a record enter the queue later, exactly once; see `Queue.schedule`."""
+        """Schedule a record to be added to the queue later, exactly once; see `Queue.schedule`."""
         self._shield.run(self._produce, [(key, value)], later(delay, at, priority, ttl))
 
     def _produce(self, pairs: Sequence[Pair], way: SendOptions) -> None:
@@ -133,7 +133,7 @@ class Producer:
                 (self._plain if way.place is None else self._more).write(columns)
 
     def close(self) -> None:
-        """Release the file. Everything was written before. Closing again does nothing."""
+        """Close the spool files. All records are already written. Closing again does nothing."""
         self._shield.run(self._close)
         self._shield.join(LOCKED_SECONDS_MAX)
 
@@ -154,8 +154,8 @@ class Producer:
         self.close()
 
 
-class _Writer:
-    """The files of one producer in one directory of the spool."""
+class _SpoolWriter:
+    """Writes one producer's records to its files in one spool directory."""
 
     def __init__(self, files: Files, directory: Path, *, is_synced: bool) -> None:
         self._files = files
@@ -173,7 +173,7 @@ class _Writer:
         try:
             if self._file is None:
                 _make_directory(self._files, self._directory)
-            with self._locked() as file:
+            with self._locked_file() as file:
                 self._write(file, columns)
         except OSError as error:
             if error.errno in DISK_FULL:
@@ -182,7 +182,7 @@ class _Writer:
 
     def close(self) -> None:
         """Release the file."""
-        self._begin_file()
+        self._reset_file_state()
 
     def _write(self, file: File, columns: dict[int, Column]) -> None:
         position, sequences = file.size(), dict(self._sequences)
@@ -205,7 +205,7 @@ class _Writer:
             try:
                 file.truncate(position)
             except OSError:
-                self._begin_another()  # the queue removes what is unfinished
+                self._switch_to_next_file()  # the queue removes what is unfinished
             if error.errno in DISK_FULL:
                 raise
             outcome = Outcome.NOT_WRITTEN
@@ -215,14 +215,14 @@ class _Writer:
             try:
                 file.sync()
             except OSError:
-                self._begin_another()  # after a failed sync, the file's content is unknown
+                self._switch_to_next_file()  # after a failed sync, the file's content is unknown
                 raise
         if position + len(data) > FILE_BYTES_MAX:
-            self._begin_another()
+            self._switch_to_next_file()
 
     @contextmanager
-    def _locked(self) -> Iterator[File]:
-        """Hold the lock of a file that the queue has not removed."""
+    def _locked_file(self) -> Iterator[File]:
+        """Lock the current spool file and yield it, opening it anew if the queue has removed it."""
         deadline = time.monotonic() + LOCKED_SECONDS_MAX
         while True:
             path = self._directory / f"{self._writer}-{self._number:06}"
@@ -247,16 +247,16 @@ class _Writer:
             return
 
     def _open(self, path: Path) -> None:
-        self._begin_file()
+        self._reset_file_state()
         self._file = self._files.open(path)
         self._files.sync_directory(self._directory)
 
-    def _begin_file(self) -> None:
+    def _reset_file_state(self) -> None:
         if self._file is not None:
             self._file.close()
         self._file, self._sequences = None, {}
         self._producer_id = secrets.randbits(PRODUCER_ID_BITS)
 
-    def _begin_another(self) -> None:
+    def _switch_to_next_file(self) -> None:
         self._number += 1
-        self._begin_file()
+        self._reset_file_state()

@@ -102,7 +102,7 @@ class Queue:
                 taken.callback(self._abandon_logs)
                 self._open_logs(files, partitions)
                 self._intake.take_in()
-                self._upkeep = self._upkeep_of(files)
+                self._upkeep = self._create_upkeep(files)
                 self._upkeep.retain()
             except OSError as error:
                 full = error.errno in DISK_FULL
@@ -168,7 +168,7 @@ class Queue:
             exists=exists,
         )
 
-    def _upkeep_of(self, files: Files) -> Upkeep:
+    def _create_upkeep(self, files: Files) -> Upkeep:
         return Upkeep(
             files,
             self.path,
@@ -209,11 +209,11 @@ class Queue:
         return self.produce_many([(key, value)], priority=priority, ttl=ttl)[0]
 
     def _produce(self, key: bytes | None, value: bytes | None) -> tuple[int, int]:
-        with self._call():
+        with self._tracked_call():
             check_record(key, value, self._config.record_bytes_max)
             if key is None:
-                self._check_keyless()
-            keyless = self._keyless()
+                self._check_keyless_allowed()
+            keyless = self._next_keyless_partition()
             number = keyless if key is None else partition_for(key, len(self._data))
             batch = encode_batch([value], _now_ms(), keys=None if key is None else [key])
             ticket = self._data[number].append([batch])
@@ -247,7 +247,7 @@ class Queue:
         priority: Priority | None = None,
         ttl: Duration | None = None,
     ) -> None:
-        """Let a record enter the queue later, exactly once. It is as durable as after `produce`.
+        """Schedule a record to be added later, exactly once. It is as durable as after `produce`.
 
         delay: seconds from now.
         at: a time, as an aware datetime or in ms since 1970; a past time means now. Give one of the two.
@@ -258,13 +258,13 @@ class Queue:
         self._shield.run(self._produce_many, [(key, value)], later(delay, at, priority, ttl))
 
     def _produce_many(self, pairs: Sequence[Pair], way: SendOptions) -> list[tuple[int, int]]:
-        with self._call():
+        with self._tracked_call():
             bytes_max = self._config.record_bytes_max
             if way.priority != "normal" and self._config.cleanup_policy != "delete":
                 raise InvalidConfig(key="priority", reason="is for workers, and a compacted queue has none")
             if any(key is None for key, _ in pairs):
-                self._check_keyless()
-            columns = columns_of(pairs, self._keyless(), len(self._data), bytes_max, way)
+                self._check_keyless_allowed()
+            columns = columns_of(pairs, self._next_keyless_partition(), len(self._data), bytes_max, way)
             for number in columns:
                 self._lanes.at(number).check_takes_appends()
             tickets: dict[int, PendingAppend] = {}
@@ -289,12 +289,12 @@ class Queue:
         self._upkeep.retain_if_due()
         return failed
 
-    def _check_keyless(self) -> None:
+    def _check_keyless_allowed(self) -> None:
         if self._config.cleanup_policy != "delete":
             reason = "this queue is compacted, so every record needs a key, and this one has none"
             raise InvalidRecord(reason=reason, keyless_in=TOPIC)
 
-    def _keyless(self) -> int:
+    def _next_keyless_partition(self) -> int:
         """The partition for records without a key: the next in turn, skipping corrupt ones if possible."""
         first = self._next_keyless = (self._next_keyless + 1) % len(self._data)
         turns = (*range(first, len(self._data)), *range(first))
@@ -323,14 +323,16 @@ class Queue:
         timeout = in_seconds(timeout)
         if timeout is not None and not timeout >= 0:
             raise ValueError(f"timeout must be at least 0, not {timeout}")
-        positions = self._shield.run(self._positions, group, numbers)
-        return self._records(group, positions, timeout)
+        positions = self._shield.run(self._start_offsets, group, numbers)
+        return self._iterate_records(group, positions, timeout)
 
-    def _positions(self, group: str, numbers: Sequence[int]) -> dict[int, int]:
-        with self._call():
-            return {number: self._committed(group, number) for number in numbers}
+    def _start_offsets(self, group: str, numbers: Sequence[int]) -> dict[int, int]:
+        with self._tracked_call():
+            return {number: self._committed_or_log_start(group, number) for number in numbers}
 
-    def _records(self, group: str, positions: dict[int, int], timeout: float | None) -> Iterator[RawRecord]:
+    def _iterate_records(
+        self, group: str, positions: dict[int, int], timeout: float | None
+    ) -> Iterator[RawRecord]:
         damage: CorruptBatch | None = None
         idle_since = time.monotonic()
         while positions or damage is not None:
@@ -366,9 +368,9 @@ class Queue:
 
     def _read(self, group: str, number: int, position: int) -> tuple[int, list[RawRecord]]:
         """Read records from `position`, or from the log start if that is later. Returns the position too."""
-        with self._call():
+        with self._tracked_call():
             self._intake.look()
-            position = self._at_least_log_start(group, number, position)
+            position = self._clamp_to_log_start(group, number, position)
             return position, self._data[number].read(position, _READ_BYTES)
 
     def _await_arrival(self, arrivals: int, idle_since: float, timeout: float | None) -> bool:
@@ -394,7 +396,7 @@ class Queue:
         self._shield.run(self._commit, group, record)
 
     def _commit(self, group: str, record: RawRecord) -> None:
-        with self._call():
+        with self._tracked_call():
             self._check_partition(record.partition)
             _, log_end = self._data[record.partition].bounds()
             if record.topic != TOPIC or not 0 <= record.offset < log_end:
@@ -403,11 +405,11 @@ class Queue:
                 )
             self._offsets.commit(group, record.partition, record.offset + 1)
 
-    def _committed(self, group: str, number: int) -> int:
+    def _committed_or_log_start(self, group: str, number: int) -> int:
         committed = self._offsets.get(group, number)
         return self._data[number].bounds()[0] if committed is None else committed
 
-    def _at_least_log_start(self, group: str, number: int, position: int) -> int:
+    def _clamp_to_log_start(self, group: str, number: int, position: int) -> int:
         log_start, _ = self._data[number].bounds()
         if position < log_start:
             _logger.warning(
@@ -434,8 +436,8 @@ class Queue:
         return Table(self._data, self._arrivals, self._take_in_spooled, self.produce, on_change)
 
     def _take_in_spooled(self) -> bool:
-        """Take in records of other processes, and return whether there were any. Raises ClientClosed."""
-        with self._call():
+        """Append spooled and due scheduled records. Return whether there were any. Raises ClientClosed."""
+        with self._tracked_call():
             return self._intake.look()
 
     # --- working --------------------------------------------------------------------------------------
@@ -468,7 +470,7 @@ class Queue:
         check_options(concurrency, limit_s)
 
         def make() -> Worker:
-            with self._call():
+            with self._tracked_call():
                 return self._work.worker(
                     group, concurrency=concurrency, retries=waits, time_limit=limit_s, weights=weights
                 )
@@ -485,7 +487,7 @@ class Queue:
             offset = records[-1].offset + 1
 
     def _dead_letters(self, offset: int) -> list[RawRecord]:
-        with self._call():
+        with self._tracked_call():
             return self._work.dead_letters(offset)
 
     # --- statistics -----------------------------------------------------------------------------------
@@ -495,7 +497,7 @@ class Queue:
         return self._shield.run(self._stats)
 
     def _stats(self) -> QueueStats:
-        with self._call():
+        with self._tracked_call():
             partitions = [partition_stats(number, entry) for number, entry in enumerate(self._data)]
             groups = {
                 group: GroupStats(committed, lag_records(committed, partitions))
@@ -514,7 +516,7 @@ class Queue:
         self._shield.run(self._backup, Path(to).absolute())
 
     def _backup(self, to: Path) -> None:
-        with self._call():
+        with self._tracked_call():
             self._intake.take_in()
             progress, _ = self._work.logs()
             scheduled = [] if self._lanes.scheduled is None else [self._lanes.scheduled]
@@ -530,7 +532,7 @@ class Queue:
     # --- closing and background work ------------------------------------------------------------------
 
     @contextmanager
-    def _call(self) -> Iterator[None]:
+    def _tracked_call(self) -> Iterator[None]:
         """Count a running call, for which `close` waits. Raises ClientClosed after `close`."""
         with self._changed:
             if self._closing:

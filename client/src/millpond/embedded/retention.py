@@ -12,7 +12,9 @@ _logger = logging.getLogger("millpond.embedded")
 
 
 class Needs:
-    """The groups that need a log's records. Created before the log is locked, since it takes other locks."""
+    """How far workers and consumers have got in one log, for retention. Create it before locking the log,
+    since reading their progress takes other locks.
+    """
 
     def __init__(self, heads: Mapping[str, int], read_to: int) -> None:
         """`heads`: the first message that each group of workers has not finished. `read_to`: the furthest
@@ -41,7 +43,7 @@ class Needs:
 
 
 def needs_of(work: WorkQueues, offsets: GroupOffsets) -> Callable[[int], Needs]:
-    """Return a function that gives the current `Needs` of a place."""
+    """Return a function that takes the number of a log and returns its current `Needs`."""
 
     def needs(place: int) -> Needs:
         read_to = max((committed.get(place, 0) for committed in offsets.groups().values()), default=0)

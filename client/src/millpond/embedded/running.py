@@ -29,7 +29,9 @@ class Begun(NamedTuple):
 
 
 class Running:
-    """The file of one group. Any thread may call `begin` and `end`."""
+    """The file that lists the messages which one group's handlers are processing. Any thread may call `begin`
+    and `end`.
+    """
 
     def __init__(self, files: Files, queue: Path, group: str) -> None:
         directory = queue / DIRECTORY
@@ -58,7 +60,7 @@ class Running:
         return slot
 
     def end(self, slot: int) -> None:
-        """Free the slot of a message that has an outcome."""
+        """Free the slot of a message that has been settled."""
         with suppress(OSError):
             self._file.write_at((slot - 1) * _SLOT.size, [_FREE])
         self._free.append(slot)

@@ -46,13 +46,15 @@ _READ_BYTES: Final = 1 << 20
 _logger: Final = logging.getLogger("millpond.embedded")
 
 
-class _Waiting(NamedTuple):
+class _WaitingMessage(NamedTuple):
     offset: int
     place: int
     size_bytes: int
 
 
-class _Posting(NamedTuple):
+class _PostingIntent(NamedTuple):
+    """A stored intent to append these scheduled messages to one log, with this producer id and sequence."""
+
     place: int
     producer_id: int
     sequence: int
@@ -60,7 +62,7 @@ class _Posting(NamedTuple):
 
 
 class Scheduler:
-    """Posts scheduled messages to their places when they are due. Thread-safe."""
+    """Appends scheduled messages to their target logs when they are due. Thread-safe."""
 
     def __init__(self, lanes: Lanes, commits: Commits) -> None:
         self._lanes = lanes
@@ -68,15 +70,15 @@ class Scheduler:
         self.turn: Final = threading.Lock()
         """While this lock is held, no message is posted."""
         self._has_trouble = False
-        self._forget()
+        self._reset_state()
 
-    def _forget(self) -> None:
+    def _reset_state(self) -> None:
         self._read_to = 0
-        self._waiting: dict[int, _Waiting] = {}
+        self._waiting: dict[int, _WaitingMessage] = {}
         """By number, in the order of their offsets."""
         self._due: list[tuple[int, int]] = []
         """A heap of (due time, number). It may contain messages that are no longer waiting."""
-        self._posting: _Posting | None = None
+        self._posting: _PostingIntent | None = None
         self._producer_id = secrets.randbits(PRODUCER_ID_BITS)
         self._sequences: dict[int, int] = {}
 
@@ -93,7 +95,7 @@ class Scheduler:
             if not self._has_trouble:
                 _logger.error("scheduled messages have to wait: %s", error)  # noqa: TRY400 - a traceback would not help
             self._has_trouble = True
-            self._forget()  # the log may have been truncated
+            self._reset_state()  # the log may have been truncated
             return False
         finally:
             self.turn.release()
@@ -103,17 +105,17 @@ class Scheduler:
     def _post(self, log: Partition) -> bool:
         self._catch_up(log)
         if self._posting is not None:
-            self._finish(log, self._posting)
+            self._complete_posting(log, self._posting)
             return True
         due = self._take_due()
         for place, numbers in due.items():
             sequence = self._sequences.get(place, 0)
             self._sequences[place] = (sequence + len(numbers)) % (1 << 31)
-            posting = _Posting(place, self._producer_id, sequence, numbers)
-            self._write(log, [_mark(_POSTING, json.dumps(posting).encode())])
-            self._finish(log, posting)
+            posting = _PostingIntent(place, self._producer_id, sequence, numbers)
+            self._write(log, [_marker_batch(_POSTING, json.dumps(posting).encode())])
+            self._complete_posting(log, posting)
         if due:
-            self._tidy(log)
+            self._trim_log(log)
         return bool(due)
 
     def _catch_up(self, log: Partition) -> None:
@@ -133,9 +135,9 @@ class Scheduler:
             if self._waiting.pop(number, None) is None:
                 heapq.heappush(self._due, (int(due_ms), number))
             size_bytes = len(record.key or b"") + len(record.value or b"")
-            self._waiting[number] = _Waiting(record.offset, place, size_bytes)
+            self._waiting[number] = _WaitingMessage(record.offset, place, size_bytes)
         elif (posting := headers.get(_POSTING)) is not None:
-            self._posting = _Posting(*json.loads(posting))
+            self._posting = _PostingIntent(*json.loads(posting))
         elif self._posting is not None:
             for number in self._posting.numbers:
                 self._waiting.pop(number, None)
@@ -154,28 +156,28 @@ class Scheduler:
                 count, size_bytes = count + 1, size_bytes + waiting.size_bytes
         return due
 
-    def _finish(self, log: Partition, posting: _Posting) -> None:
+    def _complete_posting(self, log: Partition, posting: _PostingIntent) -> None:
         """Append a posting's batch, then mark it as posted. Both are synced, whatever the flush setting."""
-        records = [self._record(log, number) for number in posting.numbers if number in self._waiting]
+        records = [self._read_message(log, number) for number in posting.numbers if number in self._waiting]
         if records:  # unless files of the log were lost
             batch = encode_batch(
                 [record.value for record in records],
                 _now_ms(),
                 keys=[record.key for record in records],
-                headers=[Headers(_without(record, DUE, _NUMBER)) for record in records],
+                headers=[Headers(_headers_without(record, DUE, _NUMBER)) for record in records],
                 producer=Producer(posting.producer_id, 0, posting.sequence),
             )
-            self._wait(self._lanes.at(posting.place).append_once(batch))
-        self._write(log, [_mark(_POSTED, b"")])
+            self._wait_durable(self._lanes.at(posting.place).append_once(batch))
+        self._write(log, [_marker_batch(_POSTED, b"")])
 
-    def _tidy(self, log: Partition) -> None:
+    def _trim_log(self, log: Partition) -> None:
         """Trim obsolete records. If the oldest waiting messages hold back too many, move them to the end."""
         spent = self._read_to - self._first_offset() - len(self._waiting)
         if spent > len(self._waiting) + SPARE_RECORDS:
             moved, size_bytes = list[Batch](), 0
             for number, waiting in islice(self._waiting.items(), 2 * MESSAGES_MAX):
-                record = self._record(log, number)
-                headers = Headers([*_without(record, _NUMBER), (_NUMBER, b"%d" % number)])
+                record = self._read_message(log, number)
+                headers = Headers([*_headers_without(record, _NUMBER), (_NUMBER, b"%d" % number)])
                 moved.append(encode_batch([record.value], _now_ms(), keys=[record.key], headers=[headers]))
                 if (size_bytes := size_bytes + waiting.size_bytes) >= 2 * BATCH_BYTES_MAX:
                     break
@@ -188,23 +190,23 @@ class Scheduler:
     def _first_offset(self) -> int:
         return next((waiting.offset for waiting in self._waiting.values()), self._read_to)
 
-    def _record(self, log: Partition, number: int) -> RawRecord:
+    def _read_message(self, log: Partition, number: int) -> RawRecord:
         return log.read(self._waiting[number].offset, 1)[0]
 
     def _write(self, log: Partition, batches: Sequence[Batch]) -> None:
-        self._wait(log.append(batches))
+        self._wait_durable(log.append(batches))
         self._catch_up(log)
 
-    def _wait(self, ticket: PendingAppend | None) -> None:
+    def _wait_durable(self, ticket: PendingAppend | None) -> None:
         for error in self._commits.wait([] if ticket is None else [ticket]).values():
             raise error
 
 
-def _mark(name: str, content: bytes) -> Batch:
+def _marker_batch(name: str, content: bytes) -> Batch:
     return encode_batch([None], _now_ms(), headers=[Headers([(name, content)])])
 
 
-def _without(record: RawRecord, *names: str) -> list[tuple[str, bytes]]:
+def _headers_without(record: RawRecord, *names: str) -> list[tuple[str, bytes]]:
     return [header for header in record.headers.multi_items() if header[0] not in names]
 
 

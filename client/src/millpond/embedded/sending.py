@@ -18,7 +18,7 @@ DUE: Final = "due"
 
 
 class SendOptions(NamedTuple):
-    """What the records of one call have in common."""
+    """The target log, headers and priority that all records of one produce call share."""
 
     place: int | None = None
     """The log for all records of the call; None: each goes to its partition."""
@@ -35,7 +35,7 @@ def at_once(priority: str | None, ttl: Duration | None) -> SendOptions:
         return PLAIN
     priority = _check_priority(priority)
     return SendOptions(
-        place_of(priority), None if ttl is None else Headers([_expiry(_now_ms(), ttl)]), priority
+        place_of(priority), None if ttl is None else Headers([_expiry_header(_now_ms(), ttl)]), priority
     )
 
 
@@ -54,7 +54,9 @@ def later(
         raise ValueError(f"{at if delay is None else delay} is more than ten years ahead")
     priority = _check_priority(priority)
     due = DUE, f"{due_ms} {priority}".encode()
-    return SendOptions(SCHEDULED, Headers([due] if ttl is None else [due, _expiry(due_ms, ttl)]), priority)
+    return SendOptions(
+        SCHEDULED, Headers([due] if ttl is None else [due, _expiry_header(due_ms, ttl)]), priority
+    )
 
 
 def has_expired(headers: Headers) -> bool:
@@ -70,7 +72,7 @@ def _check_priority(priority: str | None) -> str:
     return priority
 
 
-def _expiry(from_ms: int, ttl: Duration) -> tuple[str, bytes]:
+def _expiry_header(from_ms: int, ttl: Duration) -> tuple[str, bytes]:
     return EXPIRES, str(from_ms + ttl_ms(ttl)).encode()
 
 

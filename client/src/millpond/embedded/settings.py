@@ -84,7 +84,7 @@ def store_settings(files: Files, path: Path, settings: Settings) -> None:
 
 
 def note_workers(files: Files, path: Path, settings: Settings) -> None:
-    """Store that a queue has workers. Raises StorageFull and StorageFailed."""
+    """Set `has_workers` in the queue's stored settings. Raises StorageFull and StorageFailed."""
     if settings.has_workers:
         return
     try:

@@ -26,8 +26,8 @@ _POLL_SECONDS: Final = 1.0
 """How often the main thread checks that the other thread still runs. It can end during a call of `stop`."""
 
 
-class _Job:
-    """One call. `done` is locked until the call has ended."""
+class _PendingCall:
+    """A function call for the shield's thread, and its result. `done` is locked until the call has ended."""
 
     def __init__(self, function: Callable[[], Any]) -> None:
         self.function = function
@@ -38,13 +38,17 @@ class _Job:
 
 
 class Shield:
-    """Runs calls in a thread of its own, which ends on `stop`, or when this object is garbage-collected."""
+    """Runs the main thread's calls in a helper thread, where signal handlers cannot interrupt them. The
+    thread ends on `stop`, or when this object is garbage-collected.
+    """
 
     def __init__(self, what: str) -> None:
         self._what = what
         self._pid = os.getpid()
-        self._jobs: SimpleQueue[_Job | None] = SimpleQueue()
-        self._thread = threading.Thread(target=_work, args=(self._jobs,), name="millpond-calls", daemon=True)
+        self._jobs: SimpleQueue[_PendingCall | None] = SimpleQueue()
+        self._thread = threading.Thread(
+            target=_run_calls, args=(self._jobs,), name="millpond-calls", daemon=True
+        )
         self._is_stopped = False
         # If the program does not close the queue, the thread must still end.
         weakref.finalize(self, self._jobs.put, None)
@@ -56,7 +60,7 @@ class Shield:
             raise ForkedClient(what=self._what)
         if self._is_stopped or threading.current_thread() is not threading.main_thread():
             return function(*args, **kwargs)
-        job = _Job(lambda: function(*args, **kwargs))
+        job = _PendingCall(lambda: function(*args, **kwargs))
         self._jobs.put(job)
         while not job.done.acquire(timeout=_POLL_SECONDS):
             if not self._thread.is_alive():
@@ -69,7 +73,7 @@ class Shield:
         return result
 
     def stop(self) -> None:
-        """End the thread after the calls that it already has. Later calls run in the calling thread."""
+        """End the thread once the queued calls have run. Later calls run in the calling thread."""
         self._is_stopped = True
         self._jobs.put(None)
 
@@ -79,7 +83,7 @@ class Shield:
             self._thread.join(timeout)
 
 
-def _work(jobs: SimpleQueue[_Job | None]) -> None:
+def _run_calls(jobs: SimpleQueue[_PendingCall | None]) -> None:
     while (job := jobs.get()) is not None:
         try:
             job.result = job.function()
@@ -90,7 +94,7 @@ def _work(jobs: SimpleQueue[_Job | None]) -> None:
 
 
 class Arrivals:
-    """Counts new records, and lets threads wait for the next ones. An interrupted wait holds no lock."""
+    """A notification counter on which threads wait, as for new records. An interrupted wait holds no lock."""
 
     def __init__(self) -> None:
         self._numbers = itertools.count(1)
@@ -98,7 +102,7 @@ class Arrivals:
         self.count = 0
 
     def notify(self) -> None:
-        """Count new records and wake all waiting threads."""
+        """Advance `count` and wake all waiting threads."""
         self.count = next(self._numbers)
         waiters, self._waiters = self._waiters, []
         for waiter in waiters:

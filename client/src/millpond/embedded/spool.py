@@ -57,7 +57,7 @@ class Intake:
         self._due = 0.0
 
     def look(self) -> bool:
-        """Call `take_in`, unless that was done within the last POLL_SECONDS."""
+        """Call `take_in`, at most once every POLL_SECONDS. Returns whether any records were appended."""
         now = time.monotonic()
         if now < self._due:
             return False
@@ -65,7 +65,7 @@ class Intake:
         return self.take_in()
 
     def take_in(self, *, is_last: bool = False) -> bool:
-        """Take in spooled and due records, and wake waiting consumers. Returns whether there were any."""
+        """Append spooled and due scheduled records, and wake consumers. Returns whether there were any."""
         found = [spool.take_in(is_last=is_last) for spool in self._spools]
         if has_posted := self.scheduler.post():
             self._due = 0.0  # there may be more
@@ -75,7 +75,7 @@ class Intake:
 
 
 class _Spool:
-    """One directory of files that others write to. Thread-safe."""
+    """Reads the files that other processes write to one spool directory into the logs. Thread-safe."""
 
     def __init__(self, files: Files, directory: Path, lanes: Lanes, commits: Commits) -> None:
         self._files = files
@@ -117,7 +117,7 @@ class _Spool:
         before, tickets, trouble = dict(self._positions), list[PendingAppend](), None
         for name in new:
             try:
-                self._read(name, tickets)
+                self._append_from_file(name, tickets)
             except OSError as error:
                 trouble = error
         if self._commits.wait(tickets):  # also after an error: files are removed once they were taken in
@@ -130,12 +130,14 @@ class _Spool:
             if self._positions.get(name, 0) != before.get(name, 0):
                 self._quiet_since[name] = now
             elif is_last or now - self._quiet_since.setdefault(name, now) >= QUIET_SECONDS:
-                self._remove(name)
-                if self._positions.get(name, 0) > before.get(name, 0):  # `_remove` skipped damaged records
+                self._remove_if_finished(name)
+                if self._positions.get(name, 0) > before.get(
+                    name, 0
+                ):  # `_remove_if_finished` skipped damaged records
                     return self._take_in(is_last=is_last)
         return bool(tickets)
 
-    def _read(self, name: str, tickets: list[PendingAppend]) -> None:
+    def _append_from_file(self, name: str, tickets: list[PendingAppend]) -> None:
         """Append the complete batches after a file's position, and add their tickets to `tickets`."""
         file = self._files.open(self._directory / name)
         try:
@@ -152,12 +154,14 @@ class _Spool:
                     tickets.append(ticket)
                 self._positions[name] = self._positions.get(name, 0) + size_bytes
         except CorruptBatch:
-            pass  # unfinished, or damaged: `_remove` finds out which
+            pass  # unfinished, or damaged: `_remove_if_finished` finds out which
         finally:
             file.close()
 
-    def _remove(self, name: str) -> None:
-        """Remove a file if all of it was taken in, and nobody writes to it."""
+    def _remove_if_finished(self, name: str) -> None:
+        """Remove a file once all its batches are appended and no writer holds its lock. A damaged file is
+        renamed instead.
+        """
         path = self._directory / name
         try:
             lock = self._files.lock(path)
@@ -166,7 +170,7 @@ class _Spool:
         try:
             file = self._files.open(path)
             try:
-                is_done = self._is_done(name, file)
+                is_done = self._is_fully_read(name, file)
             finally:
                 file.close()
             if not is_done:
@@ -182,7 +186,7 @@ class _Spool:
         finally:
             lock.release()
 
-    def _is_done(self, name: str, file: File) -> bool:
+    def _is_fully_read(self, name: str, file: File) -> bool:
         """Whether a locked file has nothing left to take in. Skips batches that cannot be read."""
         position, size_bytes = self._positions.get(name, 0), file.size()
         if position >= size_bytes:
@@ -192,7 +196,7 @@ class _Spool:
                 return False  # written meanwhile, or its partition refuses appends
         except CorruptBatch:
             pass
-        end = _end_of(file, position)
+        end = _batch_end(file, position)
         if end is not None and end > size_bytes:
             _logger.warning("%s: removed %d bytes of an unfinished write", name, size_bytes - position)
             return True
@@ -212,7 +216,7 @@ def _next_batch(file: File, position: int) -> tuple[Batch, int] | None:
     return parse_batch(file.read_at(position + FRAME_BYTES, size_bytes)), FRAME_BYTES + size_bytes
 
 
-def _end_of(file: File, position: int) -> int | None:
+def _batch_end(file: File, position: int) -> int | None:
     """The end of the batch at a position, or None if its frame is damaged. An end past that of the file means
     an unfinished write.
     """

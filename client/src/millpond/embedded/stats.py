@@ -74,7 +74,7 @@ def partition_stats(number: int, partition: Partition) -> PartitionStats:
 
 
 def with_shares(partitions: Sequence[PartitionStats]) -> list[PartitionStats]:
-    """Set the share of each partition, relative to the sum of these statistics."""
+    """Return the statistics with `share` set to each partition's fraction of all records."""
     total = sum(entry.log_end - entry.log_start for entry in partitions)
     return [
         replace(entry, share=(entry.log_end - entry.log_start) / total if total else 0.0)

@@ -49,10 +49,10 @@ class Table(Mapping[bytes, bytes]):
         self._applied = threading.Condition()
         self._error: MillpondError | None = None
         self._on_change: OnChange | None = None
-        while self._read():
+        while self._apply_new_records():
             pass
         self._on_change = on_change
-        self._thread = threading.Thread(target=self._follow, name="millpond-table", daemon=True)
+        self._thread = threading.Thread(target=self._follow_queue, name="millpond-table", daemon=True)
         self._thread.start()
 
     # --- reading --------------------------------------------------------------------------------------
@@ -70,15 +70,15 @@ class Table(Mapping[bytes, bytes]):
         return key in self._values
 
     def copy(self) -> dict[bytes, bytes]:
-        """Return the present values as a dictionary of your own."""
+        """Return a copy of the current contents as a plain dict."""
         return self._values.copy()
 
     def items(self) -> Any:
-        """The present keys and values."""
+        """A snapshot of the current (key, value) pairs."""
         return self.copy().items()
 
     def values(self) -> Any:
-        """The present values."""
+        """A snapshot of the current values."""
         return self.copy().values()
 
     # --- writing --------------------------------------------------------------------------------------
@@ -93,7 +93,7 @@ class Table(Mapping[bytes, bytes]):
         self._write(key, value)
 
     def delete(self, key: bytes) -> None:
-        """Remove a key, whether the table has it or not; otherwise as `set`."""
+        """Delete a key, even if it is absent. Waits and raises as `set` does."""
         self._write(key, None)
 
     def _write(self, key: bytes, value: bytes | None) -> None:
@@ -101,7 +101,7 @@ class Table(Mapping[bytes, bytes]):
             raise self._error
         number, offset = self._produce(key, value)
         if threading.current_thread() is not self._thread:
-            self._until(number, offset + 1)
+            self._wait_until_applied(number, offset + 1)
 
     def catch_up(self) -> None:
         """Wait until the table has everything that was in the queue before this call. Raises ClientClosed,
@@ -113,9 +113,9 @@ class Table(Mapping[bytes, bytes]):
             raise InvalidRequest(reason="on_change cannot wait for its table, which waits for it")
         self._look()
         for number, end in enumerate([partition.readable_end for partition in self._partitions]):
-            self._until(number, end)
+            self._wait_until_applied(number, end)
 
-    def _until(self, number: int, next_offset: int) -> None:
+    def _wait_until_applied(self, number: int, next_offset: int) -> None:
         with self._applied:
             self._applied.wait_for(lambda: self._positions[number] >= next_offset or self._error is not None)
             if self._positions[number] < next_offset and self._error is not None:
@@ -123,18 +123,18 @@ class Table(Mapping[bytes, bytes]):
 
     # --- following ------------------------------------------------------------------------------------
 
-    def _follow(self) -> None:
+    def _follow_queue(self) -> None:
         try:
             while self._error is None:
                 seen = self._arrivals.count
-                if not self._read() and not self._arrivals.wait(seen, POLL_SECONDS):
+                if not self._apply_new_records() and not self._arrivals.wait(seen, POLL_SECONDS):
                     self._look()
         except MillpondError as error:
             if not isinstance(error, ClientClosed):
                 _logger.error("the table is no longer updated: %s", str(error))  # noqa: TRY400 - a traceback would not help
-            self._end(error)
+            self._stop_with_error(error)
 
-    def _read(self) -> bool:
+    def _apply_new_records(self) -> bool:
         """Apply some new records of each partition. Return whether there were any."""
         has_read = False
         for number, partition in enumerate(self._partitions):
@@ -170,12 +170,12 @@ class Table(Mapping[bytes, bytes]):
 
     def close(self) -> None:
         """Stop following the queue. The values can still be looked up. Closing again does nothing."""
-        self._end(ClientClosed(what="table"))
+        self._stop_with_error(ClientClosed(what="table"))
         self._arrivals.notify()
         if threading.current_thread() is not self._thread:
             self._thread.join()
 
-    def _end(self, error: MillpondError) -> None:
+    def _stop_with_error(self, error: MillpondError) -> None:
         with self._applied:
             self._error = self._error or error
             self._applied.notify_all()

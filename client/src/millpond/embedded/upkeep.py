@@ -39,8 +39,8 @@ BYTES_PER_SECOND: Final = 16 << 20
 _logger = logging.getLogger("millpond.embedded")
 
 
-class _Stopping(Exception):
-    """The queue is being closed."""
+class _CompactionStopped(Exception):
+    """Raised to end a running compaction when the queue is being closed."""
 
 
 class Upkeep:
@@ -74,7 +74,7 @@ class Upkeep:
         self._threads: list[threading.Thread] = []
 
     def start(self) -> None:
-        """Start the threads that the settings ask for."""
+        """Start the flush thread if flush="interval", and the compaction thread if the queue is compacted."""
         if self._config.flush == "interval":
             self._start(self._flush_forever, "millpond-flush")
         if self._config.cleanup_policy != "delete":
@@ -93,7 +93,7 @@ class Upkeep:
         self._is_paced = False
         if self._config.compaction_lag_ms_max is not None:
             for partition in self._data:
-                self._compact_rest(partition)
+                self._compact_to_end(partition)
 
     def _flush_forever(self) -> None:
         failed: set[Partition] = set()
@@ -111,14 +111,14 @@ class Upkeep:
     # --- retention ------------------------------------------------------------------------------------
 
     def retain_if_due(self) -> None:
-        """Apply retention now and then. Errors are only logged, because the caller's records are written
-        already.
+        """Apply retention, at most every RETENTION_SECONDS. Errors are only logged, because the caller's
+        records are already written.
         """
         if time.monotonic() >= self._retention_due:
             self.retain()
 
     def retain(self) -> None:
-        """Apply retention."""
+        """Delete the records that are past the retention limits, in all logs of messages."""
         self._retention_due = time.monotonic() + RETENTION_SECONDS
         has_limit = self._config.retention_ms is not None or self._config.retention_bytes is not None
         for place, partition in self._lanes.messages.items():
@@ -143,12 +143,12 @@ class Upkeep:
 
     def _compact_forever(self) -> None:
         seconds = COMPACTION_SECONDS if self._config.compaction_lag_ms_max is None else SOON_SECONDS
-        with suppress(_Stopping):
+        with suppress(_CompactionStopped):
             while not self._stopping.wait(seconds):
                 for partition in self._data:
                     self._try_to_compact(partition)
 
-    def _compact_rest(self, partition: Partition) -> None:
+    def _compact_to_end(self, partition: Partition) -> None:
         """Compact a partition to its end. That takes several passes if the table of keys is too small."""
         log, before = partition.log, -1
         while before < log.compacted.cleaned_to < log.log_end:
@@ -162,7 +162,7 @@ class Upkeep:
             _logger.warning("%s was not compacted: %s", partition.log.directory, str(error))
 
     def compact(self, partition: Partition, *, is_forced: bool = False) -> None:
-        """Compact one partition if that is worth it. Raises OSError, StorageFailed, StorageFull."""
+        """Compact one partition if it is due or `is_forced`. Raises OSError, StorageFailed, StorageFull."""
         with partition.lock:
             log = partition.log
             if log.failure is not None or log.corruption is not None:
@@ -188,7 +188,7 @@ class Upkeep:
 
     def _clean(self, partition: Partition, job: CleaningJob) -> None:
         log = partition.log
-        for result in clean(self._files, job, self._pace):
+        for result in clean(self._files, job, self._throttle):
             with partition.lock:
                 if not log.is_current(job, partition.readable_end):
                     return
@@ -197,9 +197,9 @@ class Upkeep:
                 elif not log.put_cleaned(job, result):
                     return
 
-    def _pace(self, size_bytes: int) -> None:
+    def _throttle(self, size_bytes: int) -> None:
         if self._is_paced and self._stopping.wait(size_bytes / BYTES_PER_SECOND):
-            raise _Stopping
+            raise _CompactionStopped
 
 
 def _now_ms() -> int:

@@ -61,10 +61,10 @@ _logger: Final = logging.getLogger("millpond.embedded")
 
 
 class Job(Message[bytes | None, bytes | None]):
-    """A message, and what is known of its outcome."""
+    """A leased message of an embedded queue, with its slot in the `Running` file and its durable outcome."""
 
     slot: int = 0
-    lease: _Holder
+    lease: _LeaseHolder
     fate: Settled | None = None
     """Set once the outcome is durable."""
 
@@ -81,7 +81,7 @@ class Taker:
         """Notified of new messages, and of outcomes that became durable."""
         self.listeners: Final[dict[Callable[[], None], None]] = {}
         """Called, in any thread, for new messages, for durable outcomes, and when the worker ends."""
-        self.watch: Callable[[float], None] = _nothing
+        self.watch: Callable[[float], None] = _no_time_limit_check
         """Called now and then with the time, for time limits."""
         self.begun: Final[dict[int, tuple[Job, float, str]]] = {}
         """The messages being processed, by slot, each with its start time and the name of its thread."""
@@ -103,7 +103,7 @@ class Taker:
         return not (self.ready or self.is_ending) and len(self.begun) < self.terms.concurrency
 
     def room(self, now: float) -> int:
-        """How many more messages the worker can take. The limit doubles while it uses them up quickly."""
+        """How many more messages to prefetch. The limit doubles while the worker takes them quickly."""
         if self.is_ending:
             return 0
         if not self.ready:
@@ -137,7 +137,7 @@ class Taker:
 
 @dataclass(frozen=True)
 class Home:
-    """What the groups of a queue share."""
+    """The files, logs and services of a queue that all its worker groups share."""
 
     files: Files
     path: Path
@@ -151,7 +151,7 @@ class Home:
 
 
 class Group:
-    """All workers of one group. Its thread ends with `close`."""
+    """One group of workers, and the thread that leases messages to them and stores their outcomes."""
 
     def __init__(self, home: Home, name: str, terms: Terms) -> None:
         self._home = home
@@ -173,12 +173,12 @@ class Group:
         self._is_closing = False
         self._has_trouble = False
         self.failure: BaseException | None = None
-        self._tables = self._load(home.lanes.messages, self.running.found, terms)
+        self._tables = self._load_lease_tables(home.lanes.messages, self.running.found, terms)
         """The lease table of each place."""
-        self._thread = threading.Thread(target=self._work, name="millpond-work", daemon=True)
+        self._thread = threading.Thread(target=self._run_thread, name="millpond-work", daemon=True)
         self._thread.start()
 
-    def _load(
+    def _load_lease_tables(
         self, logs: Mapping[int, Partition], begun: Sequence[Begun], terms: Terms
     ) -> dict[int, LeaseTable]:
         """Load the lease tables. `begun`: the messages that the last process was handling. `terms`: those of
@@ -194,7 +194,7 @@ class Group:
         at_work = [
             each
             for each in begun
-            if each.partition in loaded and _is_at(loaded[each.partition].progress, each)
+            if each.partition in loaded and _is_attempt_unsettled(loaded[each.partition].progress, each)
         ][: terms.concurrency]  # the rest were taken, but not started
         tables = {}
         for number, found in loaded.items():
@@ -238,11 +238,11 @@ class Group:
         self._wake.notify()
 
     def look(self) -> None:
-        """Wake the group's thread, which may have something to do."""
+        """Wake the group's thread, so that it checks for new records and idle workers."""
         self._wake.notify()
 
     def close(self) -> None:
-        """End the thread once everything is stored. All workers must have left."""
+        """Stop the thread once all outcomes are stored. All workers must have left."""
         self._is_closing = True
         self._wake.notify()
         self._thread.join()
@@ -250,9 +250,9 @@ class Group:
 
     # --- the thread -----------------------------------------------------------------------------------
 
-    def _work(self) -> None:
+    def _run_thread(self) -> None:
         try:
-            self._work_on()
+            self._loop_until_closed()
         except BaseException as error:  # workers raise it, instead of waiting for ever
             self.failure = error
             for taker in (*self._takers, *self._joining):
@@ -263,7 +263,7 @@ class Group:
         if self.failure is not None:
             raise self.failure
 
-    def _work_on(self) -> None:
+    def _loop_until_closed(self) -> None:
         while True:
             seen = self._wake.count
             try:
@@ -279,9 +279,9 @@ class Group:
             if self._is_closing and not is_busy:
                 return
             if not is_busy:
-                self._wake.wait(seen, self._pause_s())
+                self._wake.wait(seen, self._seconds_until_next_step())
 
-    def _pause_s(self) -> float:
+    def _seconds_until_next_step(self) -> float:
         now = time.monotonic()
         due = [at for table in self._tables.values() if (at := table.wake_at(now)) is not None]
         return max(0.0, min([now + POLL_SECONDS, *due]) - now)
@@ -289,13 +289,13 @@ class Group:
     def _step(self) -> bool:
         """Process outcomes, leases and dead letters once. Returns whether there may be more to do."""
         home, now, now_ms = self._home, time.monotonic(), _now_ms()
-        self._connect(now)
+        self._connect_new_workers(now)
         leaving = [taker for taker in self._takers if taker.is_leaving]
         is_wanted = any(taker.is_idle for taker in self._takers)
         for taker in self._takers:
             taker.watch(now)
             if taker.is_ending or (is_wanted and taker.is_stuck(now)):
-                self._take_back(taker)
+                self._release_prefetched(taker)
         while self._outcomes:
             self._take_outcome(*self._outcomes.popleft(), now_ms)
         for taker in leaving:  # after their last outcomes were taken
@@ -309,14 +309,16 @@ class Group:
             for taker in self._takers:
                 table.renew(taker.name, now)
             table.tick(now, now_ms)
-        has_given = [self._give(taker, now) for taker in self._takers if taker.is_idle or not is_wanted]
-        is_busy = any((self._store(), self._post_letters(), has_news, *has_given))
+        has_given = [
+            self._fill_worker(taker, now) for taker in self._takers if taker.is_idle or not is_wanted
+        ]
+        is_busy = any((self._store_progress(), self._post_dead_letters(), has_news, *has_given))
         unreadable, self._unreadable = self._unreadable, None
         if unreadable is not None:
             raise unreadable
         return is_busy
 
-    def _connect(self, now: float) -> None:
+    def _connect_new_workers(self, now: float) -> None:
         while self._joining:
             taker = self._joining.popleft()
             self._takers.append(taker)
@@ -328,12 +330,12 @@ class Group:
         logs = self._home.lanes.messages
         if len(logs) > len(self._tables):
             new = {number: log for number, log in logs.items() if number not in self._tables}
-            for number, table in self._load(new, (), Terms()).items():
+            for number, table in self._load_lease_tables(new, (), Terms()).items():
                 self._tables[number] = table
                 for taker in self._takers:
                     table.connect(taker.name, (), now, taker.terms)
 
-    def _take_back(self, taker: Taker) -> None:
+    def _release_prefetched(self, taker: Taker) -> None:
         """Release the messages that a worker has not started."""
         while taker.ready:
             with suppress(IndexError):
@@ -354,20 +356,22 @@ class Group:
 
     # --- messages -------------------------------------------------------------------------------------
 
-    def _give(self, taker: Taker, now: float) -> bool:
-        """Give a worker what it has room for, from its priorities in proportion."""
+    def _fill_worker(self, taker: Taker, now: float) -> bool:
+        """Prefetch messages for a worker up to its limit, from its priorities by weight. Return whether it
+        got any.
+        """
         room, count = taker.room(now), len(self._home.lanes.partitions)
         self._turn += 1
         places = {"normal": [(self._turn + step) % count for step in range(count)]}
         places |= {priority_at(number): [number] for number in self._tables if number >= count}
         places = {name: numbers for name, numbers in places.items() if name in taker.turns.weights}
         if len(places) == 1:
-            jobs = self._lease(taker, next(iter(places.values())), room, now)
+            jobs = self._lease_messages(taker, next(iter(places.values())), room, now)
         else:
-            available = {name: self._available(numbers, now) for name, numbers in places.items()}
+            available = {name: self._count_available(numbers, now) for name, numbers in places.items()}
             turns = taker.turns.take(available, room)
             leased = {
-                name: iter(self._lease(taker, places[name], wanted, now))
+                name: iter(self._lease_messages(taker, places[name], wanted, now))
                 for name, wanted in Counter(turns).items()
             }
             jobs = [job for name in turns if (job := next(leased[name], None)) is not None]
@@ -375,23 +379,23 @@ class Group:
             taker.fill(jobs, now)
         return bool(jobs)
 
-    def _available(self, places: Sequence[int], now: float) -> int:
+    def _count_available(self, places: Sequence[int], now: float) -> int:
         tables = [self._tables[number] for number in places if number not in self._damaged]
         for table in tables:
             table.look_ahead(now)
         return sum(table.available(now) for table in tables)
 
-    def _lease(self, taker: Taker, places: Sequence[int], count: int, now: float) -> list[Job]:
-        """Up to `count` messages, from the first places that have some."""
+    def _lease_messages(self, taker: Taker, places: Sequence[int], count: int, now: float) -> list[Job]:
+        """Lease up to `count` messages to a worker, trying the logs in `places` in order."""
         jobs: list[Job] = []
         for number in places:
             if len(jobs) < count and number not in self._damaged:
                 for lease in self._tables[number].take(taker.name, count - len(jobs), now):
-                    jobs += self._jobs(taker, number, lease)
+                    jobs += self._jobs_of_lease(taker, number, lease)
         return jobs
 
-    def _jobs(self, taker: Taker, number: int, lease: Lease) -> list[Job]:
-        holder = _Holder(self, taker, number, lease)
+    def _jobs_of_lease(self, taker: Taker, number: int, lease: Lease) -> list[Job]:
+        holder = _LeaseHolder(self, taker, number, lease)
         jobs = []
         missing = range(*lease.records)
         found, unread_from = self._read(number, lease.records)
@@ -429,21 +433,21 @@ class Group:
             unread_from = max(position, self._home.lanes.at(number).log.log_start)
         except CorruptBatch as error:
             unread_from = position
-            self._is_damaged(number, error)
+            self._mark_damaged(number, error)
         except (MillpondError, OSError) as error:
             unread_from, self._unreadable = position, error
         if ahead:
             self._ahead[number] = ahead
         return found, unread_from
 
-    def _is_damaged(self, number: int, error: CorruptBatch) -> None:
+    def _mark_damaged(self, number: int, error: CorruptBatch) -> None:
         self._damaged.add(number)
         _logger.error("group %s cannot continue in partition %d: %s", self._name, number, error)
 
     # --- storing --------------------------------------------------------------------------------------
 
-    def _store(self) -> bool:
-        """Store the next step of each partition, all with one sync, and wake the waiting workers."""
+    def _store_progress(self) -> bool:
+        """Store each partition's next progress change, all with one sync, and wake the waiting workers."""
         for number, table in self._tables.items():
             if number not in self._storing and (change := table.next_change()) is not None:
                 self._steps[number] += 1
@@ -472,7 +476,7 @@ class Group:
             taker.tell()
         return True
 
-    def _post_letters(self) -> bool:
+    def _post_dead_letters(self) -> bool:
         """Post the next dead letter of each partition."""
         is_busy = False
         for number, table in self._tables.items():
@@ -489,7 +493,7 @@ class Group:
             try:
                 records = partition.read(offset, 1)[:1]
             except CorruptBatch as error:
-                self._is_damaged(number, error)
+                self._mark_damaged(number, error)
                 continue
             for record in records:
                 if record.offset == offset:
@@ -515,8 +519,8 @@ def wait_for(arrivals: Arrivals, holds: Callable[[], object], timeout: float | N
         arrivals.wait(seen, left)
 
 
-class _Holder:
-    """The lease that a message belongs to. Implements `Holder`."""
+class _LeaseHolder:
+    """The lease that a message belongs to, through which it is settled. Implements `Holder`."""
 
     def __init__(self, group: Group, taker: Taker, place: int, lease: Lease) -> None:
         self.place: Final = place
@@ -527,7 +531,7 @@ class _Holder:
         self._ticket = lease.ticket
 
     def settle(self, message: Message[Any, Any]) -> None:
-        """Implements `Holder`."""
+        """Free the message's slot, and pass its outcome to the group's thread."""
         assert isinstance(message, Job), "it was made here"
         if message.slot:
             self._taker.begun.pop(message.slot, None)
@@ -536,11 +540,11 @@ class _Holder:
         self._group.settle(self._taker, self._ticket, message)
 
     def receipt(self, message: Message[Any, Any]) -> NoReturn:
-        """Implements `Holder`."""
+        """Raise InvalidRequest: only messages from a cluster have receipts."""
         raise InvalidRequest(reason=f"message {message.id} does not come from a cluster")
 
     async def settled(self, message: Message[Any, Any]) -> None:
-        """Implements `Holder`."""
+        """Wait until the message's outcome is durable, without blocking the event loop. Raises as `wait`."""
         assert isinstance(message, Job), "it was made here"
         loop, news = asyncio.get_running_loop(), asyncio.Event()
 
@@ -558,7 +562,7 @@ class _Holder:
         self.wait(message, 0.0)
 
     def wait(self, message: Message[Any, Any], timeout: float | None) -> None:
-        """Implements `Holder`."""
+        """Block until the outcome is durable. Raises LeaseLost, OperationTimeout, or the group's failure."""
         assert isinstance(message, Job), "it was made here"
         what = f"waiting for the outcome of {message.id}"
         group = self._group
@@ -570,13 +574,13 @@ class _Holder:
             raise LeaseLost(id=message.id)
 
 
-def _is_at(progress: Progress, begun: Begun) -> bool:
+def _is_attempt_unsettled(progress: Progress, begun: Begun) -> bool:
     """Whether the stored progress has no outcome for this attempt."""
     again = progress.again.get(begun.offset)
     return progress.is_open(begun.offset) and (0 if again is None else again.failures) == begun.failures
 
 
-def _nothing(_now: float) -> None:
+def _no_time_limit_check(_now: float) -> None:
     return
 
 

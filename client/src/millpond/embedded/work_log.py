@@ -21,7 +21,7 @@ _logger: Final = logging.getLogger("millpond.embedded")
 
 
 class WorkLog:
-    """The state of all work queues. Thread-safe."""
+    """The progress of all worker groups: a `QueueMachine`, and the log of its events. Thread-safe."""
 
     def __init__(self, partition: Partition, commits: Commits) -> None:
         """Read the log. Raises CorruptBatch if it is damaged."""
@@ -41,7 +41,7 @@ class WorkLog:
         if not is_empty:  # otherwise it is new or was removed, and all groups start from scratch
             load(self._machine, state.records())
         self._snapshot_bytes, self._event_bytes = state.snapshot_bytes, state.event_bytes
-        self._is_sound = True
+        self._matches_log = True
 
     def groups(self) -> list[str]:
         """The groups that have stored progress."""
@@ -49,11 +49,11 @@ class WorkLog:
             return sorted(group for group, _ in self._machine.topics())
 
     def ask(self, requests: Sequence[object]) -> list[Any]:
-        """Return the replies to requests about different partitions. Their changes are as durable as the
-        queue's records. Raises the errors of an append; nothing was changed then.
+        """Run requests for different partitions through the state machine, store their events as durably as
+        records, and return the replies. Raises the errors of an append; nothing was changed then.
         """
         with self._lock:
-            if not self._is_sound:  # the log was truncated after a failed sync
+            if not self._matches_log:  # the log was truncated after a failed sync
                 self._partition.check_takes_appends()
                 self._load()
             now_ms = time.time_ns() // 1_000_000
@@ -69,7 +69,7 @@ class WorkLog:
                     self._machine.apply(event)
                 self._event_bytes += sum(map(len, records))
                 if self._partition.waits_for_sync:
-                    self._wait(ticket)
+                    self._wait_durable(ticket)
                 if is_snapshot_due(self._event_bytes, self._snapshot_bytes):
                     try:
                         self._compact(now_ms)
@@ -77,9 +77,9 @@ class WorkLog:
                         _logger.warning("the log of work queues could not be compacted: %s", str(error))
         return [decision.reply for decision in decisions]
 
-    def _wait(self, ticket: PendingAppend) -> None:
+    def _wait_durable(self, ticket: PendingAppend) -> None:
         for error in self._commits.wait([ticket]).values():
-            self._is_sound = False
+            self._matches_log = False
             raise error
 
     def _compact(self, now_ms: int) -> None:
@@ -89,6 +89,6 @@ class WorkLog:
         for part in slices(self._machine):
             self._partition.append([parse_batch(snapshot_batch(taken_at, part, now_ms))])
             self._snapshot_bytes += sum(map(len, part))
-        self._wait(self._partition.append([parse_batch(snapshot_batch(taken_at, [], now_ms))]))
+        self._wait_durable(self._partition.append([parse_batch(snapshot_batch(taken_at, [], now_ms))]))
         with self._partition.lock:
             self._partition.log.trim(taken_at)

@@ -86,13 +86,13 @@ class WorkQueues:
             self.letters()
         if exists(PROGRESS) and not lanes.partitions[0].waits_for_sync:
             with suppress(CorruptBatch):  # `worker` raises it
-                self._cut_back()
+                self._clamp_progress_to_log_ends()
 
-    def _cut_back(self) -> None:
+    def _clamp_progress_to_log_ends(self) -> None:
         """Cut the stored progress back to the ends of the logs. With flush="interval", a power loss may have
         removed handled records. New records get their offsets, and must not count as handled.
         """
-        log = self._progress()
+        log = self._work_log()
         for group in log.groups():
             ends = {place: partition.bounds()[1] for place, partition in self._lanes.messages.items()}
             log.ask(
@@ -102,7 +102,7 @@ class WorkQueues:
                 ]
             )
 
-    def _progress(self) -> WorkLog:
+    def _work_log(self) -> WorkLog:
         if self._log is None:
             self._log = WorkLog(self._open_progress(), self._commits)
         return self._log
@@ -114,12 +114,14 @@ class WorkQueues:
         return self._stored
 
     def heads(self, place: int) -> dict[str, int]:
-        """Each group's first unfinished message in a place. If unreadable, all count as unfinished."""
+        """The offset of each group's first unsettled message in a log. If the progress cannot be read, all
+        messages count as unsettled.
+        """
         with self._lock:
             if not (self._stored or self._exists(PROGRESS)):
                 return {}
             try:
-                log = self._progress()
+                log = self._work_log()
                 groups = log.groups()
                 found = log.ask([ReadProgress((group, self._topic_id, place)) for group in groups])
             except (MillpondError, OSError):  # `worker` raises it
@@ -139,7 +141,7 @@ class WorkQueues:
         return self._letters
 
     def dead_letters(self, offset: int) -> list[RawRecord]:
-        """Some dead letters from this offset on; none at the end."""
+        """Read the next dead letters from `offset` on. The list is empty at the end of their log."""
         if self._letters is None:
             return []
         return self._letters.read(max(offset, self._letters.bounds()[0]), _READ_BYTES)
@@ -168,7 +170,7 @@ class WorkQueues:
                     self._lanes,
                     self._commits,
                     self._intake,
-                    self._progress(),
+                    self._work_log(),
                     self.letters,
                 )
                 group = self._groups[name] = Group(home, name, Terms(concurrency, retries))
@@ -180,10 +182,10 @@ class WorkQueues:
 
     def look(self) -> None:
         """Wake all groups, because there are new records."""
-        for group in self._each():
+        for group in self._current_groups():
             group.look()
 
-    def _each(self) -> Iterator[Group]:
+    def _current_groups(self) -> Iterator[Group]:
         return iter(list(self._groups.values()))
 
     def close(self) -> None:
@@ -191,6 +193,6 @@ class WorkQueues:
         with self._lock:
             for worker in self._workers:
                 worker.close()
-            for group in self._each():
+            for group in self._current_groups():
                 group.close()
             self._groups.clear()

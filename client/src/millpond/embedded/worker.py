@@ -28,7 +28,7 @@ from millpond.wire.errors import ClientClosed, InvalidConfig, OperationTimeout
 from millpond_broker.core.queues.leases import Terms
 
 CONCURRENCY_MAX: Final = 1_000
-"""Each handler has a thread."""
+"""The highest `concurrency` of a worker, since each handler has a thread."""
 CLOSE_SECONDS: Final = 25.0
 """The default time for handlers to finish, and for outcomes to become durable."""
 POLL_SECONDS: Final = 1.0
@@ -59,7 +59,7 @@ class Worker:
         self._time_limit = time_limit
         self._taker = Taker(Terms(concurrency, retries), weights)
         if time_limit is not None:
-            self._taker.watch = self._watch
+            self._taker.watch = self._enforce_time_limit
         self._handlings: list[Handling] = []
         group.join(self._taker)
 
@@ -72,7 +72,7 @@ class Worker:
 
         At the end, running handlers have `grace` seconds to finish. After that their messages are given back.
         """
-        handling, running = self._handling(handler, grace, options)
+        handling, running = self._prepare_handling(handler, grace, options)
         failures: list[BaseException] = []
 
         def run() -> None:
@@ -100,15 +100,15 @@ class Worker:
         self, handler: Handler, grace: Duration = CLOSE_SECONDS, **options: Unpack[RunOptions]
     ) -> None:
         """The same as `run`, but on the caller's event loop. Cancelling it ends the worker."""
-        _, running = self._handling(handler, grace, options)
+        _, running = self._prepare_handling(handler, grace, options)
         with on_sigterm(self._taker.end, asyncio.get_running_loop()):
             await running()
 
-    def _handling(
+    def _prepare_handling(
         self, handler: Handler, grace: Duration, options: RunOptions
     ) -> tuple[Handling, Callable[[], Coroutine[Any, Any, None]]]:
         work = work_of(handler, self._concurrency, self._time_limit, None, **options)
-        handling = Handling(self._group, self._taker, partial(self._take, is_watched=False))
+        handling = Handling(self._group, self._taker, partial(self._take_message, is_watched=False))
         running = partial(handling.run, work, seconds(grace, "grace"))
         self._handlings = [*(each for each in self._handlings if not each.has_ended), handling]
         return handling, running
@@ -127,7 +127,7 @@ class Worker:
     def __next__(self) -> Message[bytes | None, bytes | None]:
         while not self._taker.is_ending:
             seen = self._taker.arrivals.count
-            if (job := self._take()) is not None:
+            if (job := self._take_message()) is not None:
                 return job
             self._group.check()
             self._group.look()
@@ -150,13 +150,13 @@ class Worker:
             left_s = deadline - time.monotonic()
             wait_until(taker, lambda: taker.ready or taker.is_ending or group.failure, left_s)
             group.check()
-            while len(found) < max_messages and (job := self._take()) is not None:
+            while len(found) < max_messages and (job := self._take_message()) is not None:
                 found.append(job)
             if len(found) >= min(1, max_messages) or taker.is_ending or time.monotonic() >= deadline:
                 return found
 
-    def _take(self, *, is_watched: bool = True) -> Job | None:
-        """Take a ready message and record it as started. `is_watched`: `_watch` enforces its time limit."""
+    def _take_message(self, *, is_watched: bool = True) -> Job | None:
+        """Take a ready message and record it as started. `is_watched`: `_enforce_time_limit` applies."""
         try:
             while (job := self._taker.ready.popleft()).headers and has_expired(job.headers):
                 job.expire()
@@ -169,8 +169,8 @@ class Worker:
             self._group.look()
         return job
 
-    def _watch(self, now: float) -> None:
-        """Give up on handlers that take too long. Their threads cannot be ended."""
+    def _enforce_time_limit(self, now: float) -> None:
+        """Nack the messages whose handlers are past the time limit. Their threads cannot be stopped."""
         limit_s = self._time_limit
         assert limit_s is not None, "there is a limit"
         for job, since, thread in list(self._taker.begun.values()):
@@ -194,7 +194,7 @@ class Worker:
         """Whether `close` has completed."""
         return self._taker.has_left
 
-    def _give_up(self) -> None:
+    def _release_unsettled(self) -> None:
         for job, _, thread in list(self._taker.begun.values()):
             if job.outcome is None:
                 _logger.warning("%s is still at message %s, which is given back", thread, job.id)
@@ -219,7 +219,7 @@ class Worker:
             lambda: all(job.outcome is not None for job in others),
             deadline - time.monotonic(),
         )
-        self._give_up()
+        self._release_unsettled()
         self._group.leave(self._taker)
         left_s = max(1.0, deadline - time.monotonic())
         wait_until(self._taker, lambda: self._taker.has_left or self._group.failure, left_s)
@@ -234,7 +234,7 @@ class Worker:
 
 
 def check_options(concurrency: int, time_limit: float | None) -> None:
-    """Raise InvalidConfig for options that a worker cannot have."""
+    """Raise InvalidConfig if a worker's concurrency or time limit is out of range."""
     if not 1 <= concurrency <= CONCURRENCY_MAX:
         reason = f"{concurrency} is not between 1 and {CONCURRENCY_MAX}"
         raise InvalidConfig(key="concurrency", reason=reason)
