@@ -96,7 +96,7 @@ class Client(Closing):
 
     @property
     def receipts(self) -> Receipts:
-        """Messages of work queues without a worker, for programs that keep no stream, such as gateways."""
+        """Receives and settles work queue messages without a worker, for programs such as gateways."""
         self._thread.check()
         return Receipts(self._inner.receipts, self._thread)
 
@@ -189,7 +189,7 @@ class Client(Closing):
         return Table(self._thread.call(make), self._thread)
 
     def stats(self) -> ClientStats:
-        """How much this client has sent and received since it was opened, how fast, and what has failed."""
+        """Return the counts, rates and failures of this client's sends and receives since it was opened."""
         return self._inner.stats()
 
     def close(self, timeout: Duration | None = None) -> None:

@@ -34,7 +34,7 @@ RESTORES_MAX: Final = 1000
 """Attempts to restore the buffer's accounting after an interrupt, each cut short by another interrupt."""
 
 
-class _Shared:
+class _LockAndThread:
     """The lock and the loop's thread, which the deliveries and topics of one producer share."""
 
     __slots__ = ("lock", "thread")
@@ -49,7 +49,7 @@ class Delivery:
 
     __slots__ = ("_batch", "_index", "_shared")
 
-    def __init__(self, batch: PendingBatch, index: int, shared: _Shared) -> None:
+    def __init__(self, batch: PendingBatch, index: int, shared: _LockAndThread) -> None:
         self._batch = batch
         self._index = index
         self._shared = shared
@@ -111,7 +111,7 @@ class Producer(Closing, Generic[K, V]):
         self._inner: asyncio_producer.Producer[K, V] = inner
         self._thread = thread
         self._pipeline = inner._pipeline  # noqa: SLF001 - one producer with two surfaces
-        self._shared = _Shared(thread, self._pipeline.lock)
+        self._shared = _LockAndThread(thread, self._pipeline.lock)
         self._topics: dict[str, BoundTopic[K, V]] = {}
         thread.run(inner._opened)  # noqa: SLF001 - the equivalent of awaiting it
 
@@ -250,7 +250,7 @@ class Producer(Closing, Generic[K, V]):
         priority: Priority | None = None,
         timeout: Duration | None = None,
     ) -> Scheduled:
-        """Let a message enter its topic later, exactly once; see `millpond.Producer.schedule`."""
+        """Schedule a message for later delivery, exactly once; see `millpond.Producer.schedule`."""
         call = partial(
             self._inner.schedule,
             topic,
@@ -270,7 +270,7 @@ class Producer(Closing, Generic[K, V]):
         return self._thread.run(call)
 
     def cancel(self, topic: str, id: str, *, timeout: Duration | None = None) -> bool:  # noqa: A002 - as above
-        """Take back a scheduled message; see `millpond.Producer.cancel`."""
+        """Cancel a scheduled message; see `millpond.Producer.cancel`."""
         return self._thread.run(lambda: self._inner.cancel(topic, id, timeout=timeout))
 
     def transaction(self, *, timeout: Duration | None = None) -> Transaction:
@@ -312,7 +312,7 @@ class Producer(Closing, Generic[K, V]):
 
     @property
     def throttled_ms(self) -> int:
-        """See `millpond.Producer.throttled_ms`."""
+        """How long brokers have throttled this producer, in ms; see `millpond.Producer.throttled_ms`."""
         return self._inner.throttled_ms
 
     @property
@@ -324,7 +324,7 @@ class Producer(Closing, Generic[K, V]):
 class BoundTopic(Generic[K, V]):
     """A producer bound to one topic by `producer.topic(name)`. It is thread-safe."""
 
-    def __init__(self, inner: AsyncioTopic[K, V], shared: _Shared) -> None:
+    def __init__(self, inner: AsyncioTopic[K, V], shared: _LockAndThread) -> None:
         self.name: Final = inner.name
         self._inner = inner
         self._shared = shared
@@ -375,11 +375,11 @@ class BoundTopic(Generic[K, V]):
         except (MillpondError, TypeError, ValueError):
             raise
         except BaseException:  # raised by a signal handler, at any step
-            self._restore(self._inner.accumulator.recount)
+            self._repair_accounting(self._inner.accumulator.recount)
             raise
         return Delivery(batch, index, self._shared)
 
-    def _restore(self, restore: Callable[[], None]) -> None:
+    def _repair_accounting(self, restore: Callable[[], None]) -> None:
         """Restore the buffer's accounting after an interrupt. If this is interrupted too, start again, and
         raise the last interrupt once it is done or RESTORES_MAX attempts have failed.
         """
@@ -448,7 +448,7 @@ class BoundTopic(Generic[K, V]):
                 accumulator.leave(waiter)
             raise
         except BaseException:  # raised by a signal handler, at any step
-            self._restore(lambda: accumulator.abandon(waiter))
+            self._repair_accounting(lambda: accumulator.abandon(waiter))
             raise
         return Delivery(*added, self._shared)
 

@@ -13,7 +13,7 @@ T = TypeVar("T")
 P = ParamSpec("P")
 
 
-def _plain(
+def _as_blocking(
     method: Callable[Concatenate[asyncio_receipts.Receipts, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[Receipts, P], T]:
     """Turn a method of the asyncio class into a blocking one."""
@@ -32,6 +32,6 @@ class Receipts:
         self._inner = inner
         self._thread = thread
 
-    receive = _plain(asyncio_receipts.Receipts.receive)
-    settle = _plain(asyncio_receipts.Receipts.settle)
-    extend = _plain(asyncio_receipts.Receipts.extend)
+    receive = _as_blocking(asyncio_receipts.Receipts.receive)
+    settle = _as_blocking(asyncio_receipts.Receipts.settle)
+    extend = _as_blocking(asyncio_receipts.Receipts.extend)

@@ -39,15 +39,15 @@ class Table(Closing, Mapping[K, V], Generic[K, V]):
         return key in self._inner
 
     def copy(self) -> dict[K, V]:
-        """Return the present values as a dictionary of your own."""
+        """Return a copy of the current contents as a plain dict."""
         return self._inner.copy()
 
     def items(self) -> Any:
-        """The present keys and values."""
+        """The current (key, value) pairs."""
         return self._inner.items()
 
     def values(self) -> Any:
-        """The present values."""
+        """The current values."""
         return self._inner.values()
 
     def set(self, key: K, value: V, *, timeout: Duration | None = None) -> None:
@@ -55,11 +55,11 @@ class Table(Closing, Mapping[K, V], Generic[K, V]):
         self._thread.run(lambda: self._inner.set(key, value, timeout=timeout))
 
     def delete(self, key: K, *, timeout: Duration | None = None) -> None:
-        """Remove a key, whether the table has it or not; otherwise as `set`."""
+        """Delete a key, even if it is absent. Waits and raises as `set` does."""
         self._thread.run(lambda: self._inner.delete(key, timeout=timeout))
 
     def catch_up(self, *, timeout: Duration | None = None) -> None:
-        """Wait until the table has everything that anybody had written to its topic before this call."""
+        """Wait until the table has applied all records written to its topic before this call."""
         self._thread.run(lambda: self._inner.catch_up(timeout=timeout))
 
     def close(self, timeout: Duration | None = None) -> None:
