@@ -1,4 +1,4 @@
-"""Has the C library keep memory that was freed, for the next batches.
+"""Makes glibc keep freed memory for reuse by later batches.
 
 glibc gives free memory back to the system as soon as there is twice as much as the largest block that the
 process has freed so far. Where that was a batch, each one that passes pays for fresh pages again, which takes
@@ -11,12 +11,12 @@ from functools import cache
 from typing import Final
 
 BLOCK_BYTES: Final = 8 << 20
-"""Up to twice as much stays with the process."""
+"""The size of the block that is freed. glibc then keeps up to twice as much free memory."""
 
 
 @cache  # a second block would come from the heap, and be filled with zeros
 def keep_freed_memory() -> None:
-    """Free one large block, which is never touched. That changes nothing with another C library, or where
-    `MALLOC_TRIM_THRESHOLD_` or its like is set.
+    """Raise glibc's trim threshold by allocating and freeing one large, untouched block. This has no effect
+    with another C library, or if `MALLOC_TRIM_THRESHOLD_` or a similar variable is set.
     """
     bytes(BLOCK_BYTES)

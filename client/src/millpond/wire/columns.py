@@ -62,21 +62,21 @@ def encode_columns(columns: ColumnTuple) -> tuple[int, bytes]:
     """
     values, keys, headers, timestamp_deltas, offset_deltas = columns
     flags = Attributes.COLUMNS
-    lengths, null_values, value_blobs = _lengths("values", values)
+    lengths, null_values, value_blobs = _encode_lengths("values", values)
     head = [lengths]
     nulls: list[bytes] = []
     blobs: list[bytes] = []
     if keys is not None:
         assert len(keys) == len(values), "a key for each value"
-        lengths, null_keys, key_blobs = _lengths("keys", keys)
+        lengths, null_keys, key_blobs = _encode_lengths("keys", keys)
         head.append(lengths)
         blobs += key_blobs
         flags |= Attributes.KEYS
         if null_keys:
-            nulls.append(_bitmap(keys))
+            nulls.append(_encode_null_bitmap(keys))
             flags |= Attributes.NULL_KEYS
     if null_values:
-        nulls.append(_bitmap(values))
+        nulls.append(_encode_null_bitmap(values))
         flags |= Attributes.NULL_VALUES
     blobs += value_blobs
     head += nulls
@@ -86,16 +86,16 @@ def encode_columns(columns: ColumnTuple) -> tuple[int, bytes]:
         names = [name.encode() for name, _ in chain.from_iterable(pairs)]
         contents = [content for _, content in chain.from_iterable(pairs)]
         for column in (pairs, names, contents):
-            head.append(_dump(array(_U32, map(len, column))))
+            head.append(_little_endian_bytes(array(_U32, map(len, column))))
         blobs += [*names, *contents]
         flags |= Attributes.HEADERS
     if timestamp_deltas is not None:
         assert len(timestamp_deltas) == len(values), "a timestamp for each value"
-        head.append(_dump(array(_I64, timestamp_deltas)))
+        head.append(_little_endian_bytes(array(_I64, timestamp_deltas)))
         flags |= Attributes.TIMESTAMP_DELTAS
     if offset_deltas is not None:
         assert len(offset_deltas) == len(values), "an offset for each value"
-        head.append(_dump(array(_U32, offset_deltas)))
+        head.append(_little_endian_bytes(array(_U32, offset_deltas)))
         flags |= Attributes.OFFSET_DELTAS
     return flags, b"".join(head + blobs)
 
@@ -122,12 +122,12 @@ def decode_columns(flags: int, count: int, body: bytes) -> Columns:
     values = _with_nulls(reader.blobs(value_lengths), null_values, "value")
     if header_counts is not None and name_lengths is not None and content_lengths is not None:
         names, contents = reader.blobs(name_lengths), reader.blobs(content_lengths)
-        headers = _headers(header_counts, names, contents)
+        headers = _build_headers(header_counts, names, contents)
     reader.finish()
     return Columns(values, keys, headers, timestamp_deltas, offset_deltas)
 
 
-_MORE: Final = (
+_COLUMNS_BESIDES_VALUES: Final = (
     Attributes.KEYS
     | Attributes.NULL_KEYS
     | Attributes.NULL_VALUES
@@ -135,7 +135,7 @@ _MORE: Final = (
     | Attributes.TIMESTAMP_DELTAS
     | Attributes.OFFSET_DELTAS
 )
-"""What a body may have beside values."""
+"""The attribute bits of all columns other than the values."""
 
 
 def decode_values(flags: int, count: int, body: bytes, positions: Sequence[int]) -> list[bytes | None]:
@@ -144,7 +144,7 @@ def decode_values(flags: int, count: int, body: bytes, positions: Sequence[int])
 
     Raises CorruptBatch as `decode_columns`.
     """
-    if flags & _MORE:
+    if flags & _COLUMNS_BESIDES_VALUES:
         values = decode_columns(flags, count, body).values
         return [values[position] for position in positions]
     reader = _Reader(body)
@@ -192,17 +192,17 @@ def decode_keys(
     return _with_nulls(reader.blobs(key_lengths), null_keys, "key"), null_values, offset_deltas
 
 
-def _lengths(what: str, column: Sequence[Any]) -> tuple[bytes, bool, Iterable[bytes]]:
+def _encode_lengths(what: str, column: Sequence[Any]) -> tuple[bytes, bool, Iterable[bytes]]:
     """Return the encoded lengths of a column, whether any item is None, and the bytes to join."""
     kinds = set(map(type, column))
     if has_nulls := NoneType in kinds:
         column = [b"" if item is None else item for item in column]
     if others := kinds - {bytes, NoneType}:  # a str would otherwise fail later, with a less helpful error
         raise TypeError(f"{what} must be bytes or None, not {min(kind.__name__ for kind in others)}")
-    return _dump(array(_U32, map(len, column))), has_nulls, column
+    return _little_endian_bytes(array(_U32, map(len, column))), has_nulls, column
 
 
-def _bitmap(column: Sequence[bytes | None]) -> bytes:
+def _encode_null_bitmap(column: Sequence[bytes | None]) -> bytes:
     """Encode one bit per record, least significant first, which is set if the item is None."""
     bits = bytearray((len(column) + 7) // 8)
     for index, item in enumerate(column):
@@ -211,7 +211,7 @@ def _bitmap(column: Sequence[bytes | None]) -> bytes:
     return bytes(bits)
 
 
-def _dump(column: array[int]) -> bytes:
+def _little_endian_bytes(column: array[int]) -> bytes:
     if _SWAP:
         column.byteswap()
     return column.tobytes()
@@ -273,7 +273,7 @@ def _with_nulls(items: list[bytes], nulls: Sequence[int], what: str) -> list[byt
     return column
 
 
-def _headers(counts: array[int], names: list[bytes], contents: list[bytes]) -> list[Headers]:
+def _build_headers(counts: array[int], names: list[bytes], contents: list[bytes]) -> list[Headers]:
     try:
         pairs = list(zip([name.decode() for name in names], contents, strict=True))
     except UnicodeDecodeError:

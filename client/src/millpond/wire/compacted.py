@@ -1,4 +1,4 @@
-"""What compaction needs of record batches: their keys without the rest, and batches with offsets left out.
+"""Batch operations for compaction: decodes only the keys, and rewrites batches with some records removed.
 
 A batch that compaction has written may have fewer records than offsets, down to none. If tombstones are among
 them, it also has the time from which on they may go: `base_timestamp`, which the attribute DELETE_HORIZON
@@ -24,7 +24,7 @@ from millpond.wire.compression import Codec, compress
 from millpond.wire.header import HEADER_BYTES, LENGTH_END, MAGIC_COLUMNS, Attributes, BatchHeader
 
 NO_TIME_MS: Final = -TIMESTAMP_MAX_MS
-"""The greatest timestamp of a batch without records: a search by time passes over it."""
+"""The `max_timestamp` of a batch without records, so that a search by time skips it."""
 
 
 class BatchKeys(NamedTuple):
@@ -52,7 +52,7 @@ def delete_at_ms(header: BatchHeader) -> int | None:
 def rewritten(
     header: BatchHeader, records: DecodedBatch, codec: Codec, delete_at: int | None = None
 ) -> Batch:
-    """Encode what is left of one batch, or of several that follow each other.
+    """Encode the records that compaction keeps of one or several consecutive batches as a new batch.
 
     The header says from which offset to which the result reaches, whose it is, and its leader epoch; the
     records lie within. `delete_at`: see `delete_at_ms`.

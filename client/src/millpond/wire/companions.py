@@ -21,7 +21,7 @@ WEIGHTS: Final[Mapping[str, int]] = MappingProxyType(
 """How many of a hundred messages a worker takes from each priority while all have some."""
 
 DEAD_LETTERS: Final = ".dlq"
-"""What the name of a topic's dead letters ends in."""
+"""The suffix of the name of a topic's dead letter topic."""
 
 EXPIRES: Final = "millpond-expires"
 """Header: when the message expires, as text, in ms since 1970. Workers do not handle it after that."""
@@ -56,8 +56,8 @@ def companion(topic: str, priority: str) -> str:
 
 
 def companion_id(random_id: bytes, owner: bytes) -> bytes:
-    """Return the id of a new companion of the topic with the id `owner`. Of the companion's own id it returns
-    that same id.
+    """Return the id for a companion of the topic with the id `owner`. If `random_id` already is the id of
+    such a companion, it is returned unchanged, which is how companions are recognised.
 
     Its second half is a digest of the first half and of the owner's id. So the metadata need no field for it,
     and every version of the broker keeps the mark. A topic that a user has made under the name of a companion

@@ -43,7 +43,7 @@ def codec_named(name: str | None) -> Codec:
 
 def compress(codec: Codec, data: bytes) -> bytes:
     """Compress `data` to one block. Raises UnsupportedFormat for a codec that is not installed."""
-    return _pair(codec)[0](data)
+    return _codec_functions(codec)[0](data)
 
 
 def decompress(codec: Codec, block: bytes | memoryview, size_bytes: int) -> bytes:
@@ -52,7 +52,7 @@ def decompress(codec: Codec, block: bytes | memoryview, size_bytes: int) -> byte
     The caller must have limited `size_bytes`. Raises CorruptBatch if the block is damaged or has another
     size, and UnsupportedFormat for a codec that is not installed.
     """
-    data = _pair(codec)[1](block, size_bytes)
+    data = _codec_functions(codec)[1](block, size_bytes)
     if len(data) != size_bytes:
         raise CorruptBatch(reason=f"the body declares {size_bytes} bytes and holds {len(data)}")
     return data
@@ -141,7 +141,7 @@ _CODECS: Final = MappingProxyType[Codec, tuple[_Compress, _Decompress]](
 )
 
 
-def _pair(codec: Codec) -> tuple[_Compress, _Decompress]:
+def _codec_functions(codec: Codec) -> tuple[_Compress, _Decompress]:
     if codec not in _CODECS:
         raise UnsupportedFormat(what=f"{codec.name.lower()} compression is not installed")
     return _CODECS[codec]

@@ -1,4 +1,4 @@
-"""Tokens and passwords: how they are made, and what brokers keep to recognise them.
+"""Makes tokens, and the hashes of tokens and passwords that brokers store.
 
 A token is `mpt_ID_SECRET`. Its id is not secret: lists and logs show it. The secret has 192 random bits, so
 that one round of SHA-256 protects it. Of a password brokers keep the verifier of SCRAM-SHA-256 (RFC 5802 and
@@ -19,13 +19,13 @@ from millpond.wire.errors import InvalidRequest
 TOKEN_PREFIX: Final = "mpt_"  # noqa: S105 - what every token begins with
 SECRET_BYTES: Final = 24
 TOKEN_ID_BYTES: Final = 6
-"""Of ids that are drawn at random."""
+"""The length of a randomly generated token id."""
 SALT_BYTES: Final = 16
 ITERATIONS: Final = 15_000
-"""Of new passwords: what RFC 7677 recommends, some milliseconds of work."""
+"""The PBKDF2 iterations for new passwords, as RFC 7677 recommends: some milliseconds of work."""
 ITERATIONS_MIN: Final = 4096
 ITERATIONS_MAX: Final = 1_000_000
-"""Half a second of work for the process that checks the password."""
+"""The most PBKDF2 iterations: half a second of work for the process that checks the password."""
 KEY_BYTES: Final = 32
 PASSWORD_CHARACTERS_MAX: Final = 1024
 
@@ -42,7 +42,7 @@ def make_token(token_id: str, secret: bytes) -> str:
 
 
 def token_id_of(token: str) -> str | None:
-    """Return the id of a token, or None if the text is none."""
+    """Return the id of a token, or None if the text is not a token."""
     found = _TOKEN.fullmatch(token)
     return None if found is None else found[1]
 
@@ -53,7 +53,7 @@ def without_secrets(text: str) -> str:
 
 
 def hash_of(token: str) -> bytes:
-    """Return what brokers keep of a token."""
+    """Return the SHA-256 hash of a token, which brokers store instead of the token."""
     return hashlib.sha256(token.encode()).digest()
 
 
@@ -63,12 +63,12 @@ def is_token_id(text: str) -> bool:
 
 
 def is_principal_name(name: str) -> bool:
-    """Whether a user or token may have this name. Those of certificates are free."""
+    """Whether this is a valid name for a user or token. Names in certificates are not restricted."""
     return _NAME.fullmatch(name) is not None
 
 
 class Verifier(NamedTuple):
-    """What is kept of a password."""
+    """The SCRAM-SHA-256 verifier that brokers store instead of a password."""
 
     salt: bytes
     iterations: int
@@ -77,17 +77,17 @@ class Verifier(NamedTuple):
 
 
 def verifier_of(password: str, salt: bytes, iterations: int = ITERATIONS) -> Verifier:
-    """Return the verifier of a password. Takes some milliseconds. Raises InvalidRequest if it has characters
-    that passwords cannot have, or none.
+    """Return the SCRAM verifier of a password. Takes some milliseconds. Raises InvalidRequest if the password
+    is empty, too long, or has prohibited characters.
     """
-    salted = hashlib.pbkdf2_hmac("sha256", _prepared(password).encode(), salt, iterations)
+    salted = hashlib.pbkdf2_hmac("sha256", _saslprep(password).encode(), salt, iterations)
     client_key = hmac.digest(salted, b"Client Key", "sha256")
     server_key = hmac.digest(salted, b"Server Key", "sha256")
     return Verifier(salt, iterations, hashlib.sha256(client_key).digest(), server_key)
 
 
-def _prepared(password: str) -> str:
-    """Return the password as SASLprep (RFC 4013) has it, so that it is the same from every keyboard."""
+def _saslprep(password: str) -> str:
+    """Normalise a password with SASLprep (RFC 4013), so that it is the same from every keyboard."""
     mapped = "".join(
         " " if stringprep.in_table_c12(character) else character
         for character in password

@@ -1,4 +1,4 @@
-"""Names of topics and groups, and how a partition is called in messages and directories."""
+"""Validates the names of topics and groups."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 from millpond.wire.errors import InvalidGroupName, InvalidTopicName
 
 NAME_CHARACTERS_MAX: Final = 249
-"""Kafka's limit, which tools and habits expect."""
+"""The longest name of a topic or group. It is Kafka's limit, which tools and users expect."""
 
 _LEGAL: Final = re.compile(r"[a-zA-Z0-9._-]+", re.ASCII)
 

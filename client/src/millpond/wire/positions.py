@@ -1,4 +1,4 @@
-"""Positions in a batch as text, as errors name them: `0-4,7`."""
+"""Formats and parses the indexes of records in a batch as ranges, such as `0-4,7`, for errors."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from functools import lru_cache
 from typing import Final
 
 CUT: Final = "…"
-"""Ends a text that does not have all positions."""
+"""The last part of a text from which some positions were left out."""
 
 
 def positions_text(positions: Iterable[int], characters_max: int) -> str:
-    """The first of some rising positions, as many as there is room for, and `CUT` if there are more."""
+    """Format ascending positions as ranges. Those beyond `characters_max` are replaced by `CUT`."""
     parts: list[str] = []
     first = last = -1
     length = 0
@@ -32,7 +32,7 @@ def positions_text(positions: Iterable[int], characters_max: int) -> str:
 
 @lru_cache(maxsize=16)
 def positions_in(text: str) -> frozenset[int]:
-    """The positions that a text names. What is none is left out: it may have been cut off."""
+    """Parse a text such as `0-4,7`. Invalid parts are ignored, since the text may have been truncated."""
     found: set[int] = set()
     for part in text.split(","):
         first, _, last = part.partition("-")

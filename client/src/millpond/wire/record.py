@@ -89,21 +89,23 @@ NO_HEADERS: Final = Headers()
 
 
 class _Steering(bytes):
-    """The value of a header that steers the message it came with, and must not steer another one: new
-    `Headers` leave it out. The value has the mark, so that `{**message.headers, …}` keeps it.
+    """The value of a `millpond-` header, which applies only to the message it came with: new `Headers` leave
+    it out. The mark is the value's type, so that it survives `{**message.headers, …}`.
     """
 
     __slots__ = ()
 
 
 class _Marked(Headers):
-    """Headers with such values. Producers make new ones of them."""
+    """Headers with `_Steering` values. Producers rebuild them as plain `Headers`, which drops those
+    values.
+    """
 
     __slots__ = ()
 
 
 def mark_steering(headers: Headers) -> Headers:
-    """The headers of a message of a work queue, of which ours are not passed on to another message."""
+    """Mark a work queue message's `millpond-` headers, so that they are not copied to another message."""
     items = headers.multi_items()
     for name, _ in items:
         if name.startswith("millpond-"):

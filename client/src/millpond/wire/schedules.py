@@ -20,8 +20,8 @@ _EVERY: Final = re.compile(r"@every ([0-9]{1,12})(?:\.([0-9]{1,3}))?s")
 
 
 class MadeId(NamedTuple):
-    """The id of a message for which none was chosen: the partition of `__scheduled` and the offset at which
-    it was first written, and when it is due, in ms since 1970.
+    """The generated id of a scheduled message that was given no id: the partition of `__scheduled` and the
+    offset at which it was first written, and its due time in ms since 1970.
     """
 
     partition: int
@@ -33,23 +33,23 @@ class MadeId(NamedTuple):
 
 
 def made_id(text: str) -> MadeId | None:
-    """The parts of such an id; None: this one was chosen."""
+    """Parse a generated message id. Returns None for other ids, which users have chosen."""
     found = _MADE.fullmatch(text)
     return None if found is None else MadeId(*map(int, found.groups()))
 
 
 def confuses_older_brokers(chosen: str) -> bool:
-    """Whether brokers before feature level 7 take this id for one that they have made."""
+    """Whether brokers before feature level 7 would mistake this user-chosen id for a generated one."""
     return _MADE_FOR_OLDER_BROKERS.fullmatch(chosen) is not None
 
 
 def every(interval_ms: int) -> str:
-    """An interval, as it stands in place of a cron expression."""
+    """Format an interval as an expression such as `@every 1.5s`, used in place of a cron expression."""
     return f"@every {interval_ms // 1000}.{interval_ms % 1000:03}".rstrip("0").rstrip(".") + "s"
 
 
 def interval_ms_of(expression: str) -> int | None:
-    """The interval of such an expression; None: this is another one."""
+    """Return the interval of an `@every` expression in ms, or None for any other expression."""
     found = _EVERY.fullmatch(expression)
     return None if found is None else 1000 * int(found[1]) + int((found[2] or "").ljust(3, "0"))
 

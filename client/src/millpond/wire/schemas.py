@@ -1,4 +1,4 @@
-"""The form of messages with schemas, which Confluent's clients use, too, and the kinds of schemas.
+"""The Confluent wire format of messages with schemas, and the kinds of schemas.
 
 A value begins with a zero byte and the id of its schema in four bytes. With Protobuf, the position of its
 message in the schema follows: how many numbers there are, and the numbers, each as a zigzag varint; the first
@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final, Literal, NamedTuple
 
 SCHEMAS_TOPIC: Final = "__schemas"
-"""Its only partition has all schemas."""
+"""The internal topic whose single partition stores all schemas."""
 
 Kind = Literal["JSON", "AVRO", "PROTOBUF"]
 KINDS: Final[tuple[Kind, ...]] = ("JSON", "AVRO", "PROTOBUF")
@@ -31,39 +31,39 @@ MAGIC: Final = 0
 HEAD_BYTES: Final = 5
 ID_MAX: Final = (1 << 31) - 1
 DEPTH_MAX: Final = 100
-"""Of the position of a message in its schema."""
+"""The deepest nesting of a Protobuf message in its schema."""
 
 
 class Framed(NamedTuple):
-    """What precedes a value, and where that begins."""
+    """The schema id in a value's prefix, and the index of the first byte after that prefix."""
 
     schema_id: int
     start: int
 
 
 def framed(schema_id: int, data: bytes, position: tuple[int, ...] | None = None) -> bytes:
-    """The bytes of a value with those that precede it. `position` is that of a Protobuf message."""
+    """Prefix `data` with the magic byte, the schema id and, for Protobuf, the message indexes `position`."""
     head = bytes((MAGIC,)) + schema_id.to_bytes(4, "big")
     return head + (b"" if position is None else _position_bytes(position)) + data
 
 
 def unframed(data: bytes) -> Framed | None:
-    """What precedes a value; None if nothing does."""
+    """Parse the schema prefix of a value. Returns None if the value has no such prefix."""
     if len(data) < HEAD_BYTES or data[0] != MAGIC:
         return None
     return Framed(int.from_bytes(data[1:HEAD_BYTES], "big"), HEAD_BYTES)
 
 
 def position_in(data: bytes, start: int) -> tuple[tuple[int, ...], int]:
-    """The position of a Protobuf message, and where its bytes begin. Raises ValueError."""
-    count, start = _number(data, start)
+    """Parse the Protobuf message indexes at `start`. Return them and their end. Raises ValueError."""
+    count, start = _read_varint(data, start)
     if not 0 <= count <= DEPTH_MAX:
         raise ValueError(f"{count} numbers cannot be the position of a message")
     if count == 0:
         return (0,), start
     numbers = []
     for _ in range(count):
-        number, start = _number(data, start)
+        number, start = _read_varint(data, start)
         numbers.append(number)
     return tuple(numbers), start
 
@@ -71,10 +71,10 @@ def position_in(data: bytes, start: int) -> tuple[tuple[int, ...], int]:
 def _position_bytes(position: tuple[int, ...]) -> bytes:
     if position == (0,):
         return b"\0"
-    return b"".join(map(_varint, (len(position), *position)))
+    return b"".join(map(_encode_varint, (len(position), *position)))
 
 
-def _varint(number: int) -> bytes:
+def _encode_varint(number: int) -> bytes:
     left = number << 1  # zigzag; there are no negative ones
     found = bytearray()
     while left > 0x7F:
@@ -84,7 +84,7 @@ def _varint(number: int) -> bytes:
     return bytes(found)
 
 
-def _number(data: bytes, start: int) -> tuple[int, int]:
+def _read_varint(data: bytes, start: int) -> tuple[int, int]:
     value = shift = 0
     while start < len(data) and shift < 35:
         byte = data[start]

@@ -11,7 +11,7 @@ TRACEPARENT: Final = "traceparent"
 TRACESTATE: Final = "tracestate"
 TRACE_HEADERS: Final = (TRACEPARENT, TRACESTATE)
 STATE_BYTES_MAX: Final = 512
-"""Of a `tracestate` that is passed on: what the W3C asks for. Each record of the trace has it."""
+"""The longest `tracestate` that is propagated, as the W3C asks. Each record of the trace carries it."""
 STATE_ENTRIES_MAX: Final = 32
 TRACE_ID_BITS: Final = 128
 SPAN_ID_BITS: Final = 64
@@ -41,7 +41,7 @@ class TraceContext(NamedTuple):
 
 
 def parse(value: bytes | None, state: bytes | None = None) -> TraceContext | None:
-    """Return the context in the headers `traceparent` and `tracestate`. None: there is none that is valid."""
+    """Parse the values of the headers `traceparent` and `tracestate`. None if there is no valid context."""
     if value is None or (found := _FORM.fullmatch(value)) is None:
         return None
     version, trace_id, span_id, flags, more = found.groups()
@@ -51,8 +51,8 @@ def parse(value: bytes | None, state: bytes | None = None) -> TraceContext | Non
 
 
 def passed_on(state: bytes | None) -> bytes:
-    """Return what is passed on of a `tracestate`: its valid entries, each key once. If they do not fit,
-    long entries go first, and then the last ones, as the W3C says.
+    """Return the part of a `tracestate` to propagate: its valid entries, each key once. If they do not fit,
+    long entries are dropped first, and then the last ones, as the W3C specifies.
     """
     if not state:
         return b""
@@ -75,8 +75,8 @@ def context_in(headers: Headers) -> TraceContext | None:
 
 
 def with_context(headers: Headers, context: TraceContext) -> Headers:
-    """Return the headers with this trace context in place of the one that they may have. Their
-    `tracestate` goes with their `traceparent`: it means nothing in another trace.
+    """Return the headers with `traceparent` and `tracestate` replaced by those of `context`. The old
+    `tracestate` is always dropped, since it means nothing in another trace.
     """
     pairs = [pair for pair in headers.multi_items() if pair[0] not in TRACE_HEADERS]
     if context.state:

@@ -1,4 +1,4 @@
-"""The errors of callers who are not known, may not do something, or have used up what they may use."""
+"""The errors of authentication, authorization and quotas."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from millpond.wire.errors.codes import ErrorCode
 
 
 class Unauthenticated(MillpondError, code=ErrorCode.UNAUTHENTICATED, status="UNAUTHENTICATED"):
-    """The broker does not know who calls: a credential is missing, wrong, expired or revoked."""
+    """Authentication failed: a credential is missing, wrong, expired or revoked."""
 
     reason: str
     outcome: Outcome = Outcome.NOT_WRITTEN
@@ -15,7 +15,7 @@ class Unauthenticated(MillpondError, code=ErrorCode.UNAUTHENTICATED, status="UNA
 
 
 class Forbidden(MillpondError, code=ErrorCode.FORBIDDEN, status="PERMISSION_DENIED"):
-    """No rule allows the caller this operation. `resource` is `topic:NAME`, `group:NAME` or `cluster`."""
+    """No access rule allows this operation. `resource` is `topic:NAME`, `group:NAME` or `cluster`."""
 
     principal: str
     operation: str
@@ -25,9 +25,7 @@ class Forbidden(MillpondError, code=ErrorCode.FORBIDDEN, status="PERMISSION_DENI
 
 
 class QuotaExceeded(MillpondError, code=ErrorCode.QUOTA_EXCEEDED, status="RESOURCE_EXHAUSTED"):
-    """A principal or tenant (`tenant:NAME`) has as much as its quota allows. `limit` is the name of the
-    limit.
-    """
+    """A principal or tenant (`tenant:NAME`) has reached a limit of its quota. `limit` names that limit."""
 
     subject: str
     limit: str

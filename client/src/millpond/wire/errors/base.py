@@ -63,7 +63,7 @@ class MillpondError(Exception):
         rows[code] = cls
 
     def facts(self) -> dict[str, Any]:
-        """The facts of this error by name, as it was raised with them."""
+        """Return the error's details, the keyword arguments that it was raised with, by name."""
         return {name: value for name, value in vars(self).items() if not name.startswith("_")}
 
     def __str__(self) -> str:

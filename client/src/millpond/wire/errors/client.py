@@ -60,17 +60,17 @@ def caused(error: T, cause: MillpondError | None) -> T:
     `cause` is None if it is not known.
     """
     if cause is not None:
-        error.reason, error.retriable = _told(cause), cause.retriable
+        error.reason, error.retriable = _message_with_causes(cause), cause.retriable
     error.__cause__ = cause  # also None, so that an exception being handled is not shown as the cause
     return error
 
 
-def _told(cause: MillpondError) -> str:
+def _message_with_causes(cause: MillpondError) -> str:
     """The message of an error and of its own cause, unless the first includes the second."""
     behind = cause.__cause__
     if isinstance(cause, DeliveryTimeout | OperationTimeout) or not isinstance(behind, MillpondError):
         return str(cause)
-    return f"{cause}: {_told(behind)}"
+    return f"{cause}: {_message_with_causes(behind)}"
 
 
 def _with_reason(text: str, reason: str) -> str:
@@ -78,7 +78,9 @@ def _with_reason(text: str, reason: str) -> str:
 
 
 class DeliveryFailed(MillpondError, code=ErrorCode.DELIVERY_FAILED, status="ABORTED"):
-    """Records failed whose results were not awaited. `count` is their number, `first` the first error."""
+    """Some sends failed, and their results were never awaited. `count` is their number, and `first` the first
+    error.
+    """
 
     count: int
     first: BaseException

@@ -58,18 +58,14 @@ class CoordinatorLoading(
 
 
 class LeaseLost(MillpondError, code=ErrorCode.LEASE_LOST, status="FAILED_PRECONDITION"):
-    """The worker no longer had the message that it settled. It was silent for too long, and another one may
-    have got it.
-    """
+    """The worker settled a message after its lease had expired. Another worker may have received it."""
 
     id: str
     message = "this worker no longer has message {id}; another worker may have it now"
 
 
 class QueueFull(MillpondError, code=ErrorCode.QUEUE_FULL, status="RESOURCE_EXHAUSTED", retriable=True):
-    """The workers of `group` have as many messages to settle as its `depth` allows. For `room` more there was
-    room.
-    """
+    """The queue of `group` has reached its `depth` of unsettled messages. `room` more would have fitted."""
 
     topic: str
     group: str

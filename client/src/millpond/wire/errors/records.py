@@ -27,7 +27,7 @@ class InvalidRecord(MillpondError, code=ErrorCode.INVALID_RECORD, status="INVALI
     keyless_in: str | None = None
     """The topic that takes only records with a key, if that is the reason."""
     positions: str | None = None
-    """Which records of the batch it is about, counted from 0, such as `0-4,7`; None: it is not known."""
+    """The indexes of the invalid records in the batch, from 0, such as `0-4,7`. None if unknown."""
     message = "{reason}"
 
 

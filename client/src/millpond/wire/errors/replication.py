@@ -79,7 +79,7 @@ class InvalidUpdateVersion(
     retriable=True,
     refresh_metadata=True,
 ):
-    """The partition has changed since the request was decided (rule 11), which must be decided again."""
+    """The request is based on an outdated partition epoch (rule 11), and must be decided again."""
 
     partition_epoch: int
     current: int

@@ -7,7 +7,7 @@ from millpond.wire.errors.codes import ErrorCode
 
 
 class UnknownSchema(MillpondError, code=ErrorCode.UNKNOWN_SCHEMA, status="NOT_FOUND"):
-    """There is no such schema. `missing` says what of it: `subject`, `version`, or the `schema` itself."""
+    """The schema was not found. `missing` says which part: `subject`, `version`, or the `schema` itself."""
 
     missing: str
     reason: str
@@ -15,14 +15,14 @@ class UnknownSchema(MillpondError, code=ErrorCode.UNKNOWN_SCHEMA, status="NOT_FO
 
 
 class InvalidSchema(MillpondError, code=ErrorCode.INVALID_SCHEMA, status="INVALID_ARGUMENT"):
-    """The schema breaks the rules of its kind, or names another one that is not there."""
+    """The schema is not valid for its format, or refers to a schema that does not exist."""
 
     reason: str
     message = "invalid schema: {reason}"
 
 
 class IncompatibleSchema(MillpondError, code=ErrorCode.INCOMPATIBLE_SCHEMA, status="FAILED_PRECONDITION"):
-    """The compatibility that is set for the subject does not allow the schema as its next version."""
+    """The schema cannot be the subject's next version under the subject's compatibility setting."""
 
     subject: str
     reason: str

@@ -31,7 +31,7 @@ class ProducerFenced(MillpondError, code=ErrorCode.PRODUCER_FENCED, status="FAIL
 
 
 class TransactionAborted(MillpondError, code=ErrorCode.TRANSACTION_ABORTED, status="ABORTED"):
-    """The transaction was not committed, and nothing of it counts. The producer can begin the next one."""
+    """The transaction was aborted, and none of its changes take effect. The producer can begin another."""
 
     transactional_id: str
     reason: str
