@@ -133,7 +133,7 @@ async def test_a_leader_that_refuses_offsets_ends_the_requests_to_the_others() -
         with pytest.raises(InvalidRequest):
             await client.admin.describe_topic("t")
         left = [repr(task.get_coro()) for task in asyncio.all_tasks() - before]
-        assert not [coroutine for coroutine in left if "_ends_at_leader" in coroutine]
+        assert not [coroutine for coroutine in left if "_log_offsets_from_leader" in coroutine]
     await one.stop()
     await two.stop()
 

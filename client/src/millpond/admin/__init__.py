@@ -45,7 +45,7 @@ leaves them out.
 
 
 COMPACTION_SECONDS_MAX: Final = 3600.0
-"""The default time for `compact_topic`, which reads whole partitions."""
+"""The default timeout of `compact_topic`, which reads whole partitions."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,7 +66,7 @@ class PartitionDescription:
     adding: tuple[int, ...] = ()
     """Replicas that a reassignment in progress adds."""
     removing: tuple[int, ...] = ()
-    """Replicas that it removes once the added ones are in sync."""
+    """Replicas that the reassignment removes once the added ones are in sync."""
 
     def as_dict(self) -> dict[str, Any]:
         """Return the object that the command line prints as JSON."""
@@ -93,7 +93,7 @@ class TopicDescription:
 class BrokerDescription:
     """One broker. `address` is its host:port for clients. `state` is running, fenced or stopping; in a
     `ClusterStatus` it can also be unreachable or not_ready. A `voter` votes on the cluster's metadata. One
-    that is `leaving` gets no new replicas, because the last `rebalance` was without it.
+    that is `leaving` gets no new replicas, because the last `rebalance` listed it in `without`.
     """
 
     id: int
@@ -125,7 +125,9 @@ class ClusterStatus:
     topics: tuple[TopicDescription, ...]
     current: bool
     told_by: int | None
-    """Id of the broker that reported this status. None if it is too old to say; `current` is then unsure."""
+    """Id of the broker that reported this status. None if its version is too old to report the id; `current`
+    is then unreliable.
+    """
     unheard_seconds: float
     """Seconds since that broker last heard from the controller."""
     silent: Mapping[int, str]
@@ -188,7 +190,7 @@ class Admin(
                 partitions=partitions,
                 replicas=replicas,
                 min_insync=min_insync,
-                config=_texts(config),
+                config=_config_as_strings(config),
             )
         except (TopicExists, Forbidden) as error:
             if not exist_ok:
@@ -200,7 +202,7 @@ class Admin(
                     raise
                 raise error from None
             return await self._describe(name, deadline)
-        return _description(topic)
+        return _topic_description(topic)
 
     async def delete_topic(self, name: str, *, timeout: Duration | None = None) -> None:
         """Delete a topic and all its records. Raises UnknownTopic."""
@@ -215,7 +217,7 @@ class Admin(
     ) -> list[TopicDescription]:
         """Describe all topics, sorted by name, without log offsets. `internal` includes internal topics."""
         topics = await calls.describe(self._connection, (), self._connection.deadline(timeout))
-        return [_description(topic) for topic in topics if internal or not topic.name.startswith("__")]
+        return [_topic_description(topic) for topic in topics if internal or not topic.name.startswith("__")]
 
     async def alter_topic(
         self,
@@ -231,7 +233,8 @@ class Admin(
 
         Adding partitions changes the partition of many keys, and the records of a key are ordered only within
         a partition. Raises UnknownTopic, InvalidConfig, and InvalidRequest for fewer partitions than the
-        topic has, or for more while a queue with an order has messages to settle. Companions follow.
+        topic has, or for more while a queue with an order has messages to settle. The change also applies to
+        the topic's companions, such as its priority topics.
         """
         if isinstance(unset, str):
             raise TypeError(f"unset must be a list of names, not a str: unset=[{unset!r}]")
@@ -243,11 +246,11 @@ class Admin(
             name,
             deadline,
             partitions=partitions,
-            config=_texts(config),
+            config=_config_as_strings(config),
             unset=tuple(unset),
             min_insync=min_insync,
         )
-        return _description(topic)
+        return _topic_description(topic)
 
     async def trim_topic(
         self,
@@ -266,11 +269,11 @@ class Admin(
         deadline = self._connection.deadline(timeout)
         await catch_up(self._connection, deadline)
         topic = await self._connection.topic(name, deadline)
-        numbers = _partitions(topic, None if partition is None else [partition])
+        numbers = _checked_partitions(topic, None if partition is None else [partition])
         if isinstance(before, int) and not isinstance(before, bool):
             offsets = dict.fromkeys(numbers, before)
         else:
-            found = await self._offsets(topic, numbers, before, deadline)
+            found = await self._offsets_at(topic, numbers, before, deadline)
             offsets = {key.partition: offset for key, offset in found.items()}
         return await calls.trim_topic(self._connection, topic, offsets, deadline)
 
@@ -291,7 +294,7 @@ class Admin(
         """
         deadline = self._connection.deadline(timeout)
         topic = await self._connection.topic(name, deadline)
-        numbers = _partitions(topic, None if partition is None else [partition])
+        numbers = _checked_partitions(topic, None if partition is None else [partition])
         return await calls.compact_topic(self._connection, topic, numbers, deadline, dry_run=dry_run)
 
     async def reassign(
@@ -316,7 +319,7 @@ class Admin(
         topic = await calls.reassign(self._connection, name, replicas, deadline)
         if wait:
             topic = await calls.moved(self._connection, topic, replicas, deadline)
-        return _description(topic)
+        return _topic_description(topic)
 
     async def elect_leaders(
         self,
@@ -379,7 +382,8 @@ class Admin(
     async def forget_broker(
         self, broker: int, *, lose_records: bool = False, timeout: Duration | None = None
     ) -> None:
-        """Remove a broker that has stopped for good and has neither replicas nor a vote. Its id is free.
+        """Remove a broker that has stopped for good and has neither replicas nor a vote. Its id can be
+        reused.
 
         With `lose_records`, give up the data directory of any stopped broker, with the records that only it
         had: the broker can then come back with an empty one. Raises InvalidRequest.
@@ -412,7 +416,7 @@ class Admin(
             brokers = [replace(broker, state=seen.get(broker.id, broker.state)) for broker in brokers]
         return ClusterStatus(
             brokers=tuple(brokers),
-            topics=tuple(map(_description, found.topics)),
+            topics=tuple(map(_topic_description, found.topics)),
             current=found.current,
             told_by=found.told_by,
             unheard_seconds=found.unheard_s,
@@ -437,16 +441,16 @@ class Admin(
         """
         deadline = self._connection.deadline(timeout)
         view = await self._connection.topic(topic, deadline)
-        return await self._offsets(view, _partitions(view, partitions), at, deadline)
+        return await self._offsets_at(view, _checked_partitions(view, partitions), at, deadline)
 
     async def _describe(self, name: str, deadline: Deadline) -> TopicDescription:
         topics = await calls.describe(self._connection, (name,), deadline)
         if not topics:
             raise UnknownTopic(topic=name)
-        return _description(topics[0], await self._ends(topics[0], deadline))
+        return _topic_description(topics[0], await self._log_offsets(topics[0], deadline))
 
-    async def _ends(self, topic: TopicView, deadline: Deadline) -> dict[int, OffsetAnswer]:
-        """The log offsets of the partitions whose leaders answer in time."""
+    async def _log_offsets(self, topic: TopicView, deadline: Deadline) -> dict[int, OffsetAnswer]:
+        """Return the log offsets of the partitions whose leaders answer in time."""
         await self._connection.topic(topic.name, deadline)  # leaders are looked up in the view
         by_leader: dict[int, list[OffsetQuestion]] = {}
         for partition in topic.partitions:
@@ -458,14 +462,14 @@ class Admin(
         try:
             async with asyncio.TaskGroup() as group:
                 asked = [
-                    group.create_task(self._ends_at_leader(questions, wait))
+                    group.create_task(self._log_offsets_from_leader(questions, wait))
                     for questions in by_leader.values()
                 ]
         except ExceptionGroup as failed:
             raise failed.exceptions[0] from None
         return {key.partition: answer for task in asked for key, answer in task.result().items()}
 
-    async def _ends_at_leader(
+    async def _log_offsets_from_leader(
         self, questions: Sequence[OffsetQuestion], deadline: Deadline
     ) -> dict[TopicPartition, OffsetAnswer]:
         try:
@@ -475,7 +479,7 @@ class Admin(
                 raise
             return {}
 
-    async def _offsets(
+    async def _offsets_at(
         self, topic: TopicView, partitions: Iterable[int], at: int | datetime | str, deadline: Deadline
     ) -> dict[TopicPartition, int]:
         if isinstance(at, str) and at not in ("beginning", "end"):
@@ -483,16 +487,16 @@ class Admin(
         timestamp = None if isinstance(at, str) else milliseconds(at, "at")
         questions = [OffsetQuestion(topic, number, timestamp) for number in partitions]
         answers = await list_offsets(self._connection, questions, deadline)
-        return {key: _pick(answer, at) for key, answer in sorted(answers.items())}
+        return {key: _select_offset(answer, at) for key, answer in sorted(answers.items())}
 
 
-def _pick(answer: OffsetAnswer, at: int | datetime | str) -> int:
+def _select_offset(answer: OffsetAnswer, at: int | datetime | str) -> int:
     if at == "beginning":
         return answer.log_start
     return answer.high_watermark if at == "end" else answer.of_time
 
 
-def _partitions(topic: TopicView, wanted: Sequence[int] | None) -> Sequence[int]:
+def _checked_partitions(topic: TopicView, wanted: Sequence[int] | None) -> Sequence[int]:
     if wanted is None:
         return range(len(topic.partitions))
     for partition in wanted:
@@ -500,18 +504,18 @@ def _partitions(topic: TopicView, wanted: Sequence[int] | None) -> Sequence[int]
     return wanted
 
 
-def _texts(config: Mapping[str, Any] | None) -> dict[str, str]:
-    """Settings as text. None, which means no limit, becomes -1."""
-    return {key: _text(value) for key, value in (config or {}).items()}
+def _config_as_strings(config: Mapping[str, Any] | None) -> dict[str, str]:
+    """Convert settings to strings. None, which means no limit, becomes -1."""
+    return {key: _setting_as_string(value) for key, value in (config or {}).items()}
 
 
-def _text(value: object) -> str:
+def _setting_as_string(value: object) -> str:
     if value is None:
         return "-1"
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
-def _description(topic: TopicView, ends: Mapping[int, OffsetAnswer] | None = None) -> TopicDescription:
+def _topic_description(topic: TopicView, ends: Mapping[int, OffsetAnswer] | None = None) -> TopicDescription:
     ends = ends or {}
     return TopicDescription(
         name=topic.name,
@@ -520,12 +524,12 @@ def _description(topic: TopicView, ends: Mapping[int, OffsetAnswer] | None = Non
         min_insync=topic.min_insync,
         config=dict(topic.config),
         partitions=tuple(
-            _partition(partition, ends.get(partition.partition)) for partition in topic.partitions
+            _partition_description(partition, ends.get(partition.partition)) for partition in topic.partitions
         ),
     )
 
 
-def _partition(partition: PartitionView, ends: OffsetAnswer | None) -> PartitionDescription:
+def _partition_description(partition: PartitionView, ends: OffsetAnswer | None) -> PartitionDescription:
     return PartitionDescription(
         partition=partition.partition,
         leader=partition.leader,

@@ -1,4 +1,4 @@
-"""The methods of `client.admin` for tokens of programs, and for users with passwords."""
+"""The methods of `client.admin` for access tokens, and for users with passwords."""
 
 from __future__ import annotations
 
@@ -24,12 +24,14 @@ from millpond.wire.errors import InvalidRequest
 
 LIFETIME_SECONDS_MAX: Final = 100 * 365 * 86_400
 SOON: Final = timedelta(days=7)
-"""How long before its end a token expires soon."""
+"""A token's state is "expires soon" for this long before it expires."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Identity(AsDict):
-    """Who the brokers take a client for. `kind` says by what: token, password, certificate or anonymous."""
+    """The identity that brokers have authenticated for a client. `kind` is the method: token, password,
+    certificate or anonymous.
+    """
 
     name: str
     kind: str
@@ -39,7 +41,7 @@ class Identity(AsDict):
 
 @dataclass(frozen=True, kw_only=True)
 class TokenListing:
-    """A token, without its secret. `expires` is None for one that does not."""
+    """A token, without its secret. `expires` is None if it never expires."""
 
     id: str
     name: str
@@ -48,7 +50,7 @@ class TokenListing:
 
     @property
     def state(self) -> str:
-        """Valid, expires soon, or expired, by the clock of this machine."""
+        """One of "valid", "expires soon" and "expired", by the clock of this machine."""
         now = datetime.now(UTC)
         if self.expires is None or self.expires > now + SOON:
             return "valid"
@@ -61,20 +63,20 @@ class TokenListing:
 
 
 class AccessAdmin:
-    """Describes and changes who may use the cluster. Every call takes a `timeout` in seconds."""
+    """Manages tokens and users. Every call takes a `timeout` in seconds."""
 
     _connection: Connection
 
     async def identify(self, *, timeout: Duration | None = None) -> Identity:
-        """Return who the brokers take this client for."""
+        """Return the identity as which the brokers have authenticated this client."""
         found = await calls.identify(self._connection, self._connection.deadline(timeout))
         return Identity(name=found.name, kind=found.kind, roles=tuple(found.roles), tenant=found.tenant)
 
     async def create_token(
         self, name: str, *, expires_in: Duration | None = None, timeout: Duration | None = None
     ) -> str:
-        """Make a token for the program or person `name`, and return it. Nobody can see it again: brokers keep
-        only a hash.
+        """Make a token for the program or person `name`, and return it. It cannot be retrieved later: brokers
+        keep only a hash.
 
         It expires in `expires_in` seconds, or never. A name can have several tokens, so that one can replace
         another. Raises InvalidRequest for a name that is not 1 to 100 of the characters a-z A-Z 0-9 @ . _ +
@@ -101,16 +103,16 @@ class AccessAdmin:
             TokenListing(
                 id=each.id,
                 name=each.name,
-                created=_time(each.created_ms),
-                expires=_time(each.expires_ms) if each.HasField("expires_ms") else None,
+                created=_to_datetime(each.created_ms),
+                expires=_to_datetime(each.expires_ms) if each.HasField("expires_ms") else None,
             )
             for each in found
         ]
         return sorted(tokens, key=lambda token: (token.name, token.created))
 
     async def revoke_token(self, token: str, *, timeout: Duration | None = None) -> None:
-        """Revoke a token, given as a whole or by its id. Within three seconds every broker refuses it, and
-        has ended what it had opened. Raises InvalidRequest if there is none.
+        """Revoke a token, given in full or by its id. Within three seconds every broker refuses it, and has
+        closed the streams that were opened with it. Raises InvalidRequest if there is no such token.
         """
         token_id = token_id_of(token) or token
         await calls.revoke_token(self._connection, token_id, self._connection.deadline(timeout))
@@ -123,7 +125,7 @@ class AccessAdmin:
         await self._set_user(name, password, timeout, exists=False)
 
     async def set_password(self, name: str, password: str, *, timeout: Duration | None = None) -> None:
-        """Change the password of a user. What was opened with the old one ends. Raises InvalidRequest."""
+        """Change a user's password, and close the streams opened with the old one. Raises InvalidRequest."""
         await self._set_user(name, password, timeout, exists=True)
 
     async def _set_user(self, name: str, password: str, timeout: Duration | None, *, exists: bool) -> None:
@@ -136,9 +138,9 @@ class AccessAdmin:
         return await calls.list_users(self._connection, self._connection.deadline(timeout))
 
     async def delete_user(self, name: str, *, timeout: Duration | None = None) -> None:
-        """Remove a user. What they had opened ends. Raises InvalidRequest if there is none."""
+        """Remove a user, and close their open streams. Raises InvalidRequest if there is no such user."""
         await calls.delete_user(self._connection, name, self._connection.deadline(timeout))
 
 
-def _time(timestamp_ms: int) -> datetime:
+def _to_datetime(timestamp_ms: int) -> datetime:
     return datetime.fromtimestamp(timestamp_ms / 1000, UTC)

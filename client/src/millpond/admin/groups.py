@@ -24,12 +24,12 @@ from millpond.wire.names import check_group_name
 from millpond.wire.record import TopicPartition
 
 SHIFT_MAX: Final = 1 << 62
-"""More than any log has, and less than a request can carry."""
+"""The cap on `shift`: more records than any log has, yet small enough for a request's field."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class GroupListing(AsDict):
-    """One group. `state` is empty, rebalancing while partitions move, or stable."""
+    """A summary of one consumer group. `state` is empty, rebalancing (while partitions move), or stable."""
 
     group: str
     state: str
@@ -52,11 +52,11 @@ class GroupMember(AsDict):
 
 @dataclass(frozen=True, kw_only=True)
 class HeldUp:
-    """The open transaction that readers of a partition cannot pass. It begins at `offset`, and has been open
+    """The open transaction that blocks the readers of a partition. It begins at `offset`, and has been open
     for at least `seconds`.
 
     `transactional_id` is None if it is another principal's and the caller may not read the cluster. It and
-    `seconds` are also None if the broker that knows them does not tell.
+    `seconds` are also None if the broker that knows them does not answer.
     """
 
     offset: int
@@ -66,11 +66,11 @@ class HeldUp:
 
 @dataclass(frozen=True, kw_only=True)
 class GroupOffset:
-    """How far a group is in one partition. `committed` is the next offset that it reads, or None.
+    """A group's offset and lag in one partition. `committed` is the next offset to read, or None.
 
     `lag_records` counts the records that it has not committed, and `lag_seconds` is the age of the first of
     them, by its timestamp; 0 if there are none. It is None if a broker of an earlier version leads the
-    partition. `held_up` is there while an open transaction keeps the group from reading to the end.
+    partition. `held_up` is set while an open transaction keeps the group from reading to the end.
     """
 
     topic: str
@@ -116,7 +116,7 @@ class GroupAdmin:
     async def describe_group(self, group: str, *, timeout: Duration | None = None) -> GroupDescription:
         """Describe one group, with its lag. Raises UnknownGroup."""
         deadline = self._connection.deadline(timeout)
-        found = await self._ask("Describe", group, deadline)
+        found = await self._ask_coordinator("Describe", group, deadline)
         topics = {topic.topic_id: topic for topic in self._connection.view.topics.values()}
         held = {member.member_id: calls.partitions_of(member.assigned) for member in found.members}
         committed = {(each.topic_id, each.partition): each.next_offset for each in found.offsets}
@@ -141,7 +141,7 @@ class GroupAdmin:
                 )
                 for member in found.members
             ),
-            offsets=await self._lags(
+            offsets=await self._offsets_with_lag(
                 {key: topics[each[0]] for each, key in known.items()},
                 {key: committed.get(each) for each, key in known.items()},
                 deadline,
@@ -159,8 +159,8 @@ class GroupAdmin:
         dry_run: bool = False,
         timeout: Duration | None = None,
     ) -> dict[TopicPartition, int]:
-        """Let a group without members go on elsewhere: at an offset, a time, the beginning or the end, or
-        `shift` records later (earlier, if it is negative). Offsets outside the log become its nearest end.
+        """Reset the offsets of a group without members: to an offset, a time, the beginning or the end, or
+        forward by `shift` records (back, if it is negative). Offsets outside the log are clamped to it.
 
         Returns the new offsets; with `dry_run` nothing is changed. Raises UnknownGroup and UnknownTopic, and
         GroupNotEmpty, which names members that have to be stopped first.
@@ -176,7 +176,7 @@ class GroupAdmin:
         view = await self._connection.topic(topic, deadline)
         for partition in partitions or ():
             check_partition(view, partition)
-        found = await self._ask("Describe", group, deadline)
+        found = await self._ask_coordinator("Describe", group, deadline)
         if found.members:
             members = ", ".join(f"{each.client_id} at {each.address}" for each in found.members[:5])
             more = f" and {len(found.members) - 5} more" if len(found.members) > 5 else ""
@@ -194,7 +194,8 @@ class GroupAdmin:
             ]
         answers = await list_offsets(self._connection, questions, deadline)
         offsets = {
-            key: _target(answer, to, shift, committed.get(key.partition)) for key, answer in answers.items()
+            key: _reset_target_offset(answer, to, shift, committed.get(key.partition))
+            for key, answer in answers.items()
         }
         if not dry_run:
             wanted = {(view.topic_id, key.partition): offset for key, offset in offsets.items()}
@@ -203,14 +204,14 @@ class GroupAdmin:
 
     async def delete_group(self, group: str, *, timeout: Duration | None = None) -> None:
         """Delete a group without members, and its offsets. Raises UnknownGroup and GroupNotEmpty."""
-        await self._ask("Delete", group, self._connection.deadline(timeout))
+        await self._ask_coordinator("Delete", group, self._connection.deadline(timeout))
 
-    async def _ask(self, kind: str, group: str, deadline: Deadline) -> Any:
+    async def _ask_coordinator(self, kind: str, group: str, deadline: Deadline) -> Any:
         check_group_name(group)
         request = calls.group_request(kind, group)
         return await calls.ask_coordinator(self._connection, f"{kind}Group", group, request, deadline)
 
-    async def _lags(
+    async def _offsets_with_lag(
         self,
         topics: Mapping[TopicPartition, TopicView],
         committed: Mapping[TopicPartition, int | None],
@@ -226,28 +227,28 @@ class GroupAdmin:
             for key, end in ends.items()
             if end.last_stable is not None and (committed[key] or 0) <= end.last_stable < end.high_watermark
         }
-        held_up = await self._held_up(topics, stops, deadline) if stops else {}
+        held_up = await self._blocking_transactions(topics, stops, deadline) if stops else {}
         return tuple(
             GroupOffset(
                 topic=key.topic,
                 partition=key.partition,
                 committed=committed[key],
                 log_end=end.log_end,
-                lag_records=_lag(end, committed[key] or 0),
+                lag_records=_lag_in_records(end, committed[key] or 0),
                 lag_seconds=None if end.waiting_ms is None else end.waiting_ms / 1000,
                 held_up=held_up.get(key),
             )
             for key, end in sorted(ends.items())
         )
 
-    async def _held_up(
+    async def _blocking_transactions(
         self,
         topics: Mapping[TopicPartition, TopicView],
         stops: Mapping[TopicPartition, int],
         deadline: Deadline,
     ) -> dict[TopicPartition, HeldUp]:
-        """The transactions that begin at these offsets. Brokers are asked once and may refuse: the lag is
-        worth having without the names.
+        """Return the open transactions that begin at the offsets in `stops`. Brokers are asked once and may
+        refuse: the lag is useful even without the transactional ids.
         """
         answers, _ = await transactions.list_once(self._connection, Retry(self._connection, deadline))
         ids = {
@@ -271,13 +272,13 @@ class GroupAdmin:
         return found
 
 
-def _lag(end: OffsetAnswer, next_offset: int) -> int:
+def _lag_in_records(end: OffsetAnswer, next_offset: int) -> int:
     if end.waiting_records is not None:
         return end.waiting_records
     return max(0, end.high_watermark - max(end.log_start, next_offset))
 
 
-def _target(answer: OffsetAnswer, to: object, shift: int | None, committed: int | None) -> int:
+def _reset_target_offset(answer: OffsetAnswer, to: object, shift: int | None, committed: int | None) -> int:
     if shift is not None and answer.offset is not None:
         wanted = answer.offset
     elif shift is not None:  # a broker of an earlier version, which does not count records

@@ -31,25 +31,25 @@ from millpond.wire.record import Record, TopicPartition
 State = Literal["ready", "leased", "waiting", "dead"]
 STATES: Final[tuple[State, ...]] = ("ready", "leased", "waiting", "dead")
 PAGE: Final = 10_000
-"""Messages that a broker lists at once."""
+"""The most messages that one request to a broker lists."""
 LETTERS: Final = 1_000
-"""Dead letters that are read at once."""
+"""The most dead letters that are read in one page."""
 SEEK_AFTER: Final = 2_000
-"""Records that are skipped; fewer are read over."""
+"""To skip more records than this, the reader seeks; otherwise it reads through them."""
 BUFFER_BYTES: Final = 4 << 20
 NAMED_MAX: Final = 5
-"""Workers in an error."""
+"""The most workers that an error message names."""
 OFFSET_MAX: Final = 1 << 62
 _ORDERS: Final[Mapping[int, Order]] = {1: "key", 2: "strict"}
-"""As brokers tell them."""
+"""The ordering modes, by the numbers that brokers report."""
 
 Stored = Record[bytes | None, bytes | None]
 
 
 @dataclass(frozen=True, kw_only=True)
 class QueueWorker:
-    """A worker that is connected. `leased`: the messages that it has. `order`, `retries` and `rate` are what
-    it brought; None: it follows the settings of the queue.
+    """A connected worker. `leased` is the number of messages that it holds. `order`, `retries` and `rate` are
+    the worker's own settings; None means that it follows those of the queue.
     """
 
     id: str
@@ -64,12 +64,12 @@ class QueueWorker:
 
 @dataclass(frozen=True, kw_only=True)
 class QueueDescription(AsDict):
-    """How far a queue is. Messages are `ready` to be taken, `leased` to workers, or `waiting` for their next
-    attempt. `dead` are the dead letters that were neither settled nor opened again, and `expired` the
-    messages that were past their time to live, so far. `oldest_seconds` is the age of the oldest message that
-    is not settled; 0 if there is none. `reasons` counts why messages have failed that wait or died, so far.
-    `members` has the workers one by one. `full` is the number of partitions in which nothing new begins,
-    because 10,000 of their messages are in work or wait for a retry.
+    """The message counts and the workers of a queue. Messages are `ready` to be taken, `leased` to workers,
+    or `waiting` for their next attempt. `dead` are the dead letters that were neither settled nor redriven,
+    and `expired` the messages that were past their time to live, so far. `oldest_seconds` is the age of the
+    oldest message that is not settled; 0 if there is none. `reasons` counts the failure reasons of waiting
+    and dead messages so far. `members` lists the workers. `full` is the number of partitions that deliver no
+    new messages, because 10,000 of their messages are leased or wait for a retry.
     """
 
     topic: str
@@ -89,9 +89,10 @@ class QueueDescription(AsDict):
 
 @dataclass(frozen=True, kw_only=True)
 class QueueMessage:
-    """A message of a queue. `id` is what workers know it by. `attempts` have failed, the latest for this
-    `reason`. `due` is the time of the next one, in ms since 1970, or None. `worker` is the id of the one that
-    has the message. `record` is what is stored; that of a dead letter is in the topic of dead letters.
+    """A message of a queue. `id` is the id that workers see. `attempts` is the number of failed attempts, and
+    `reason` is why the latest one failed. `due` is the time of the next attempt, in ms since 1970, or None.
+    `worker` is the id of the worker that holds the message. `record` is the stored record; for a dead letter
+    it comes from the dead-letter topic.
     """
 
     id: str
@@ -103,8 +104,8 @@ class QueueMessage:
     record: Stored
 
 
-class _Wanted(NamedTuple):
-    """Which messages to look for, and until when."""
+class _MessageFilter(NamedTuple):
+    """The criteria of a search for messages, and its deadline."""
 
     group: str
     since_ms: int | None
@@ -113,14 +114,14 @@ class _Wanted(NamedTuple):
     limit: int | None
     deadline: Deadline
     after: Mapping[TopicPartition, int] = MappingProxyType({})
-    """The first offset in each partition that is not left out."""
+    """The offset at which the search starts in each partition."""
 
-    def takes(self, message_id: str, reason: str) -> bool:
-        """Whether a message that is new enough is wanted."""
+    def matches(self, message_id: str, reason: str) -> bool:
+        """Whether a message has the requested id and reason. The time is checked elsewhere."""
         return self.id in (None, message_id) and (self.reason is None or self.reason in reason)
 
 
-class _Found(NamedTuple):
+class _FoundMessage(NamedTuple):
     key: TopicPartition
     state: State
     listed: Listed
@@ -128,17 +129,17 @@ class _Found(NamedTuple):
 
 
 class QueueContents(QueueAdmin):
-    """Shows, settles and hands out again the messages of work queues."""
+    """Inspects, purges and redrives the messages of work queues."""
 
     async def describe_queue(
         self, topic: str, group: str, *, timeout: Duration | None = None
     ) -> QueueDescription:
         """Count the messages of a queue, and list its workers. Raises UnknownTopic and UnknownGroup."""
         deadline = self._connection.deadline(timeout)
-        queue = await self._queue(topic, group, deadline)
+        queue = await self._require_queue(topic, group, deadline)
         known = self._connection.view.topics
         dead = dead_letters(topic, known)
-        keys = self._partitions((*lanes(topic, known), *dead))
+        keys = self._partitions_of((*lanes(topic, known), *dead))
         found = await calls.describe(self._connection, group, dict.fromkeys(keys), deadline)
         questions = [
             OffsetQuestion(known[key.topic], key.partition, next_offset=answer.oldest_offset)
@@ -152,9 +153,9 @@ class QueueContents(QueueAdmin):
             for name in ("ready", "leased", "waiting", "expired"):
                 counts[name] += getattr(answer, name)
             # Those that were opened again are counted as what they are now.
-            counts["dead"] += -answer.settled - _open_in(answer) if key.topic in dead else answer.dead
+            counts["dead"] += -answer.settled - _unsettled_count(answer) if key.topic in dead else answer.dead
             reasons.update(answer.reasons)
-        members = _workers(found.values())
+        members = _merge_workers(found.values())
         return QueueDescription(
             topic=topic,
             group=group,
@@ -178,11 +179,11 @@ class QueueContents(QueueAdmin):
         """
         deadline = self._connection.deadline(timeout)
         await catch_up(self._connection, deadline)
-        await self._queue(topic, group, deadline)
+        await self._require_queue(topic, group, deadline)
         known = self._connection.view.topics
-        keys = self._partitions((*lanes(topic, known), *dead_letters(topic, known)))
+        keys = self._partitions_of((*lanes(topic, known), *dead_letters(topic, known)))
         found = await calls.describe(self._connection, group, dict.fromkeys(keys), deadline)
-        if members := _workers(found.values()):
+        if members := _merge_workers(found.values()):
             some = ", ".join(f"{each.client_id or each.id} at {each.address}" for each in members[:NAMED_MAX])
             more = f" and {len(members) - NAMED_MAX} more" if len(members) > NAMED_MAX else ""
             raise GroupNotEmpty(group=group, members=f"{some}{more}")
@@ -200,21 +201,23 @@ class QueueContents(QueueAdmin):
         after: Mapping[TopicPartition, int] | None = None,
         timeout: Duration | None = None,
     ) -> list[QueueMessage]:
-        """Look at messages without taking them: those in one state, written (or dead) since a time, with this
-        text in the reason of their latest failure. The first ones of each partition come, by time; to go on,
-        say the next offset of each partition in `after`. Raises UnknownTopic and UnknownGroup.
+        """List messages without leasing them. Filter by `state`, by the time `since` which they were written
+        (or dead-lettered), and by text in the `reason` of their latest failure.
+
+        Returns the first matches of each partition, sorted by time. For the next page, pass the next offset
+        of each partition in `after`. Raises UnknownTopic and UnknownGroup.
         """
         timeout = in_seconds(timeout)
-        wanted = self._wanted(group, since, reason, None, limit=limit, timeout=timeout)
+        wanted = self._make_filter(group, since, reason, None, limit=limit, timeout=timeout)
         wanted = wanted._replace(after=after or {})
-        found = await self._find(topic, (_checked(state),), wanted)
-        by_partition: dict[TopicPartition, dict[int, _Found]] = {}
+        found = await self._find_messages(topic, (_checked_state(state),), wanted)
+        by_partition: dict[TopicPartition, dict[int, _FoundMessage]] = {}
         for each in found:
             by_partition.setdefault(each.key, {})[each.listed.offset] = each
         messages = [
-            _message(of_it[record.offset], record)
+            _to_queue_message(of_it[record.offset], record)
             for key, of_it in by_partition.items()
-            for record in await self._records(key, sorted(of_it), wanted.deadline)
+            for record in await self._read_records(key, sorted(of_it), wanted.deadline)
         ]
         return sorted(messages, key=lambda message: message.record.timestamp)
 
@@ -230,16 +233,17 @@ class QueueContents(QueueAdmin):
         dry_run: bool = False,
         timeout: Duration | None = None,
     ) -> int:
-        """Hand dead letters to the workers of the group again: all, or those that died since a time, with
-        this text in their reason, or with this id. Nobody else gets them, and nothing is copied. One that
-        dies again is a dead letter as before.
+        """Redeliver dead letters to the group's workers: all, or those dead-lettered `since` a time, with
+        this text in their `reason`, or with this `id`. Other groups do not receive them, and nothing is
+        copied. A message that fails for good again is a dead letter as before.
 
-        Returns how many; with `dry_run` nothing is changed. Raises UnknownTopic and UnknownGroup.
+        Returns the number of messages; with `dry_run` nothing is changed. Raises UnknownTopic and
+        UnknownGroup.
         """
         timeout = in_seconds(timeout)
-        wanted = self._wanted(group, since, reason, id, limit=limit, timeout=timeout)
-        found = await self._find(topic, ("dead",), wanted)
-        return await self._change(found, wanted, reopen=True, dry_run=dry_run)
+        wanted = self._make_filter(group, since, reason, id, limit=limit, timeout=timeout)
+        found = await self._find_messages(topic, ("dead",), wanted)
+        return await self._settle_or_redrive(found, wanted, reopen=True, dry_run=dry_run)
 
     async def purge(
         self,
@@ -254,27 +258,28 @@ class QueueContents(QueueAdmin):
         dry_run: bool = False,
         timeout: Duration | None = None,
     ) -> int:
-        """Settle messages that nobody is to work on: all but the dead letters, or those in one state. The
-        other arguments narrow that down, as for `redrive`. Other groups still get the messages.
+        """Discard messages by settling them unprocessed: all except dead letters, or those in one `state`.
+        The other arguments filter as for `redrive`. Other groups still get the messages.
 
-        Returns how many; with `dry_run` nothing is changed. Raises UnknownTopic and UnknownGroup.
+        Returns the number of messages; with `dry_run` nothing is changed. Raises UnknownTopic and
+        UnknownGroup.
         """
         timeout = in_seconds(timeout)
-        wanted = self._wanted(group, since, reason, id, limit=limit, timeout=timeout)
+        wanted = self._make_filter(group, since, reason, id, limit=limit, timeout=timeout)
         if state is None and (reason, id, limit) == (None, None, None):
             return await self._purge_all(topic, wanted, dry_run=dry_run)
-        states = STATES[:-1] if state is None else (_checked(state),)
-        found = await self._find(topic, states, wanted)
-        return await self._change(found, wanted, reopen=False, dry_run=dry_run)
+        states = STATES[:-1] if state is None else (_checked_state(state),)
+        found = await self._find_messages(topic, states, wanted)
+        return await self._settle_or_redrive(found, wanted, reopen=False, dry_run=dry_run)
 
-    async def _purge_all(self, topic: str, wanted: _Wanted, *, dry_run: bool) -> int:
-        """Without a look at single messages, of which there may be millions."""
+    async def _purge_all(self, topic: str, wanted: _MessageFilter, *, dry_run: bool) -> int:
+        """Purge whole offset ranges without listing their messages, of which there may be millions."""
         group, deadline = wanted.group, wanted.deadline
-        await self._queue(topic, group, deadline)
-        keys = self._partitions(lanes(topic, self._connection.view.topics))
-        starts = await self._starts(keys, wanted)
-        redriven = await self._find(topic, STATES[:-1], wanted, letters_only=True)
-        count = await self._change(redriven, wanted, reopen=False, dry_run=dry_run)
+        await self._require_queue(topic, group, deadline)
+        keys = self._partitions_of(lanes(topic, self._connection.view.topics))
+        starts = await self._start_offsets(keys, wanted)
+        redriven = await self._find_messages(topic, STATES[:-1], wanted, letters_only=True)
+        count = await self._settle_or_redrive(redriven, wanted, reopen=False, dry_run=dry_run)
         if not dry_run:
             ranges = {key: [(starts[key], OFFSET_MAX)] for key in keys}
             return count + await calls.change(self._connection, group, ranges, deadline, reopen=False)
@@ -282,9 +287,13 @@ class QueueContents(QueueAdmin):
             calls.describe(self._connection, group, dict.fromkeys(keys), deadline),
             calls.describe(self._connection, group, starts, deadline),
         )
-        return count + sum(map(_open_in, whole.values())) - sum(map(_open_in, before.values()))
+        return (
+            count + sum(map(_unsettled_count, whole.values())) - sum(map(_unsettled_count, before.values()))
+        )
 
-    async def _change(self, found: Sequence[_Found], wanted: _Wanted, *, reopen: bool, dry_run: bool) -> int:
+    async def _settle_or_redrive(
+        self, found: Sequence[_FoundMessage], wanted: _MessageFilter, *, reopen: bool, dry_run: bool
+    ) -> int:
         offsets: dict[TopicPartition, set[int]] = {}
         for each in found:
             offsets.setdefault(each.key, set()).add(each.listed.offset)
@@ -294,25 +303,27 @@ class QueueContents(QueueAdmin):
         return await calls.change(self._connection, wanted.group, ranges, wanted.deadline, reopen=reopen)
 
     async def _check_order_allows(self, topic: str, partitions: int, deadline: Deadline) -> None:
-        """Raise InvalidRequest if messages in new partitions could overtake their keys (rule Q7)."""
+        """Raise InvalidRequest if messages in new partitions could overtake earlier ones of the same key
+        (rule Q7).
+        """
         connection = self._connection
         await catch_up(connection, deadline)
         if partitions <= len((await connection.topic(topic, deadline)).partitions):
             return
-        keys = dict.fromkeys(self._partitions(lanes(topic, connection.view.topics)))
-        for queue in await self._queues_or_none(topic, deadline):
+        keys = dict.fromkeys(self._partitions_of(lanes(topic, connection.view.topics)))
+        for queue in await self._list_queues_if_supported(topic, deadline):
             found = (await calls.describe(connection, queue.group, keys, deadline)).values()
             has_order = queue.settings.order in _ORDERS.values() or any(
-                each.order for each in _workers(found)
+                each.order for each in _merge_workers(found)
             )
-            if has_order and (count := sum(map(_open_in, found))):
+            if has_order and (count := sum(map(_unsettled_count, found))):
                 raise InvalidRequest(
                     reason=f"the queue {queue.group!r} keeps an order and has not settled {count} messages of"
                     f" {topic!r}, which later ones in new partitions would overtake; add partitions when"
                     " it is empty, or give up the order first"
                 )
 
-    async def _queues_or_none(self, topic: str, deadline: Deadline) -> list[QueueListing]:
+    async def _list_queues_if_supported(self, topic: str, deadline: Deadline) -> list[QueueListing]:
         try:
             return await self.list_queues(topic, timeout=self._connection.left_s(deadline))
         except UnsupportedFormat:  # the brokers are older than queues
@@ -320,7 +331,7 @@ class QueueContents(QueueAdmin):
 
     # --- finding messages -----------------------------------------------------------------------------
 
-    def _wanted(
+    def _make_filter(
         self,
         group: str,
         since: int | datetime | None,
@@ -329,7 +340,7 @@ class QueueContents(QueueAdmin):
         *,
         limit: int | None,
         timeout: float | None,
-    ) -> _Wanted:
+    ) -> _MessageFilter:
         if message_id is not None and place_of(message_id) is None:
             raise InvalidConfig(
                 key="id", reason=f"{message_id!r} is not the id of a message, such as emails-0-17"
@@ -337,23 +348,25 @@ class QueueContents(QueueAdmin):
         if limit is not None and limit < 1:
             raise InvalidConfig(key="limit", reason=f"must be at least 1, not {limit}")
         since_ms = None if since is None else milliseconds(since, "since")
-        return _Wanted(group, since_ms, reason, message_id, limit, self._connection.deadline(timeout))
+        return _MessageFilter(group, since_ms, reason, message_id, limit, self._connection.deadline(timeout))
 
-    async def _queue(self, topic: str, group: str, deadline: Deadline) -> QueueListing:
+    async def _require_queue(self, topic: str, group: str, deadline: Deadline) -> QueueListing:
         check_group_name(group)
         for queue in await self.list_queues(topic, timeout=self._connection.left_s(deadline)):
             if queue.group == group:
                 return queue
         raise UnknownGroup(group=group)
 
-    def _partitions(self, topics: Iterable[str]) -> list[TopicPartition]:
+    def _partitions_of(self, topics: Iterable[str]) -> list[TopicPartition]:
         known = self._connection.view.topics
         return [
             TopicPartition(name, number) for name in topics for number in range(len(known[name].partitions))
         ]
 
-    async def _starts(self, keys: Sequence[TopicPartition], wanted: _Wanted) -> dict[TopicPartition, int]:
-        """The first offset in each partition that is new enough."""
+    async def _start_offsets(
+        self, keys: Sequence[TopicPartition], wanted: _MessageFilter
+    ) -> dict[TopicPartition, int]:
+        """Return the first offset in each partition that satisfies `since_ms` and `after`."""
         starts = {key: wanted.after.get(key, 0) for key in keys}
         if wanted.since_ms is None:
             return starts
@@ -362,32 +375,35 @@ class QueueContents(QueueAdmin):
         answers = await list_offsets(self._connection, questions, wanted.deadline)
         return {key: max(answer.of_time, starts[key]) for key, answer in answers.items()}
 
-    async def _find(
-        self, topic: str, states: Sequence[State], wanted: _Wanted, *, letters_only: bool = False
-    ) -> list[_Found]:
-        """Messages that are wanted. If they are limited, partitions take turns."""
-        await self._queue(topic, wanted.group, wanted.deadline)
+    async def _find_messages(
+        self, topic: str, states: Sequence[State], wanted: _MessageFilter, *, letters_only: bool = False
+    ) -> list[_FoundMessage]:
+        """Return the messages that match the filter. Partitions alternate, so that they share a limit."""
+        await self._require_queue(topic, wanted.group, wanted.deadline)
         known = self._connection.view.topics
         found = []
         for state in states:
-            keys = [] if state == "dead" or letters_only else self._partitions(lanes(topic, known))
+            keys = [] if state == "dead" or letters_only else self._partitions_of(lanes(topic, known))
             if wanted.id is not None:
-                keys = [key for key in keys if key == _place(wanted.id)[0]]
-            letters = self._partitions(dead_letters(topic, known))  # those that were redriven have any state
-            starts = await self._starts([*keys, *letters], wanted)
+                keys = [key for key in keys if key == _parse_message_id(wanted.id)[0]]
+            # Those that were redriven have any state.
+            letters = self._partitions_of(dead_letters(topic, known))
+            starts = await self._start_offsets([*keys, *letters], wanted)
             for key, start in starts.items():
-                found.append(await self._find_in(key, state, start, wanted, has_letters=key in letters))
+                found.append(
+                    await self._find_in_partition(key, state, start, wanted, has_letters=key in letters)
+                )
         return [each for turn in zip_longest(*found) for each in turn if each is not None][: wanted.limit]
 
-    async def _find_in(
-        self, key: TopicPartition, state: State, start: int, wanted: _Wanted, *, has_letters: bool
-    ) -> list[_Found]:
-        found: list[_Found] = []
+    async def _find_in_partition(
+        self, key: TopicPartition, state: State, start: int, wanted: _MessageFilter, *, has_letters: bool
+    ) -> list[_FoundMessage]:
+        found: list[_FoundMessage] = []
         size, is_dead = PAGE, state == "dead"
         if has_letters:
             size = LETTERS
         elif wanted.id is not None:
-            size, start = 1, max(start, _place(wanted.id)[1])
+            size, start = 1, max(start, _parse_message_id(wanted.id)[1])
         elif wanted.limit is not None:
             size = min(PAGE, wanted.limit)
         while wanted.limit is None or len(found) < wanted.limit:
@@ -402,32 +418,34 @@ class QueueContents(QueueAdmin):
                 deadline=wanted.deadline,
             )
             if has_letters:
-                found += await self._letters(key, state, page, wanted)
+                found += await self._matching_dead_letters(key, state, page, wanted)
             else:
-                passing = (each for each in page if wanted.takes(_id(key, each.offset), each.reason))
-                found += [_Found(key, state, each, _id(key, each.offset)) for each in passing]
+                passing = (
+                    each for each in page if wanted.matches(_message_id(key, each.offset), each.reason)
+                )
+                found += [_FoundMessage(key, state, each, _message_id(key, each.offset)) for each in passing]
             if len(page) < size or size == 1:
                 break
             start = page[-1].offset + 1
         return found[: wanted.limit]
 
-    async def _letters(
-        self, key: TopicPartition, state: State, page: Sequence[Listed], wanted: _Wanted
-    ) -> list[_Found]:
-        """Dead letters of this group. The topic has those of all."""
+    async def _matching_dead_letters(
+        self, key: TopicPartition, state: State, page: Sequence[Listed], wanted: _MessageFilter
+    ) -> list[_FoundMessage]:
+        """Return the page's matching dead letters of this group. All groups share the dead-letter topic."""
         found, by_offset = [], {each.offset: each for each in page}
-        for record in await self._records(key, list(by_offset), wanted.deadline):
+        for record in await self._read_records(key, list(by_offset), wanted.deadline):
             letter = dead_letter(record, self._connection.view.full_name(""))
             if letter is None or letter.group != wanted.group:
                 continue
             listed = by_offset[record.offset]
             if state == "dead":
                 listed = Listed(record.offset, letter.attempts, letter.reason, 0, "")
-            if wanted.takes(letter.id, listed.reason):
-                found.append(_Found(key, state, listed, letter.id))
+            if wanted.matches(letter.id, listed.reason):
+                found.append(_FoundMessage(key, state, listed, letter.id))
         return found
 
-    async def _records(
+    async def _read_records(
         self,
         key: TopicPartition,
         offsets: Sequence[int],
@@ -435,7 +453,7 @@ class QueueContents(QueueAdmin):
         *,
         isolation: Isolation = "committed",
     ) -> list[Stored]:
-        """The records at these sorted offsets, but for those that retention has deleted."""
+        """Read the records at these sorted offsets, except those that retention has deleted."""
         if not offsets:
             return []
         found: list[Stored] = []
@@ -464,8 +482,8 @@ class QueueContents(QueueAdmin):
         return found
 
 
-def _workers(answers: Iterable[Any]) -> tuple[QueueWorker, ...]:
-    """The workers of all partitions, each once."""
+def _merge_workers(answers: Iterable[Any]) -> tuple[QueueWorker, ...]:
+    """Merge the workers that the partitions report, listing each worker once."""
     leased: Counter[str] = Counter()
     found: dict[str, Any] = {}
     for answer in answers:
@@ -480,35 +498,35 @@ def _workers(answers: Iterable[Any]) -> tuple[QueueWorker, ...]:
             concurrency=found[name].concurrency,
             leased=leased[name],
             order=_ORDERS.get(found[name].order),
-            retries=_retries(found[name]),
+            retries=_retry_delays(found[name]),
             rate=found[name].rate or None,
         )
         for name in sorted(found)
     )
 
 
-def _retries(worker: Any) -> tuple[float, ...] | None:
+def _retry_delays(worker: Any) -> tuple[float, ...] | None:
     if not worker.HasField("retries"):
         return None
     return tuple(delay / 1000 for delay in worker.retries.delays_ms)
 
 
-def _open_in(answer: Any) -> int:
-    """Messages that are not settled."""
+def _unsettled_count(answer: Any) -> int:
+    """Return the number of unsettled messages in a partition's answer."""
     return int(answer.ready + answer.leased + answer.waiting)
 
 
-def _place(message_id: str) -> tuple[TopicPartition, int]:
+def _parse_message_id(message_id: str) -> tuple[TopicPartition, int]:
     place = place_of(message_id)
     assert place is not None, "it was checked"
     return place
 
 
-def _id(key: TopicPartition, offset: int) -> str:
+def _message_id(key: TopicPartition, offset: int) -> str:
     return f"{key.topic}-{key.partition}-{offset}"
 
 
-def _message(found: _Found, record: Stored) -> QueueMessage:
+def _to_queue_message(found: _FoundMessage, record: Stored) -> QueueMessage:
     return QueueMessage(
         id=found.id,
         state=found.state,
@@ -520,7 +538,7 @@ def _message(found: _Found, record: Stored) -> QueueMessage:
     )
 
 
-def _checked(state: State) -> State:
+def _checked_state(state: State) -> State:
     if state not in STATES:
         raise InvalidConfig(key="state", reason=f"{state!r} is not one of {', '.join(STATES)}")
     return state

@@ -22,8 +22,8 @@ Order = Literal["none", "key", "strict"]
 
 
 class Backoff(tuple[float, ...]):
-    """Delays that grow, wherever a list of `retries` is taken: `Backoff(5.0, factor=2.0)` is 5, 10, 20
-    seconds and so on, up to `maximum` each and `total` together.
+    """Exponentially growing delays, accepted wherever a list of `retries` is. `Backoff(5.0, factor=2.0)` is
+    5, 10, 20 seconds and so on. Each delay is at most `maximum`, and their sum at most `total`.
     """
 
     __slots__ = ()
@@ -36,7 +36,7 @@ class Backoff(tuple[float, ...]):
         maximum: Duration = 3600.0,
         total: Duration = 43_200.0,
     ) -> Self:
-        """Raises InvalidConfig, which names the argument."""
+        """Compute the delays. Raises InvalidConfig, which names the invalid argument."""
         first, maximum, total = in_seconds(first), in_seconds(maximum), in_seconds(total)
         for key, value, least in (
             ("first", first, 0.001),
@@ -61,12 +61,11 @@ class Backoff(tuple[float, ...]):
 class QueueSettings(AsDict):
     """The settings of a queue group. Times are in seconds; None: there is no limit.
 
-    Workers follow `retries` unless they bring their own; None stands for the default, half a day in all.
-    After the last retry a message becomes a dead letter, or is dropped without `dead_letter`. A worker that
-    is silent for `lease` has failed. Messages older than `ttl` are settled undelivered. With `depth`
-    unsettled messages, sends to the topic raise QueueFull. `rate` is in messages a second for the whole
-    group. `webhook` is an address that is told of messages that have failed for good; its secret is not
-    shown.
+    Workers follow `retries` unless they set their own; None stands for the default, half a day in all. After
+    the last retry a message becomes a dead letter, or is dropped without `dead_letter`. A worker that is
+    silent for `lease` has failed. Messages older than `ttl` are settled undelivered. With `depth` unsettled
+    messages, sends to the topic raise QueueFull. `rate` is in messages a second for the whole group.
+    `webhook` is a URL that is notified of messages that have failed for good; its secret is not shown.
     """
 
     retries: tuple[float, ...] | None = None
@@ -94,7 +93,9 @@ class QueueListing:
 
 
 def new_webhook_secret() -> str:
-    """A secret for `alter_queue(webhook_secret=…)`. The receiver needs it, too; brokers show it to nobody."""
+    """Return a new secret for `alter_queue(webhook_secret=…)`. The webhook's receiver needs it too, and
+    brokers never reveal it.
+    """
     return f"whsec_{base64.b64encode(secrets.token_bytes(32)).decode()}"
 
 
@@ -106,8 +107,8 @@ class QueueAdmin:
     async def list_queues(
         self, topic: str | None = None, *, timeout: Duration | None = None
     ) -> list[QueueListing]:
-        """List the queues of one topic, or of all, by topic and group. A queue is there from when its first
-        worker has come. Raises UnknownTopic.
+        """List the queues of one topic, or of all, sorted by topic and group. A queue exists once its first
+        worker has connected. Raises UnknownTopic.
         """
         deadline = self._connection.deadline(timeout)
         if topic is not None:
@@ -115,10 +116,10 @@ class QueueAdmin:
         found = await calls.list_queues(self._connection, deadline)
         known = {(queue.topic, queue.group) for queue in found.queues}
         return [
-            _listing(queue)
+            _to_listing(queue)
             for queue in found.queues
             # A group whose dead letters were opened again is entered with them, too.
-            if topic in (None, queue.topic) and (_main(queue.topic), queue.group) not in known
+            if topic in (None, queue.topic) and (_main_topic_of(queue.topic), queue.group) not in known
         ]
 
     async def alter_queue(
@@ -137,18 +138,17 @@ class QueueAdmin:
         webhook_secret: str | EllipsisType | None = ...,
         timeout: Duration | None = None,
     ) -> QueueListing:
-        """Change settings of a queue: see `QueueSettings`. What is not named stays, and None brings back the
-        default. Workers that run follow within a moment.
+        """Change settings of a queue: see `QueueSettings`. Omitted settings are unchanged, and None restores
+        the default. Running workers pick up the change within a moment.
 
         `retries` has the seconds before each further attempt: a list, or a `Backoff`; a number, such as 3,
-        takes that many of the default ones. A queue that is not
-        there is made, so that it can be set up before its first worker comes. A `webhook` needs a
-        `webhook_secret`, by which it knows who tells it: `new_webhook_secret` makes one. Raises UnknownTopic,
-        InvalidConfig, which names the setting, and InvalidRequest if the name belongs to a group of
-        consumers.
+        takes that many of the default ones. A missing queue is created, so that it can be set up before its
+        first worker connects. A `webhook` needs a `webhook_secret`, with which the receiver verifies the
+        sender: `new_webhook_secret` makes one. Raises UnknownTopic, InvalidConfig, which names the setting,
+        and InvalidRequest if the name belongs to a group of consumers.
         """
         check_group_name(group)
-        config, unset = _texts(
+        config, unset = _encode_settings(
             retries=retries,
             rate=rate,
             lease=lease,
@@ -163,12 +163,12 @@ class QueueAdmin:
         changed = await calls.alter_queue(
             self._connection, topic, group, deadline, config=config, unset=unset, may_create=True
         )
-        return _listing(changed)
+        return _to_listing(changed)
 
     async def queue_defaults(self, *, timeout: Duration | None = None) -> dict[str, QueueSettings]:
-        """Return the settings with which new queues begin, by pattern of topic names."""
+        """Return the default settings for new queues, keyed by topic name pattern."""
         found = await calls.list_queues(self._connection, self._connection.deadline(timeout))
-        return {pattern: _settings(texts) for pattern, texts in found.defaults.items()}
+        return {pattern: _parse_settings(texts) for pattern, texts in found.defaults.items()}
 
     async def set_queue_defaults(
         self,
@@ -185,13 +185,13 @@ class QueueAdmin:
         webhook_secret: str | None = None,
         timeout: Duration | None = None,
     ) -> None:
-        """Set with which settings queues begin on topics whose names match a pattern. In it, `*` stands for
-        any text; of several patterns that match, the longest counts. Queues that are there stay as they are.
+        """Set the default settings for new queues on topics whose names match a pattern. `*` matches any
+        text; if several patterns match, the longest wins. Existing queues are unchanged.
 
         This replaces what was set for the pattern; without any setting, the pattern is removed. Raises
         InvalidConfig, which names the setting.
         """
-        config, _ = _texts(
+        config, _ = _encode_settings(
             retries=retries,
             rate=rate,
             lease=lease,
@@ -205,16 +205,16 @@ class QueueAdmin:
         await calls.set_defaults(self._connection, pattern, config, self._connection.deadline(timeout))
 
     async def pause_queue(self, topic: str, group: str, *, timeout: Duration | None = None) -> None:
-        """Hand out no more messages, until `resume_queue`. Workers finish what they have. Raises UnknownTopic
-        and UnknownGroup.
+        """Stop delivering messages until `resume_queue`. Workers finish the messages that they hold. Raises
+        UnknownTopic and UnknownGroup.
         """
-        await self._pause(topic, group, {"paused": "true"}, timeout)
+        await self._set_paused(topic, group, {"paused": "true"}, timeout)
 
     async def resume_queue(self, topic: str, group: str, *, timeout: Duration | None = None) -> None:
-        """Hand out messages again. Raises UnknownTopic and UnknownGroup."""
-        await self._pause(topic, group, {"paused": "false"}, timeout)
+        """Resume delivering the messages of a paused queue. Raises UnknownTopic and UnknownGroup."""
+        await self._set_paused(topic, group, {"paused": "false"}, timeout)
 
-    async def _pause(
+    async def _set_paused(
         self, topic: str, group: str, config: Mapping[str, str], timeout: Duration | None
     ) -> None:
         check_group_name(group)
@@ -222,8 +222,8 @@ class QueueAdmin:
         await calls.alter_queue(self._connection, topic, group, deadline, config=config)
 
 
-def _main(topic: str) -> str:
-    """The queue's topic of a topic with dead letters, and otherwise nothing."""
+def _main_topic_of(topic: str) -> str:
+    """Return the queue's main topic for a dead-letter topic, and "" for any other topic."""
     name = topic.removesuffix(DEAD_LETTERS)
     if name == topic:
         return ""
@@ -231,16 +231,16 @@ def _main(topic: str) -> str:
     return main if priority in PRIORITIES else name
 
 
-def _listing(queue: calls.QueueTexts) -> QueueListing:
-    return QueueListing(topic=queue.topic, group=queue.group, settings=_settings(queue.settings))
+def _to_listing(queue: calls.QueueTexts) -> QueueListing:
+    return QueueListing(topic=queue.topic, group=queue.group, settings=_parse_settings(queue.settings))
 
 
-def _settings(texts: Mapping[str, str]) -> QueueSettings:
-    """Settings of brokers, maybe of a later version, which may have more."""
+def _parse_settings(texts: Mapping[str, str]) -> QueueSettings:
+    """Parse the settings that a broker reports. Unknown ones, from a later version, are ignored."""
     readers: dict[str, Callable[[str], Any]] = {
         "retries": lambda text: tuple(int(each) / 1000 for each in text.split(",") if each),
-        "lease": _seconds,
-        "ttl": _seconds,
+        "lease": _parse_ms_as_seconds,
+        "ttl": _parse_ms_as_seconds,
         "depth": int,
         "rate": float,
         "order": str,
@@ -252,7 +252,7 @@ def _settings(texts: Mapping[str, str]) -> QueueSettings:
     return QueueSettings(**values)
 
 
-def _seconds(text: str) -> float:
+def _parse_ms_as_seconds(text: str) -> float:
     return int(text) / 1000
 
 
@@ -260,27 +260,27 @@ def _is_true(text: str) -> bool:
     return text == "true"
 
 
-def _texts(**values: Any) -> tuple[dict[str, str], list[str]]:
-    """Settings as texts, and those to be reset."""
+def _encode_settings(**values: Any) -> tuple[dict[str, str], list[str]]:
+    """Return the settings to set, as strings, and the names of those to reset."""
     config, unset = {}, []
     for key, value in values.items():
         if value is None:
             unset.append(key)
         elif value is not ...:
-            config[key] = _text(key, value)
+            config[key] = _encode_setting(key, value)
     return config, unset
 
 
-def _text(key: str, value: Any) -> str:
-    """A setting as text. Brokers check its bounds. Raises InvalidConfig."""
+def _encode_setting(key: str, value: Any) -> str:
+    """Convert a setting to a string. Brokers check its bounds. Raises InvalidConfig."""
     if key == "retries":
         if type(value) is int:
             value = waits_of(value)
         if isinstance(value, str) or not isinstance(value, Sequence):
             raise InvalidConfig(key=key, reason=f"{value!r} is not a list of seconds")
-        return ",".join(_milliseconds(key, delay) for delay in value)
+        return ",".join(_encode_as_ms(key, delay) for delay in value)
     if key in ("lease", "ttl"):
-        return _milliseconds(key, value)
+        return _encode_as_ms(key, value)
     if key == "dead_letter":
         if not isinstance(value, bool):
             raise InvalidConfig(key=key, reason=f"{value!r} is neither True nor False")
@@ -292,7 +292,7 @@ def _text(key: str, value: Any) -> str:
     return str(int(value)) if key == "depth" else repr(float(value))
 
 
-def _milliseconds(key: str, duration: Duration) -> str:
+def _encode_as_ms(key: str, duration: Duration) -> str:
     seconds = in_seconds(duration)
     if not _is_number(seconds) or seconds < 0:
         raise InvalidConfig(key=key, reason=f"{seconds!r} is not a number of seconds")

@@ -29,16 +29,16 @@ from millpond.wire.errors import (
 from millpond.wire.record import TopicPartition
 
 POLL_SECONDS: Final = 1.0
-"""Between two looks at how far replicas are."""
+"""The interval between two checks of the new replicas' progress."""
 STUCK_SECONDS: Final = 60.0
 INTERNAL: Final = "__"
 
 
 @dataclass(frozen=True, kw_only=True)
 class RebalanceProgress:
-    """How far `rebalance` is. `copied` is the share of records that new replicas have, of the partitions
-    that are being moved now. `is_stuck`: that has not grown for a minute. Producers may write faster than
-    `throttle` lets others copy. `waiting` has the partitions that cannot be moved now, with the reason.
+    """The progress of `rebalance`. `copied` is the fraction of records that the new replicas have, over the
+    partitions that are moving now. `is_stuck` means no progress for a minute, as when producers write faster
+    than `throttle` lets replicas copy. `waiting` maps each blocked partition to the reason.
     """
 
     done: int
@@ -50,7 +50,7 @@ class RebalanceProgress:
 
 
 class RebalanceAdmin:
-    """Moves replicas."""
+    """Rebalances replicas across brokers, and cancels reassignments."""
 
     _connection: Connection
 
@@ -70,7 +70,7 @@ class RebalanceAdmin:
         The brokers in `without` get none, and lose those that they have: they can be stopped for good
         afterwards. They are leaving until the next rebalance, so new topics get no replicas there. With
         `replicas`, each partition gets that many, as do new ones, and a majority has to be in sync.
-        `throttle` limits the bytes a second that are copied, but for topics that have a `catch_up_rate` of
+        `throttle` limits the bytes a second that are copied, except in topics that have a `catch_up_rate` of
         their own; `at_once` partitions move at the same time. Producers and consumers are not interrupted.
 
         If this call is interrupted, the moves that have started continue, and another call does the rest;
@@ -94,45 +94,47 @@ class RebalanceAdmin:
             raise InvalidRequest(
                 reason=f"{replicas or 1} replicas need as many brokers, and {len(racks)} would be left"
             )
-        _refuse_absent(topics, {*racks, *without})
-        moves = _moves(topics, racks, replicas)
+        _check_replica_brokers_running(topics, {*racks, *without})
+        moves = _plan_moves(topics, racks, replicas)
         if not dry_run:
             await self._set_leaving({*without} & view.brokers.keys())
-            lost = _without_source(topics, {*without} - _running(view))
+            lost = _partitions_without_source(topics, {*without} - _running_broker_ids(view))
             moves = [move for move in moves if (move.topic, move.partition) not in lost]
-            await self._throttle(topics, None)  # an earlier call may have been killed
+            await self._set_throttle(topics, None)  # an earlier call may have been killed
             moved = {name: topics[name] for name in {move.topic: None for move in moves if move.is_copy}}
             try:
                 if throttle is not None:
-                    await self._throttle(moved, throttle // at_once)
-                await self._carry_out(moves, at_once, on_progress, deadline)
+                    await self._set_throttle(moved, throttle // at_once)
+                await self._run_moves(moves, at_once, on_progress, deadline)
             finally:
                 if throttle is not None:
-                    await self._throttle(self._connection.view.topics, None)
+                    await self._set_throttle(self._connection.view.topics, None)
             if replicas is not None:
                 await self._set_replicas(topics, replicas)
-            _refuse_lost(lost)
+            _raise_for_unmovable(lost)
         return moves
 
     async def _set_leaving(self, brokers: set[int]) -> None:
-        """A cluster with older brokers has no leaving ones, and is rebalanced all the same."""
+        """Mark exactly these brokers as leaving. A cluster with older brokers does not support that, and is
+        rebalanced anyway.
+        """
         if brokers != {broker.id for broker in self._connection.view.brokers.values() if broker.leaving}:
             with suppress(UnsupportedFormat):
                 await calls.set_leaving(self._connection, brokers, self._connection.deadline(None))
 
-    def _waiting(self, moving: Iterable[TopicPartition]) -> dict[TopicPartition, str]:
-        """The moves that cannot go on, with the reason."""
+    def _blocked_moves(self, moving: Iterable[TopicPartition]) -> dict[TopicPartition, str]:
+        """Return the moves that are blocked, each with the reason."""
         view, found = self._connection.view, {}
         for key in filter(self._is_moving, moving):
             state = view.topics[key.topic].partitions[key.partition]
-            absent = sorted({*state.replicas} - _running(view))
+            absent = sorted({*state.replicas} - _running_broker_ids(view))
             if state.leader is None:
                 found[key] = "it has no leader" + (f"; broker {absent[0]} is not running" if absent else "")
             elif new := [broker for broker in absent if broker in state.target]:
                 found[key] = f"broker {new[0]} is to get it, and is not running"
         return found
 
-    async def _throttle(self, topics: Mapping[str, TopicView], rate: int | None) -> None:
+    async def _set_throttle(self, topics: Mapping[str, TopicView], rate: int | None) -> None:
         """Set how fast the partitions of these topics are copied; None restores the previous rate. A rate
         that rebalancing did not set is kept. Internal topics are small, and take no settings.
         """
@@ -152,7 +154,7 @@ class RebalanceAdmin:
                     min_insync=None,
                 )
 
-    async def _carry_out(
+    async def _run_moves(
         self,
         moves: Sequence[Move],
         at_once: int,
@@ -166,7 +168,7 @@ class RebalanceAdmin:
             if not self._connection.left_s(deadline):
                 why = [
                     f", which waits for {key.topic}-{key.partition} ({reason}),"
-                    for key, reason in self._waiting(moving).items()
+                    for key, reason in self._blocked_moves(moving).items()
                 ]
                 raise OperationTimeout(what="a rebalance" + "".join(why[:1]), timeout=deadline.timeout)
             while waiting and len(moving) < at_once:
@@ -180,7 +182,7 @@ class RebalanceAdmin:
                     )
                     moving[TopicPartition(move.topic, move.partition)] = move
             if on_progress is not None:
-                copied = await self._copied(moving)
+                copied = await self._copied_fraction(moving)
                 if (done, copied) > furthest:
                     furthest, since = (done, copied), time.monotonic()
                 on_progress(
@@ -190,7 +192,7 @@ class RebalanceAdmin:
                         total=len(moves),
                         copied=copied,
                         is_stuck=time.monotonic() - since > STUCK_SECONDS,
-                        waiting=self._waiting(moving),
+                        waiting=self._blocked_moves(moving),
                     )
                 )
             with suppress(TimeoutError):
@@ -200,15 +202,17 @@ class RebalanceAdmin:
                         self._connection.check()
             finished = [key for key in moving if not self._is_moving(key)]
             for key in finished:
-                self._check_arrived(moving.pop(key))
+                self._check_move_completed(moving.pop(key))
             done += len(finished)
 
     def _is_moving(self, key: TopicPartition) -> bool:
         topic = self._connection.view.topics.get(key.topic)
         return topic is not None and topic.partitions[key.partition].is_moving
 
-    def _check_arrived(self, move: Move) -> None:
-        """A move that was cancelled has ended, too, and its broker must not be taken for empty."""
+    def _check_move_completed(self, move: Move) -> None:
+        """Raise InvalidRequest if a move has ended with other replicas than planned. A cancelled move ends
+        too, and its broker must not be considered empty.
+        """
         topic = self._connection.view.topics.get(move.topic)
         if topic is not None and {*topic.partitions[move.partition].replicas} != {*move.after}:
             raise InvalidRequest(
@@ -216,8 +220,8 @@ class RebalanceAdmin:
                 " so the rebalance is not complete"
             )
 
-    async def _copied(self, moving: Mapping[TopicPartition, Move]) -> float:
-        """The share of records that the new replicas have."""
+    async def _copied_fraction(self, moving: Mapping[TopicPartition, Move]) -> float:
+        """Return the fraction of records that the new replicas have copied."""
         view = self._connection.view
         questions = [
             OffsetQuestion(view.topics[key.topic], key.partition, with_replicas=True)
@@ -236,7 +240,7 @@ class RebalanceAdmin:
         return there / wanted if wanted else 1.0
 
     async def _set_replicas(self, topics: Mapping[str, TopicView], replicas: int) -> None:
-        """Let new partitions have this many, and a majority be in sync."""
+        """Set each topic's replication factor for new partitions, and its `min_insync` to a majority."""
         for name, topic in topics.items():
             if name.startswith(INTERNAL) or topic.replicas == replicas:
                 continue
@@ -253,12 +257,12 @@ class RebalanceAdmin:
                 )
 
     async def cancel_moves(self, *, timeout: Duration | None = None) -> list[TopicPartition]:
-        """Let all partitions that are being moved keep the replicas that they had, and return them. No
-        broker is leaving afterwards.
+        """Cancel all reassignments in progress, and return their partitions, which keep their previous
+        replicas. No broker is marked as leaving afterwards.
         """
         deadline = self._connection.deadline(timeout)
         cancelled, topics = [], await calls.describe(self._connection, (), deadline)
-        await self._throttle({topic.name: topic for topic in topics}, None)
+        await self._set_throttle({topic.name: topic for topic in topics}, None)
         await self._set_leaving(set())
         for topic in topics:
             before = {
@@ -272,8 +276,10 @@ class RebalanceAdmin:
         return cancelled
 
 
-def _refuse_absent(topics: Mapping[str, TopicView], expected: set[int]) -> None:
-    """A broker that is only being restarted would lose its replicas, and perhaps no other could take them."""
+def _check_replica_brokers_running(topics: Mapping[str, TopicView], expected: set[int]) -> None:
+    """Raise InvalidRequest if a broker outside `expected` has replicas. If it is only restarting, it would
+    lose them, and perhaps no other broker could take them.
+    """
     holders = {broker for topic in topics.values() for each in topic.partitions for broker in each.target}
     if absent := sorted(holders - expected):
         raise InvalidRequest(
@@ -282,12 +288,14 @@ def _refuse_absent(topics: Mapping[str, TopicView], expected: set[int]) -> None:
         )
 
 
-def _running(view: ClusterView) -> set[int]:
+def _running_broker_ids(view: ClusterView) -> set[int]:
     return {broker.id for broker in view.brokers.values() if broker.state == "running"}
 
 
-def _without_source(topics: Mapping[str, TopicView], gone: set[int]) -> dict[TopicPartition, bool]:
-    """The partitions that cannot be copied from anywhere, and whether they have replicas on other brokers."""
+def _partitions_without_source(topics: Mapping[str, TopicView], gone: set[int]) -> dict[TopicPartition, bool]:
+    """Return the leaderless partitions with a replica on a `gone` broker, which cannot be copied from
+    anywhere. Each maps to whether it also has replicas on other brokers.
+    """
     return {
         TopicPartition(name, each.partition): bool({*each.replicas} - {*each.adding} - gone)
         for name, topic in topics.items()
@@ -296,7 +304,7 @@ def _without_source(topics: Mapping[str, TopicView], gone: set[int]) -> dict[Top
     }
 
 
-def _refuse_lost(lost: Mapping[TopicPartition, bool]) -> None:
+def _raise_for_unmovable(lost: Mapping[TopicPartition, bool]) -> None:
     if not lost:
         return
     topic, partition = first = min(lost)
@@ -312,8 +320,10 @@ def _refuse_lost(lost: Mapping[TopicPartition, bool]) -> None:
     )
 
 
-def _moves(topics: Mapping[str, TopicView], racks: Mapping[int, str], replicas: int | None) -> list[Move]:
-    """Partitions that are being moved already are planned by where they go."""
+def _plan_moves(
+    topics: Mapping[str, TopicView], racks: Mapping[int, str], replicas: int | None
+) -> list[Move]:
+    """Plan the moves. A partition that is already moving is planned from its target replicas."""
     partitions = {
         TopicPartition(name, each.partition): each.target
         for name, topic in topics.items()

@@ -1,4 +1,4 @@
-"""What principals may do: the part of `client.admin` for rules, roles and tenants."""
+"""The methods of `client.admin` for access rules, roles, tenants and quotas."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ class AccessRule(AsDict):
     """Allows `subject` an operation. Without a rule, nothing is allowed.
 
     The subject is the name of a principal, `role:NAME`, `tenant:NAME`, or `*` for everybody. The resource is
-    `topic:NAME`, `group:NAME` or `cluster`; a name that ends in `*` stands for all that begin like it.
+    `topic:NAME`, `group:NAME` or `cluster`; a name that ends in `*` matches all names with that prefix.
     """
 
     subject: str
@@ -33,7 +33,7 @@ class AccessRule(AsDict):
 
 @dataclass(frozen=True, kw_only=True)
 class AccessDecision(AsDict):
-    """Whether a principal may do something. `rule` allows it; `reason` says why there is none."""
+    """Whether a principal may do something. `rule` is the rule that allows it; `reason` explains a denial."""
 
     allowed: bool
     rule: AccessRule | None
@@ -43,7 +43,7 @@ class AccessDecision(AsDict):
 @dataclass(frozen=True, kw_only=True)
 class QuotaUsage(AsDict):
     """How much of a limit is used. `limit` is its name: see `RightsAdmin.set_quota`. Each broker counts
-    rates, connections and groups for itself; `used` is then that of the broker with most of them.
+    rates, connections and groups for itself; `used` is then the highest value of any broker.
     """
 
     subject: str
@@ -51,14 +51,14 @@ class QuotaUsage(AsDict):
     used: int
     maximum: int
     throttled_seconds: float
-    """For how long brokers have held answers back since their start, because the rate was exceeded."""
+    """Total time for which brokers have delayed responses since they started, because of this rate limit."""
 
 
 class RightsAdmin:
     """Describes and changes what principals may do. Every call takes a `timeout` in seconds.
 
-    Rules count in clusters that require security. A role is a set of principals that share rules. A tenant is
-    one, too, and has names of its own: its principals call `orders` what everybody else calls `NAME.orders`,
+    Rules apply in clusters that require security. A role is a set of principals that share rules. A tenant is
+    such a set with its own namespace: its principals call `orders` what everybody else calls `NAME.orders`,
     and reach nothing else.
     """
 
@@ -67,25 +67,25 @@ class RightsAdmin:
     async def add_rule(
         self, subject: str, operation: Granted, resource: str, *, timeout: Duration | None = None
     ) -> None:
-        """Allow something: see `AccessRule`. It counts on every running broker when this returns. Adding a
-        rule again changes nothing. Raises InvalidRequest.
+        """Add an `AccessRule`. It is in effect on every running broker when this returns. Adding a rule again
+        changes nothing. Raises InvalidRequest.
         """
-        rule = _rule(subject, operation, resource)
+        rule = _parse_rule(subject, operation, resource)
         await calls.change_rules(self._connection, self._connection.deadline(timeout), added=[rule])
 
     async def remove_rule(
         self, subject: str, operation: Granted, resource: str, *, timeout: Duration | None = None
     ) -> None:
-        """Remove a rule. Who has lost a right by that is refused from then on, also on open streams. Raises
-        InvalidRequest if there is no such rule.
+        """Remove a rule. Principals that lose a right by this are refused from then on, also on open streams.
+        Raises InvalidRequest if there is no such rule.
         """
-        rule = _rule(subject, operation, resource)
+        rule = _parse_rule(subject, operation, resource)
         await calls.change_rules(self._connection, self._connection.deadline(timeout), removed=[rule])
 
     async def list_rules(self, *, timeout: Duration | None = None) -> list[AccessRule]:
         """List all rules, by subject."""
         found = await calls.list_rules(self._connection, self._connection.deadline(timeout))
-        return list(map(_shown, found.rules))
+        return list(map(_to_access_rule, found.rules))
 
     async def test_access(
         self,
@@ -96,11 +96,11 @@ class RightsAdmin:
         timeout: Duration | None = None,
     ) -> AccessDecision:
         """Tell whether a principal may do something, and by which rule, without doing it."""
-        asked = _rule(principal, operation, resource)
+        asked = _parse_rule(principal, operation, resource)
         found = await calls.test_access(self._connection, asked, self._connection.deadline(timeout))
         return AccessDecision(
             allowed=found.allowed,
-            rule=None if found.rule is None else _shown(found.rule),
+            rule=None if found.rule is None else _to_access_rule(found.rule),
             reason=found.reason,
         )
 
@@ -139,12 +139,12 @@ class RightsAdmin:
         groups: int | EllipsisType | None = ...,
         timeout: Duration | None = None,
     ) -> None:
-        """Limit what a principal or `tenant:NAME` uses. What is not named stays; None removes a limit.
+        """Limit what a principal or `tenant:NAME` uses. Omitted limits are unchanged; None removes a limit.
 
-        `write_rate` and `read_rate` are in bytes a second: who exceeds them waits. With more `connections`,
-        clients are refused. These and `groups` count for each broker. The other limits are for tenants, and
-        exclude replicas: what would exceed them raises QuotaExceeded. Raises InvalidConfig, which names the
-        limit, and InvalidRequest.
+        `write_rate` and `read_rate` are in bytes a second: clients that exceed them are throttled.
+        Connections beyond `connections` are refused. These three limits and `groups` apply per broker. The
+        other limits are for tenants, and exclude replicas: what would exceed them raises QuotaExceeded.
+        Raises InvalidConfig, which names the limit, and InvalidRequest.
         """
         given = {
             "write_rate": write_rate,
@@ -155,13 +155,15 @@ class RightsAdmin:
             "partitions": partitions,
             "groups": groups,
         }
-        limits = {name: _limit(name, value) for name, value in given.items() if value not in (..., None)}
+        limits = {
+            name: _checked_limit(name, value) for name, value in given.items() if value not in (..., None)
+        }
         unset = [name for name, value in given.items() if value is None]
         deadline = self._connection.deadline(timeout)
         await calls.change_quota(self._connection, subject, deadline, limits=limits, unset=unset)
 
     async def describe_quotas(self, *, timeout: Duration | None = None) -> list[QuotaUsage]:
-        """Return how much is used of every limit, by subject."""
+        """Return the usage of every quota, by subject."""
         answers = await calls.describe_quotas(self._connection, self._connection.deadline(timeout))
         newest = max((answer.version for answer in answers), default=0)
         known = {
@@ -186,13 +188,13 @@ class RightsAdmin:
         ]
 
 
-def _limit(name: str, value: object) -> int:
+def _checked_limit(name: str, value: object) -> int:
     if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value < 1 << 63:
         raise InvalidConfig(key=name, reason=f"{value!r} is not a whole number of at least 1")
     return value
 
 
-def _rule(subject: str, operation: str, resource: str) -> calls.Rule:
+def _parse_rule(subject: str, operation: str, resource: str) -> calls.Rule:
     kind, _, name = resource.partition(":")  # brokers check the name
     if kind not in ("topic", "group", "cluster"):
         raise InvalidRequest(reason=f"{resource!r} is not topic:NAME, group:NAME or cluster")
@@ -201,6 +203,6 @@ def _rule(subject: str, operation: str, resource: str) -> calls.Rule:
     return calls.Rule(subject, operation, kind, name)
 
 
-def _shown(rule: calls.Rule) -> AccessRule:
+def _to_access_rule(rule: calls.Rule) -> AccessRule:
     resource = f"{rule.kind}:{rule.name}" if rule.name else rule.kind
     return AccessRule(subject=rule.subject, operation=rule.operation, resource=resource)

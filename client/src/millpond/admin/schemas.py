@@ -17,7 +17,7 @@ from millpond.wire.schemas import Kind
 
 @dataclass(frozen=True, kw_only=True)
 class SchemaReference:
-    """Another schema that one uses, and the name by which it does. Version 0 is the latest."""
+    """A reference to another schema, and the name by which it is imported. Version 0 is the latest."""
 
     name: str
     subject: str
@@ -41,7 +41,7 @@ class Schema:
 
 @dataclass(frozen=True, kw_only=True)
 class SchemaVersion:
-    """A version of a subject. The same schema has the same `id` everywhere. Lists are without schemas."""
+    """A version of a subject. The same schema has the same `id` everywhere. `schema` is None in listings."""
 
     subject: str
     version: int
@@ -56,8 +56,8 @@ class SchemaVersion:
 
 @dataclass(frozen=True, kw_only=True)
 class SchemaSettings(AsDict):
-    """How compatible new versions have to be, and what may be changed. None: the subject has no setting of
-    its own.
+    """A subject's compatibility level for new versions, and its mode, such as READONLY. None means that the
+    subject has no setting of its own.
     """
 
     compatibility: str | None
@@ -82,20 +82,20 @@ class SchemaAdmin:
         version: int | None = None,
         timeout: Duration | None = None,
     ) -> SchemaVersion:
-        """Add a schema as the next version of a subject, and return that. If the subject has it, nothing
-        changes.
+        """Add a schema as the next version of a subject, and return that version. If the subject already has
+        the schema, nothing changes.
 
         With `normalize`, schemas that differ only in the order of their names are the same. `id` and
         `version` can be chosen in mode IMPORT. Raises InvalidSchema, IncompatibleSchema and SchemaProtected.
         """
         request = {
             "subject": subject,
-            "schema": _fields(schema),
+            "schema": _schema_request_fields(schema),
             "normalize": normalize,
             "id": id or 0,
             "version": version or 0,
         }
-        return _version(await self._ask_registry("Register", request, timeout))
+        return _to_schema_version(await self._ask_registry("Register", request, timeout))
 
     async def find_schema(
         self,
@@ -107,8 +107,13 @@ class SchemaAdmin:
         timeout: Duration | None = None,
     ) -> SchemaVersion:
         """Return the version of a subject that has this schema. Raises UnknownSchema."""
-        request = {"subject": subject, "schema": _fields(schema), "normalize": normalize, "deleted": deleted}
-        return _version(await self._ask_registry("Find", request, timeout))
+        request = {
+            "subject": subject,
+            "schema": _schema_request_fields(schema),
+            "normalize": normalize,
+            "deleted": deleted,
+        }
+        return _to_schema_version(await self._ask_registry("Find", request, timeout))
 
     async def check_schema(
         self,
@@ -119,11 +124,16 @@ class SchemaAdmin:
         normalize: bool = False,
         timeout: Duration | None = None,
     ) -> tuple[str, ...]:
-        """Return why a schema could not be the next version of a subject. Nothing: it could.
+        """Return the reasons why a schema cannot be a subject's next version; empty if it can.
 
         With a `version`, it is compared with that one only; 0 is the latest. Raises InvalidSchema.
         """
-        request = {"subject": subject, "schema": _fields(schema), "version": version, "normalize": normalize}
+        request = {
+            "subject": subject,
+            "schema": _schema_request_fields(schema),
+            "version": version,
+            "normalize": normalize,
+        }
         return tuple((await self._ask_registry("Check", request, timeout)).reasons)
 
     async def get_schema(
@@ -131,7 +141,7 @@ class SchemaAdmin:
     ) -> SchemaVersion:
         """Return a version of a subject, by default the latest. Raises UnknownSchema."""
         request = {"subject": subject, "version": version, "deleted": deleted}
-        return _version(await self._ask_registry("GetVersion", request, timeout))
+        return _to_schema_version(await self._ask_registry("GetVersion", request, timeout))
 
     async def get_schema_by_id(
         self,
@@ -141,7 +151,7 @@ class SchemaAdmin:
     ) -> tuple[Schema, list[SchemaVersion]]:
         """Return the schema with this id, and the versions that have it. Raises UnknownSchema."""
         found = await self._ask_registry("GetSchema", {"id": id}, timeout)
-        return _schema(found.schema), [_version(each) for each in found.versions]
+        return _to_schema(found.schema), [_to_schema_version(each) for each in found.versions]
 
     async def list_schemas(
         self,
@@ -153,10 +163,12 @@ class SchemaAdmin:
     ) -> list[SchemaVersion]:
         """List the versions of a subject, or of all, without their schemas.
 
-        With `using_version`, list those that use this version of the subject.
+        With `using_version`, list the versions that reference this version of the subject.
         """
         request = {"subject": subject or "", "deleted": deleted, "using_version": using_version or 0}
-        return [_version(each) for each in (await self._ask_registry("List", request, timeout)).versions]
+        return [
+            _to_schema_version(each) for each in (await self._ask_registry("List", request, timeout)).versions
+        ]
 
     async def delete_schema(
         self,
@@ -168,9 +180,9 @@ class SchemaAdmin:
     ) -> tuple[int, ...]:
         """Delete a version of a subject, or all, and return their numbers. Version 0 is the latest.
 
-        What was deleted can still be read by its id, so that messages stay readable. Deleting it a second
-        time, with `permanent`, ends that. Raises UnknownSchema, and SchemaProtected if another schema uses
-        it.
+        A deleted schema can still be read by its id, so that messages stay readable. Deleting it a second
+        time, with `permanent`, removes it for good. Raises UnknownSchema, and SchemaProtected if another
+        schema uses it.
         """
         if version == 0:  # which would be another one if the call had to be repeated
             version = (await self.get_schema(subject, timeout=timeout)).version
@@ -187,9 +199,9 @@ class SchemaAdmin:
     async def schema_settings(
         self, subject: str | None = None, *, timeout: Duration | None = None
     ) -> SchemaSettings:
-        """Return the settings of a subject, or those of all subjects that have none of their own."""
+        """Return the settings of a subject, or without one the defaults for all subjects."""
         request = {"subject": subject or ""}
-        return _settings(await self._ask_registry("DescribeSettings", request, timeout))
+        return _to_schema_settings(await self._ask_registry("DescribeSettings", request, timeout))
 
     async def set_schema_settings(
         self,
@@ -200,27 +212,27 @@ class SchemaAdmin:
         force: bool = False,
         timeout: Duration | None = None,
     ) -> SchemaSettings:
-        """Change the settings of a subject, or of all that have none of their own, and return them. An empty
-        text takes a setting away.
+        """Change the settings of a subject, or without one the defaults for all subjects, and return them.
+        Pass "" to unset a setting.
 
         `compatibility` is BACKWARD (the default), FORWARD, FULL, each also with _TRANSITIVE, or NONE. `mode`
-        is READWRITE, READONLY or IMPORT; for the last, with schemas there already, `force` is needed.
+        is READWRITE, READONLY or IMPORT; IMPORT needs `force` if schemas exist already.
         """
         request = {"subject": subject or "", "compatibility": compatibility, "mode": mode, "force": force}
-        return _settings(await self._ask_registry("ChangeSettings", request, timeout))
+        return _to_schema_settings(await self._ask_registry("ChangeSettings", request, timeout))
 
     async def _ask_registry(self, method: str, request: dict[str, Any], timeout: Duration | None) -> Any:
         return await ask(self._connection, method, request, self._connection.deadline(timeout))
 
 
-def _fields(schema: Schema | str | Mapping[str, Any]) -> dict[str, Any]:
+def _schema_request_fields(schema: Schema | str | Mapping[str, Any]) -> dict[str, Any]:
     if not isinstance(schema, Schema):
         schema = Schema(text=schema if isinstance(schema, str) else json.dumps(schema))
     references = [asdict(reference) for reference in schema.references]
     return {"kind": schema.kind, "text": schema.text, "references": references}
 
 
-def _schema(message: Any) -> Schema:
+def _to_schema(message: Any) -> Schema:
     return Schema(
         text=message.text,
         kind=message.kind,
@@ -232,15 +244,15 @@ def _schema(message: Any) -> Schema:
     )
 
 
-def _version(message: Any) -> SchemaVersion:
+def _to_schema_version(message: Any) -> SchemaVersion:
     return SchemaVersion(
         subject=message.subject,
         version=message.version,
         id=message.id,
         deleted=message.deleted,
-        schema=_schema(message.schema) if message.HasField("schema") else None,
+        schema=_to_schema(message.schema) if message.HasField("schema") else None,
     )
 
 
-def _settings(message: Any) -> SchemaSettings:
+def _to_schema_settings(message: Any) -> SchemaSettings:
     return SchemaSettings(compatibility=message.compatibility or None, mode=message.mode or None)

@@ -1,7 +1,7 @@
 """The method of `client.admin` that says where a message is now, and what it waits for.
 
-It needs no tracing: logs, high watermarks, committed offsets, the state of work queues, dead letters and
-schedules tell it together.
+It needs no tracing: the answer is derived from logs, high watermarks, committed offsets, the state of work
+queues, dead letters and schedules.
 """
 
 from __future__ import annotations
@@ -37,25 +37,25 @@ from millpond.wire.partitioner import partition_for
 from millpond.wire.record import TopicPartition
 
 AT_ONCE: Final = 16
-"""Groups that are asked for at the same time."""
+"""The most groups that are described concurrently."""
 SCHEDULED_MAX: Final = 10_000
-"""Scheduled messages that brokers list."""
+"""The most scheduled messages that brokers list."""
 FIRST_LOOK: Final = 10_000
-"""Records that are searched for a key at first, at the end of a partition. Each further look goes back four
+"""How many records at the end of a partition are searched for a key first. Each further step goes back four
 times as far.
 """
 LOOK_MAX: Final = 1_000_000
 CLOCKS_APART_MS: Final = 60_000
 """How far the clock of a producer may be ahead of that of a broker."""
 NOT_READABLE: Final = "it cannot be read yet"
-_IN_WORK: Final[tuple[State, ...]] = ("ready", "leased", "waiting", "dead")
-"""In the order in which a message has these states, so that one that moves on meanwhile is found."""
+_STATES_IN_ORDER: Final[tuple[State, ...]] = ("ready", "leased", "waiting", "dead")
+"""Message states in the order of their transitions, so that a message that moves on meanwhile is found."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class GroupTrace:
-    """How far a consumer group is with a message. It has `read` the message once it has committed an offset
-    behind it. Until then, `before` is the number of offsets that it has to commit first, `member` names the
+    """A consumer group's progress on one message. The state is `read` once the group has committed an offset
+    past it. Until then, `before` is the number of offsets that it has to commit first, `member` names the
     consumer that reads the partition, and `why` says what the message waits for.
     """
 
@@ -68,10 +68,10 @@ class GroupTrace:
 
 @dataclass(frozen=True, kw_only=True)
 class QueueTrace:
-    """What has become of a message in a work queue. `attempts` have failed, the latest for this `reason`.
-    `before` is the number of messages that are handed out first, and `due` the time of the next attempt, in
-    ms since 1970. `worker` names who has the message, and `dead_letter` is the place of its dead letter, as
-    `emails.dlq-0-4`. `why` says what it waits for.
+    """The state of one message in a work queue. `attempts` is the number of failed attempts, and `reason` is
+    why the latest one failed. `before` is the number of messages that are delivered first, and `due` the time
+    of the next attempt, in ms since 1970. `worker` names the worker that holds the message, and `dead_letter`
+    is the location of its dead letter, such as `emails.dlq-0-4`. `why` says what it waits for.
     """
 
     group: str
@@ -87,15 +87,15 @@ class QueueTrace:
 
 @dataclass(frozen=True, kw_only=True)
 class MessageTrace:
-    """Where a message is. It is `replicated` when consumers can read it, and `replicating` before. A message
-    that is `deleted` is in the log no more, and one that is `scheduled` not yet: it has neither partition nor
-    offset. Nobody gets one that is `aborted`, with the transaction that it was of. `why` says what it waits
-    for, or what has deleted it.
+    """Where a message is. It is `replicated` when consumers can read it, and `replicating` before. A
+    `deleted` message is no longer in the log. A `scheduled` one is not there yet, and has neither partition
+    nor offset. An `aborted` one was part of an aborted transaction, and is never delivered. `why` says what
+    it waits for, or what has deleted it.
 
     `leader` and `in_sync` are the brokers that have the partition. `record` is None if it cannot be read.
     `received` is when the leader got the message, in ms since 1970, and `acknowledged_ms` how long it then
-    took until its sender knew that it is safe. Both are None unless that was one of the last 10,000 batches
-    of the leader.
+    took to acknowledge it. Both are None unless the message was in one of the last 10,000 batches of the
+    leader.
     """
 
     id: str
@@ -132,8 +132,8 @@ class MessageTrace:
         }
 
 
-class _Place(NamedTuple):
-    """A message, and the log that it is in."""
+class _MessageLocation(NamedTuple):
+    """A message's partition and offset, with the topic's metadata and the offsets of that log."""
 
     key: TopicPartition
     offset: int
@@ -142,7 +142,7 @@ class _Place(NamedTuple):
 
     @property
     def id(self) -> str:
-        return _id(self.key, self.offset)
+        return _message_id(self.key, self.offset)
 
     @property
     def partition(self) -> PartitionView:
@@ -166,8 +166,9 @@ class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
         it was delivered, settled or has died, and otherwise what it waits for.
 
         The message is named by its partition and offset, by its `key`, which finds the newest one, or by its
-        `id`: that of a message of a worker, such as emails-0-17, or of a scheduled one. Such an id also does
-        alone, in place of the topic. For a dead letter, this is about the message that it was.
+        `id`: that of a message of a worker, such as emails-0-17, or of a scheduled one. An id such as
+        emails-0-17 can also be passed alone, in place of the topic. For a dead letter, the original message
+        is traced.
 
         Groups that the caller may not see are left out. Raises UnknownTopic, UnknownPartition,
         OffsetOutOfRange for an offset that no record has yet, and InvalidRequest if no message is found.
@@ -177,11 +178,15 @@ class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
             raise TypeError("trace() takes a partition and an offset, key=, id=, or only the id of a message")
         if partition is None and key is None:
             place = place_of(topic if id is None else id)
-            if place is None or (id is not None and not await self._is_of(place[0].topic, topic, deadline)):
-                return await self._scheduled(topic, id, deadline)
+            if place is None or (
+                id is not None and not await self._belongs_to_queue(place[0].topic, topic, deadline)
+            ):
+                return await self._trace_scheduled(topic, id, deadline)
             (topic, partition), offset = place
         elif key is not None:
-            found = await self._newest(topic, key.encode() if isinstance(key, str) else key, deadline)
+            found = await self._find_newest_with_key(
+                topic, key.encode() if isinstance(key, str) else key, deadline
+            )
             topic, partition, offset = found[:3]
         assert partition is not None, "a partition was given or found"
         assert offset is not None, "likewise"
@@ -208,11 +213,11 @@ class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
                 log_end=log.log_end,
             )
         readable = log.high_watermark if log.last_stable is None else log.last_stable
-        place = _Place(key, offset, view, log._replace(high_watermark=readable))
+        place = _MessageLocation(key, offset, view, log._replace(high_watermark=readable))
         record = None
         if log.log_start <= offset < readable:
-            record = next(iter(await self._records(key, [offset], deadline)), None)
-            if record is None and await self._records(key, [offset], deadline, isolation="uncommitted"):
+            record = next(iter(await self._read_records(key, [offset], deadline)), None)
+            if record is None and await self._read_records(key, [offset], deadline, isolation="uncommitted"):
                 return MessageTrace(
                     id=place.id,
                     topic=key.topic,
@@ -221,12 +226,12 @@ class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
                     offset=offset,
                     why="its transaction was aborted: nobody gets it",
                 )
-        if record is not None and (letter := self._letter_in(record)) is not None:
+        if record is not None and (letter := self._parse_dead_letter(record)) is not None:
             original = place_of(letter.id)
             if original is not None and original[0].topic in self._connection.view.topics:
                 return await self._trace(*original, deadline)
         groups, queues = await asyncio.gather(
-            self._groups_of(place, deadline), self._queues_of(place, record, deadline)
+            self._trace_in_groups(place, deadline), self._trace_in_queues(place, record, deadline)
         )
         state, why = log_state(place.partition, log, offset, has_record=record is not None)
         times = log.written.get(offset)
@@ -248,53 +253,55 @@ class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
 
     # --- which message is meant -------------------------------------------------------------------------
 
-    async def _is_of(self, name: str, topic: str, deadline: Deadline) -> bool:
-        """Whether a topic belongs to this one."""
+    async def _belongs_to_queue(self, name: str, topic: str, deadline: Deadline) -> bool:
+        """Whether `name` is `topic` itself, or one of its priority or dead-letter topics."""
         await self._connection.topic(topic, deadline)
         known = self._connection.view.topics
         return name in (*lanes(topic, known), *dead_letters(topic, known))
 
-    async def _scheduled(self, topic: str, message_id: str | None, deadline: Deadline) -> MessageTrace:
+    async def _trace_scheduled(self, topic: str, message_id: str | None, deadline: Deadline) -> MessageTrace:
         if message_id is None:
             raise InvalidRequest(reason=f"{topic!r} is not the id of a message, such as emails-0-17")
         left_s = self._connection.left_s(deadline)
         for each in await self.list_scheduled(topic, limit=SCHEDULED_MAX, timeout=left_s):
             if each.id == message_id:
-                why = each.reason or f"it is sent at {_time(round(1000 * each.at.timestamp()))}"
+                why = each.reason or f"it is sent at {_format_time(round(1000 * each.at.timestamp()))}"
                 return MessageTrace(id=message_id, topic=topic, state="scheduled", why=why)
         raise InvalidRequest(
             reason=f"no scheduled message {message_id!r} waits; if it was sent, name its key or offset"
         )
 
-    async def _newest(self, topic: str, key: bytes, deadline: Deadline) -> Stored:
-        """The newest message with this key."""
+    async def _find_newest_with_key(self, topic: str, key: bytes, deadline: Deadline) -> Stored:
+        """Return the newest message with this key. Raises InvalidRequest if there is none."""
         await self._connection.topic(topic, deadline)
         known = self._connection.view.topics
         names = lanes(topic, known)
         own = [TopicPartition(name, partition_for(key, len(known[name].partitions))) for name in names]
         # It may have been sent to another partition, or before there were as many.
-        others = [each for each in self._partitions(names) if each not in own]
+        others = [each for each in self._partitions_of(names) if each not in own]
         for partitions in (own, others):
             questions = [OffsetQuestion(known[each.topic], each.partition) for each in partitions]
             logs = await list_offsets(self._connection, questions, deadline)
-            looked = [await self._last_with(each, key, logs[each], deadline) for each in partitions]
+            looked = [
+                await self._find_last_in_partition(each, key, logs[each], deadline) for each in partitions
+            ]
             if found := [record for record in looked if record is not None]:
                 return max(found, key=lambda record: record.timestamp)
         raise InvalidRequest(reason=f"no message of {topic!r} has the key {key.decode(errors='replace')!r}")
 
-    async def _last_with(
+    async def _find_last_in_partition(
         self, partition: TopicPartition, key: bytes, log: OffsetAnswer, deadline: Deadline
     ) -> Stored | None:
-        """Search backwards, a part of the log at a time."""
+        """Return a partition's last record with this key, searching backwards one range at a time."""
         end, size = log.high_watermark, FIRST_LOOK
         while end > log.log_start:
             start = max(log.log_start, end - size)
-            if (found := await self._last_in(partition, key, start, end, deadline)) is not None:
+            if (found := await self._find_last_in_range(partition, key, start, end, deadline)) is not None:
                 return found
             end, size = start, min(4 * size, LOOK_MAX)
         return None
 
-    async def _last_in(
+    async def _find_last_in_range(
         self, partition: TopicPartition, key: bytes, start: int, end: int, deadline: Deadline
     ) -> Stored | None:
         found = None
@@ -321,13 +328,13 @@ class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
 
     # --- consumer groups --------------------------------------------------------------------------------
 
-    async def _groups_of(self, place: _Place, deadline: Deadline) -> tuple[GroupTrace, ...]:
+    async def _trace_in_groups(self, place: _MessageLocation, deadline: Deadline) -> tuple[GroupTrace, ...]:
         turn = asyncio.Semaphore(AT_ONCE)
 
         async def ask(group: str) -> GroupTrace | None:
             async with turn:
                 try:
-                    found = await self._ask("Describe", group, deadline)
+                    found = await self._ask_coordinator("Describe", group, deadline)
                 except (UnknownGroup, Forbidden):
                     return None
             return group_trace(found, (place.topic.topic_id, place.key.partition), place.offset, place.log)
@@ -338,33 +345,35 @@ class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
 
     # --- work queues ------------------------------------------------------------------------------------
 
-    async def _queues_of(
-        self, place: _Place, record: Stored | None, deadline: Deadline
+    async def _trace_in_queues(
+        self, place: _MessageLocation, record: Stored | None, deadline: Deadline
     ) -> tuple[QueueTrace, ...]:
         owner = owner_of(place.key.topic, self._connection.view.topics)
         listed = await self.list_queues(owner, timeout=self._connection.left_s(deadline))
-        found = await asyncio.gather(*(self._in_queue(each, place, record, deadline) for each in listed))
+        found = await asyncio.gather(
+            *(self._trace_in_queue(each, place, record, deadline) for each in listed)
+        )
         return tuple(each for each in found if each is not None)
 
-    async def _in_queue(
-        self, queue: QueueListing, place: _Place, record: Stored | None, deadline: Deadline
+    async def _trace_in_queue(
+        self, queue: QueueListing, place: _MessageLocation, record: Stored | None, deadline: Deadline
     ) -> QueueTrace | None:
         if place.offset >= place.log.high_watermark:
             return QueueTrace(group=queue.group, state="ready", why=NOT_READABLE)
         try:
-            state, listed, known = await self._state_in(queue.group, place.key, place.offset, deadline)
+            state, listed, known = await self._state_in_queue(queue.group, place.key, place.offset, deadline)
             if state is not None:
                 return queue_trace(queue, state, listed, known)
-            return await self._died(queue, place, record, deadline)
+            return await self._trace_settled_or_dead(queue, place, record, deadline)
         except Forbidden:
             return None
 
-    async def _state_in(
+    async def _state_in_queue(
         self, group: str, key: TopicPartition, offset: int, deadline: Deadline
     ) -> tuple[State | None, Listed, Any]:
-        """The state of a message, what is known of it, and how far the group is before it. None: settled."""
+        """Return a message's state (None if settled), its listing, and the group's counts before it."""
         known = (await calls.describe(self._connection, group, {key: offset}, deadline))[key]
-        for state in _IN_WORK * 2:  # it may have gone from the last one to the first meanwhile
+        for state in _STATES_IN_ORDER * 2:  # it may have gone from the last one to the first meanwhile
             page = await calls.list_page(
                 self._connection,
                 group,
@@ -379,10 +388,10 @@ class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
                 return state, page[0], known
         return None, Listed(offset, 0, "", 0, ""), known
 
-    async def _died(
-        self, queue: QueueListing, place: _Place, record: Stored | None, deadline: Deadline
+    async def _trace_settled_or_dead(
+        self, queue: QueueListing, place: _MessageLocation, record: Stored | None, deadline: Deadline
     ) -> QueueTrace:
-        """A message that no worker has or gets: it is settled, unless there is a dead letter of it."""
+        """Trace a message that is no longer in the queue: it is settled, unless it has a dead letter."""
         name = place.key.topic + DEAD_LETTERS
         known = self._connection.view.topics
         owner = owner_of(place.key.topic, known)
@@ -392,13 +401,13 @@ class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
         since = max(0, min(written, _now_ms()) - CLOCKS_APART_MS)
         question = OffsetQuestion(known[name], 0, since)
         (answer,) = (await list_offsets(self._connection, [question], deadline)).values()
-        letter = await self._letter_of(place.id, queue.group, name, answer, deadline)
+        letter = await self._find_dead_letter(place.id, queue.group, name, answer, deadline)
         if letter is None:
             return QueueTrace(group=queue.group, state="settled")
         offset, attempts, reason = letter
         key = TopicPartition(name, 0)
-        state, listed, described = await self._state_in(queue.group, key, offset, deadline)
-        dead = _id(key, offset)
+        state, listed, described = await self._state_in_queue(queue.group, key, offset, deadline)
+        dead = _message_id(key, offset)
         if state is None:
             return QueueTrace(
                 group=queue.group, state="settled", attempts=attempts, reason=reason, dead_letter=dead
@@ -407,10 +416,10 @@ class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
             return queue_trace(queue, state, listed._replace(failures=attempts), described, dead)
         return queue_trace(queue, state, Listed(offset, attempts, reason, 0, ""), described, dead)
 
-    async def _letter_of(
+    async def _find_dead_letter(
         self, message_id: str, group: str, topic: str, log: OffsetAnswer, deadline: Deadline
     ) -> tuple[int, int, str] | None:
-        """The dead letter of a message: its offset, the failed attempts and the reason."""
+        """Find the dead letter of a message, and return its offset, failed attempts and reason, or None."""
         if log.of_time >= log.high_watermark:
             return None
         found = None
@@ -429,8 +438,8 @@ class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
                     break
         return found
 
-    def _letter_in(self, record: Stored) -> Any:
-        """What a dead letter says of itself. None: this is another record."""
+    def _parse_dead_letter(self, record: Stored) -> Any:
+        """Parse the headers of a dead letter; None for any other record."""
         if not record.topic.endswith(DEAD_LETTERS):
             return None
         return dead_letter(record, self._connection.view.full_name(""))
@@ -442,7 +451,7 @@ class MessageTraces(GroupAdmin, QueueContents, ScheduleAdmin):
 def log_state(
     partition: PartitionView, log: OffsetAnswer, offset: int, *, has_record: bool
 ) -> tuple[Literal["replicating", "replicated", "deleted"], str]:
-    """Where a record is in its log, and why."""
+    """Return whether a record is replicating, replicated or deleted, and an explanation."""
     if offset < log.log_start:
         return "deleted", f"the log begins at offset {log.log_start}: retention or a trim has deleted it"
     if offset >= log.high_watermark:
@@ -468,7 +477,7 @@ def log_state(
 def group_trace(
     group: Any, partition: tuple[bytes, int], offset: int, log: OffsetAnswer
 ) -> GroupTrace | None:
-    """How far a group is, as its coordinator describes it. None: it does not read the topic."""
+    """Return a group's progress on a message, from its description. None if it does not read the topic."""
     topic_id = partition[0]
     committed = {(each.topic_id, each.partition): each.next_offset for each in group.offsets}
     held = {member.member_id: group_calls.partitions_of(member.assigned) for member in group.members}
@@ -489,7 +498,7 @@ def group_trace(
     elif offset >= log.high_watermark:
         why = NOT_READABLE
     elif before:
-        why = f"the group has not committed {_counted(before, 'record')} before it"
+        why = f"the group has not committed {_count_with_noun(before, 'record')} before it"
     else:
         why = "it is the next one that the group commits"
     member = f"{reader.client_id} at {reader.address}"
@@ -499,7 +508,7 @@ def group_trace(
 def queue_trace(
     queue: QueueListing, state: State, listed: Listed, known: Any, dead_letter: str = ""
 ) -> QueueTrace:
-    """What has become of a message that is not settled. `known`: how far the queue is before it."""
+    """Build the trace of an unsettled message. `known`: the queue's counts of the messages before it."""
     workers = {each.worker_id: f"{each.client_id} at {each.address}" for each in known.workers}
     worker = workers.get(listed.worker, listed.worker)
     before = known.ready if state == "ready" else 0
@@ -512,15 +521,15 @@ def queue_trace(
         due=listed.due or None,
         worker=worker,
         dead_letter=dead_letter,
-        why=_why(queue, state, listed, known, worker),
+        why=_explain_queue_state(queue, state, listed, known, worker),
     )
 
 
-def _why(queue: QueueListing, state: State, listed: Listed, known: Any, worker: str) -> str:
+def _explain_queue_state(queue: QueueListing, state: State, listed: Listed, known: Any, worker: str) -> str:
     if state == "leased":
         return f"{worker} has it" if worker else "it was received with a receipt, or its worker is away"
     if state == "waiting":
-        return f"attempt {listed.failures + 1} begins at {_time(listed.due)}"
+        return f"attempt {listed.failures + 1} begins at {_format_time(listed.due)}"
     if state == "dead":
         return "it has failed for good; a redrive hands it out again"
     if queue.settings.paused:
@@ -530,15 +539,15 @@ def _why(queue: QueueListing, state: State, listed: Listed, known: Any, worker: 
     if known.full:
         return "nothing new begins in the partition: 10,000 messages are in work there or wait for a retry"
     if known.ready:
-        return f"{_counted(known.ready, 'message')} before it can be taken first"
+        return f"{_count_with_noun(known.ready, 'message')} before it can be taken first"
     return "the next free worker gets it"
 
 
-def _counted(number: int, noun: str) -> str:
+def _count_with_noun(number: int, noun: str) -> str:
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
-def _time(milliseconds: int) -> str:
+def _format_time(milliseconds: int) -> str:
     return datetime.fromtimestamp(milliseconds / 1000, tz=UTC).isoformat(timespec="seconds")
 
 
@@ -546,5 +555,5 @@ def _now_ms() -> int:
     return round(1000 * datetime.now(UTC).timestamp())
 
 
-def _id(key: TopicPartition, offset: int) -> str:
+def _message_id(key: TopicPartition, offset: int) -> str:
     return f"{key.topic}-{key.partition}-{offset}"

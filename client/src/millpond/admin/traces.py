@@ -24,9 +24,9 @@ from millpond.wire.partitioner import partition_for
 from millpond.wire.record import TopicPartition
 
 SPANS_MAX: Final = 200_000
-"""That are looked at, the newest ones."""
+"""The most spans that one search reads; the newest are taken."""
 SINCE: Final = timedelta(hours=1)
-"""How far back a search goes, unless it is told."""
+"""How far back a search goes by default."""
 BUFFER_BYTES: Final = 4 << 20
 
 Status = Literal["ok", "error"]
@@ -34,9 +34,9 @@ Status = Literal["ok", "error"]
 
 @dataclass(frozen=True, kw_only=True)
 class Trace:
-    """What was recorded of a message, and of those that its handlers have sent. Spans are sorted by time.
+    """The spans of one message and of the messages that its handlers sent, sorted by time.
 
-    It has the status `error` if one of its spans has failed.
+    The status is `error` if any span has failed.
     """
 
     id: str
@@ -44,7 +44,7 @@ class Trace:
 
     @property
     def start(self) -> datetime:
-        """When it began, in UTC."""
+        """The start of the first span, in UTC."""
         return datetime.fromtimestamp(self.spans[0].start_ns / 1e9, tz=UTC)
 
     @property
@@ -54,7 +54,7 @@ class Trace:
 
     @property
     def status(self) -> Status:
-        """Whether all went well."""
+        """The status of the trace: "error" if any span has failed, otherwise "ok"."""
         return "error" if any(span.error for span in self.spans) else "ok"
 
     def as_dict(self) -> dict[str, Any]:
@@ -81,22 +81,22 @@ class StepStats:
 
 @dataclass(frozen=True, kw_only=True)
 class TraceStats(AsDict):
-    """The number of traces, of those that have failed, and each step of them."""
+    """The number of traces, the number of failed traces, and statistics for each span name."""
 
     traces: int
     errors: int
     steps: tuple[StepStats, ...]
 
 
-class _Wanted(NamedTuple):
-    """Which traces: one of its spans has all of these."""
+class _TraceFilter(NamedTuple):
+    """A filter for traces. One span must have all of the given topic, partition and group."""
 
     topic: str | None
     partition: int | None
     group: str | None
     status: Status | None
 
-    def takes(self, trace: Trace) -> bool:
+    def matches(self, trace: Trace) -> bool:
         if self.status not in (None, trace.status):
             return False
         places = {
@@ -124,30 +124,31 @@ class TraceSearch:
         limit: int = 100,
         timeout: Duration | None = None,
     ) -> list[Trace]:
-        """Return recorded traces, the newest ones first: those that concern a topic, a partition of it or a
-        group, that began in a time (by default in the last hour), and that went well or failed.
+        """Return recorded traces, newest first. Filter by `topic`, `partition`, `group` and `status`, and by
+        start time with `since` (by default an hour ago) and `until`.
 
-        Of very many spans only the newest 200,000 are looked at. Clients record traces if they connect with
-        `tracing=`.
+        Only the newest 200,000 spans are searched. Clients record traces if they connect with `tracing=`.
         """
         if status not in (None, "ok", "error"):
             raise InvalidRequest(reason=f"the status must be 'ok' or 'error', not {status!r}")
         if limit < 1:
             raise InvalidRequest(reason=f"the limit must be at least 1, not {limit}")
-        wanted = _Wanted(topic, partition, group, status)
-        found = await self._traces(since, until, self._connection.deadline(timeout))
-        return [trace for trace in found if wanted.takes(trace)][:limit]
+        wanted = _TraceFilter(topic, partition, group, status)
+        found = await self._read_traces(since, until, self._connection.deadline(timeout))
+        return [trace for trace in found if wanted.matches(trace)][:limit]
 
     async def describe_trace(self, trace_id: str, *, timeout: Duration | None = None) -> Trace:
-        """Return one recorded trace, by its id of 32 hexadecimal digits. Raises InvalidRequest without it."""
+        """Return one recorded trace by its id of 32 hex digits. Raises InvalidRequest if it is not stored."""
         deadline = self._connection.deadline(timeout)
         spans: list[Span] = []
-        if await self._is_there(deadline):
+        if await self._traces_topic_exists(deadline):
             number = partition_for(trace_id.encode(), len(self._connection.view.topics[TRACES].partitions))
-            spans = [span for span in await self._spans([number], 0, deadline) if span.trace_id == trace_id]
+            spans = [
+                span for span in await self._read_spans([number], 0, deadline) if span.trace_id == trace_id
+            ]
         if not spans:
             raise InvalidRequest(reason=f"no trace {trace_id!r} is stored")
-        return _traces_of(spans)[0]
+        return _group_into_traces(spans)[0]
 
     async def trace_stats(
         self,
@@ -160,31 +161,31 @@ class TraceSearch:
         """Count recorded traces, and tell how long their steps took. The arguments are those of
         `list_traces`.
         """
-        wanted = _Wanted(topic, None, None, None)
-        found = await self._traces(since, until, self._connection.deadline(timeout))
-        return stats_of([trace for trace in found if wanted.takes(trace)])
+        wanted = _TraceFilter(topic, None, None, None)
+        found = await self._read_traces(since, until, self._connection.deadline(timeout))
+        return stats_of([trace for trace in found if wanted.matches(trace)])
 
-    async def _traces(
+    async def _read_traces(
         self, since: int | datetime | None, until: int | datetime | None, deadline: Deadline
     ) -> list[Trace]:
         start_ms = milliseconds(datetime.now(UTC) - SINCE if since is None else since, "since")
         end_ms = math.inf if until is None else milliseconds(until, "until")
-        if not await self._is_there(deadline):
+        if not await self._traces_topic_exists(deadline):
             return []
         numbers = range(len(self._connection.view.topics[TRACES].partitions))
-        spans = await self._spans(numbers, start_ms, deadline)
-        traces = _traces_of(spans)
+        spans = await self._read_spans(numbers, start_ms, deadline)
+        traces = _group_into_traces(spans)
         return [trace for trace in traces if start_ms <= trace.spans[0].start_ns / 1_000_000 < end_ms]
 
-    async def _is_there(self, deadline: Deadline) -> bool:
+    async def _traces_topic_exists(self, deadline: Deadline) -> bool:
         try:
             await self._connection.topic(TRACES, deadline)
         except UnknownTopic:
             return False
         return True
 
-    async def _spans(self, numbers: Iterable[int], since_ms: int, deadline: Deadline) -> list[Span]:
-        """The spans that were stored since a time, in some partitions."""
+    async def _read_spans(self, numbers: Iterable[int], since_ms: int, deadline: Deadline) -> list[Span]:
+        """Read the spans stored in these partitions since `since_ms`."""
         topic = self._connection.view.topics[TRACES]
         questions = [OffsetQuestion(topic, number, max(0, since_ms)) for number in numbers]
         logs = await list_offsets(self._connection, questions, deadline)
@@ -192,7 +193,7 @@ class TraceSearch:
         try:
             async with asyncio.timeout_at(deadline.at):
                 parts = [
-                    await self._part(key, max(log.of_time, log.high_watermark - most))
+                    await self._read_partition(key, max(log.of_time, log.high_watermark - most))
                     for key, log in logs.items()
                     if log.of_time < log.high_watermark
                 ]
@@ -202,7 +203,7 @@ class TraceSearch:
             raise OperationTimeout(what="reading traces", timeout=deadline.timeout) from None
         return [span for part in parts for span in part]
 
-    async def _part(self, key: TopicPartition, start: int) -> list[Span]:
+    async def _read_partition(self, key: TopicPartition, start: int) -> list[Span]:
         spans: list[Span] = []
         async with Consumer[bytes | None, bytes | None](
             self._connection,
@@ -218,15 +219,15 @@ class TraceSearch:
 
 
 def span_of(value: bytes | None) -> Span | None:
-    """The span in a record. None: it is something else, since everybody may write to the topic."""
+    """Parse a record's value as a span. None if it is not one, since any client may write to the topic."""
     try:
         return Span.from_dict(json.loads(value or b""))
     except (ValueError, KeyError, TypeError, OverflowError):
         return None
 
 
-def _traces_of(spans: Iterable[Span]) -> list[Trace]:
-    """Put spans together, the newest traces first."""
+def _group_into_traces(spans: Iterable[Span]) -> list[Trace]:
+    """Group spans into traces, newest first."""
     found: dict[str, list[Span]] = {}
     for span in spans:
         found.setdefault(span.trace_id, []).append(span)
@@ -247,11 +248,11 @@ def stats_of(traces: Sequence[Trace]) -> TraceStats:
     return TraceStats(
         traces=len(traces),
         errors=sum(trace.status == "error" for trace in traces),
-        steps=tuple(_step(name, spans) for name, spans in sorted(steps.items())),
+        steps=tuple(_step_stats(name, spans) for name, spans in sorted(steps.items())),
     )
 
 
-def _step(name: str, spans: Sequence[Span]) -> StepStats:
+def _step_stats(name: str, spans: Sequence[Span]) -> StepStats:
     times = sorted((span.end_ns - span.start_ns) / 1_000_000 for span in spans)
     return StepStats(
         name=name,

@@ -17,7 +17,7 @@ _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 @dataclass(frozen=True, kw_only=True)
 class OpenPartition(AsDict):
-    """A partition in which a transaction is open. Consumers wait at `offset`, for `seconds` by now."""
+    """A partition in which a transaction is open. It has blocked consumers at `offset` for `seconds`."""
 
     topic: str
     partition: int
@@ -55,7 +55,7 @@ class TransactionAdmin:
     _connection: Connection
 
     async def list_transactions(self, *, timeout: Duration | None = None) -> list[TransactionDescription]:
-        """List all transactional ids, those first whose transaction has been open for longest."""
+        """List all transactional ids, the one with the oldest open transaction first."""
         answers = await calls.list_transactions(self._connection, self._connection.deadline(timeout))
         names = {topic.topic_id: topic.name for topic in self._connection.view.topics.values()}
         waiting: dict[tuple[int, int], list[OpenPartition]] = {}
@@ -70,13 +70,15 @@ class TransactionAdmin:
             waiting.setdefault(name, []).append(place)
         ids = {each.transactional_id: each for answer in answers for each in answer.ids}
         described = [
-            _described(each, waiting.get((each.transaction.producer_id, each.transaction.producer_epoch), []))
+            _to_description(
+                each, waiting.get((each.transaction.producer_id, each.transaction.producer_epoch), [])
+            )
             for each in ids.values()
         ]
         return sorted(described, key=lambda each: (-each.open_seconds, each.state, each.transactional_id))
 
     async def abort_transaction(self, transactional_id: str, *, timeout: Duration | None = None) -> None:
-        """Abort the transaction that is open under this id, so that consumers go on. Its producer gets
+        """Abort the transaction that is open under this id, to unblock consumers. Its producer gets
         TransactionAborted when it commits, and can begin another one. Raises InvalidRequest if there is no
         such id.
         """
@@ -86,7 +88,7 @@ class TransactionAdmin:
         await calls.abort_transaction(self._connection, transactional_id, ids.get(transactional_id), deadline)
 
 
-def _described(found: Any, places: list[OpenPartition]) -> TransactionDescription:
+def _to_description(found: Any, places: list[OpenPartition]) -> TransactionDescription:
     return TransactionDescription(
         transactional_id=found.transactional_id,
         state="open" if places else "ending" if found.untold else "idle",
