@@ -47,7 +47,7 @@ class Changes:
         self._draft: Draft = Draft(self._transactional, below)
         self._calls: list[Callable[[Deadline], Awaitable[object]]] = []
         self._unordered: list[Callable[[], Awaitable[object]]] = []
-        """Scheduled messages that cannot replace each other."""
+        """Calls that schedule messages without an id. None can replace another, so their order is free."""
         self._noted = 0
         self._takes_changes = False
 
@@ -72,22 +72,22 @@ class Changes:
         ttl: Duration | None = None,
     ) -> None:
         """Send a record as part of the transaction. The arguments are those of `Producer.send`."""
-        self._note()
-        had = self._in_trace(headers if ttl is None else expiring(headers, ttl))
+        self._count_change()
+        had = self._with_trace_context(headers if ttl is None else expiring(headers, ttl))
         record = partial(
-            _write,
+            _enqueue_record,
             value=copied(value),
             key=copied(key),
             headers=had,
             partition=partition,
             timestamp=timestamp,
         )
-        self._calls.append(lambda deadline: record(self._topic(topic, priority), deadline))
+        self._calls.append(lambda deadline: record(self._bound_topic(topic, priority), deadline))
 
     def schedule(self, topic: str, value: Any, **options: Any) -> None:
         """Schedule a message as part of the transaction. The arguments are those of `Producer.schedule`."""
-        self._note()
-        had = self._in_trace(options.pop("headers", None))
+        self._count_change()
+        had = self._with_trace_context(options.pop("headers", None))
         call = partial(self._producer.schedule, topic, copied(value), headers=had, **copied(options))
         if options.get("id") is None:
             self._unordered.append(call)
@@ -96,7 +96,7 @@ class Changes:
 
     def cancel(self, topic: str, id: str) -> None:  # noqa: A002 - as in `Producer.cancel`
         """Cancel a scheduled message as part of the transaction, even one that this transaction scheduled."""
-        self._note()
+        self._count_change()
         self._calls.append(lambda _deadline: self._producer.cancel(topic, id))
 
     def set(self, table: Table[Any, Any] | SyncTable[Any, Any], key: Any, value: Any) -> None:
@@ -106,19 +106,19 @@ class Changes:
         """
         if value is None:
             raise TypeError("a table cannot store None; use delete()")
-        self._change(table, key, copied(value))
+        self._change_table(table, key, copied(value))
 
     def delete(self, table: Table[Any, Any] | SyncTable[Any, Any], key: Any) -> None:
         """Remove a key from a table as part of the transaction, whether or not the table has it."""
-        self._change(table, key, None)
+        self._change_table(table, key, None)
 
-    def _change(self, table: Any, key: Any, value: Any) -> None:
+    def _change_table(self, table: Any, key: Any, value: Any) -> None:
         inner = getattr(table, "_inner", table)
         if not hasattr(inner, "_take_own"):
             raise TypeError(f"table must be one of client.table(…), not {type(table).__name__}")
         if key is None:
             raise TypeError("a key of a table cannot be None")
-        self._note()
+        self._count_change()
         if not self._draft.has_caller:  # its reads did not see the changes so far, so an update would be lost
             raise InvalidRequest(
                 reason=f"this task or thread is not inside the transaction of {self._transactional.id!r},"
@@ -128,7 +128,7 @@ class Changes:
             raise inner._error  # noqa: SLF001 - as above
         self._draft.of(inner).changed[key] = value
 
-    def _note(self) -> None:
+    def _count_change(self) -> None:
         name = self._transactional.id
         if not self._takes_changes:
             raise InvalidRequest(reason=f"this transaction of {name!r} has not begun, or has ended")
@@ -136,7 +136,7 @@ class Changes:
             raise InvalidRequest(reason=f"a transaction of {name!r} may have up to {CHANGES_MAX} changes")
         self._noted += 1
 
-    def _in_trace(self, headers: HeadersLike | None) -> Headers:
+    def _with_trace_context(self, headers: HeadersLike | None) -> Headers:
         """Return the headers with the caller's trace context added, since another task may write them."""
         had, tracer = headers_of(headers), self._producer._connection.telemetry.tracer  # noqa: SLF001 - its other half
         around = None if tracer is None or context_in(had) else tracer.around.current()
@@ -159,7 +159,7 @@ class Changes:
         self._unordered += other._unordered
         return True
 
-    def _topic(self, name: str, priority: Priority | None) -> BoundTopic[Any, Any]:
+    def _bound_topic(self, name: str, priority: Priority | None) -> BoundTopic[Any, Any]:
         with self._producer._pipeline.lock:  # noqa: SLF001 - its other half
             return self._producer.topic(name, priority=priority)
 
@@ -175,15 +175,17 @@ class Changes:
         for draft in [each for each in self._draft.tables.values() if each.changed]:
             topic = self._producer._bound(draft.table.topic, draft.table._producer)  # noqa: SLF001 - its other halves
             for key, value in draft.changed.items():
-                await _write(topic, deadline, value=value, key=key, partition=_by_key)
+                await _enqueue_record(topic, deadline, value=value, key=key, partition=_partition_by_key)
 
 
-def _by_key(key: bytes | None, _value: bytes | None, partitions: int) -> int:
+def _partition_by_key(key: bytes | None, _value: bytes | None, partitions: int) -> int:
     """Choose the partition as a table does, whatever `partitioner` the producer has."""
     return partition_for(key or b"", partitions)
 
 
-async def _write(topic: BoundTopic[Any, Any], deadline: Deadline, *, value: Any, **record: Any) -> None:
+async def _enqueue_record(
+    topic: BoundTopic[Any, Any], deadline: Deadline, *, value: Any, **record: Any
+) -> None:
     """Enqueue a record, holding the lock that the threads of a synchronous producer take."""
     await topic.learn(deadline)
     while True:

@@ -65,7 +65,7 @@ V = TypeVar("V")
 T = TypeVar("T")
 
 GROUP_OPTIONS: Final = frozenset(("assignor", "session_timeout", "commit_interval", "on_revoke"))
-"""Options that mean nothing without `group`."""
+"""Options that are ignored without `group`."""
 NEED_GROUP: Final = ("producer", "on_assign", "on_lost")
 """Options that are refused without `group`."""
 FIRST_SECONDS: Final = 1.0
@@ -78,7 +78,7 @@ LEAVE_SECONDS: Final = 1.0
 _log: Final = logging.getLogger("millpond")
 
 
-class _AtExit:
+class _LeaveGroupAtExit:
     """Leaves the group at the end of a program that did not close its consumer."""
 
     undelivered = 0
@@ -153,12 +153,12 @@ class GroupConsumer(Consumer[K, V]):
             self._member,
             assignor=assignor,
             session_s=session_timeout,
-            progress=self._take_events,
+            progress=self._apply_member_events,
         )
         self._transactional = None if producer is None else producer._transactions()  # noqa: SLF001 - its other half
-        self._make_parts(is_auto=commit == "auto" and producer is None)
+        self._create_components(is_auto=commit == "auto" and producer is None)
 
-    def _make_parts(self, *, is_auto: bool) -> None:
+    def _create_components(self, *, is_auto: bool) -> None:
         self._share = Share(self._member, self._fetcher, self._hand, self._interrupt)
         self._reader = ReadingTask(self._group, self._put_back, self._interrupt)
         self._binding = Binding(
@@ -167,15 +167,15 @@ class GroupConsumer(Consumer[K, V]):
             self._share,
             self._reader,
             is_auto=is_auto,
-            changed=self._tell_all,
+            changed=self._wake_all,
         )
         self._giving_up = GivingUp(
             self._share,
             self._binding,
             self._callbacks,
             self._tasks,
-            committed=self._committed,
-            changed=self._tell_all,
+            committed=self._log_commit_error,
+            changed=self._wake_all,
         )
         self._beginnings = Beginnings(
             self._connection,
@@ -184,11 +184,11 @@ class GroupConsumer(Consumer[K, V]):
             holds=self._member.holds,
             fail=self._fail,
         )
-        self._group_end = GroupEnd(self._connection, self._member, self._share, self._hand, self._tell_all)
+        self._group_end = GroupEnd(self._connection, self._member, self._share, self._hand, self._wake_all)
         self._is_asked = False
         """Whether the program is waiting for records."""
         self._postponed: list[StartReading] = []
-        """Assigned while the program works on records that it has lost: it may finish them yet."""
+        """Assignments that are deferred while the program may still finish records of lost partitions."""
         self._begins: dict[Partition, StartReading] = {}
         """Partitions that are not read yet, each with the latest event that says where to start."""
         self._fenced_since: float | None = None
@@ -196,7 +196,7 @@ class GroupConsumer(Consumer[K, V]):
     # --- opening and closing ---------------------------------------------------------------------------
 
     async def _open(self) -> None:
-        self._connection.adopt(self, _AtExit(self))
+        self._connection.adopt(self, _LeaveGroupAtExit(self))
         deadline = self._connection.deadline(None)
         for topic in self._subscription.topics:
             await self._connection.topic(topic, deadline)
@@ -274,7 +274,7 @@ class GroupConsumer(Consumer[K, V]):
 
     async def _leave(self, timeout: float) -> None:
         if self._binding.is_auto:
-            self._share.commit_finished(self._committed, may_wait=False)
+            self._share.commit_finished(self._log_commit_error, may_wait=False)
         if self._member.is_committed:
             timeout = min(timeout, LEAVE_SECONDS)
         if not await self._membership.leave(timeout) and not self._member.is_committed:
@@ -292,7 +292,7 @@ class GroupConsumer(Consumer[K, V]):
         self._member.subscribe(subscribed(view, self._subscription))
         self._membership.wake()
 
-    def _take_events(self) -> None:
+    def _apply_member_events(self) -> None:
         """Apply the coordinator's assignments and revocations."""
         while self._member.events:
             match self._member.events.popleft():
@@ -304,7 +304,7 @@ class GroupConsumer(Consumer[K, V]):
                     self._on_partitions_lost(partitions, is_fenced=is_fenced)
         self._begin_postponed()
         self._giving_up.step()
-        self._tell_all()
+        self._wake_all()
 
     def _begin_postponed(self) -> None:
         if self._postponed and not self._share.has_dropped_in_hand:
@@ -341,8 +341,8 @@ class GroupConsumer(Consumer[K, V]):
             self._callbacks.assigned(key)
             if is_known and position != begin.offsets[partition]:
                 # Otherwise the next member might choose another start, and skip what came in between.
-                self._member.commit({partition: position}, self._committed)
-        self._tell_all()
+                self._member.commit({partition: position}, self._log_commit_error)
+        self._wake_all()
 
     def _fail(self, error: MillpondError) -> None:
         self._fetcher.fail(error)
@@ -369,10 +369,10 @@ class GroupConsumer(Consumer[K, V]):
         self._share.put_back()
         self._begin_postponed()
         self._giving_up.step()
-        self._tell_all()
+        self._wake_all()
 
-    def _tell_all(self) -> None:
-        """Partitions came or went, or there is something to commit."""
+    def _wake_all(self) -> None:
+        """Wake the fetch streams, membership and reader: partitions changed, or a commit is due."""
         if self._fetching is not None:
             self._fetching.moved()
         self._membership.wake()
@@ -428,10 +428,10 @@ class GroupConsumer(Consumer[K, V]):
     async def _commit_regularly(self) -> None:
         while True:
             await asyncio.sleep(seconds_to_commit(self._commit_interval, time.time()))
-            if self._binding.is_auto and self._share.commit_finished(self._committed, may_wait=True):
+            if self._binding.is_auto and self._share.commit_finished(self._log_commit_error, may_wait=True):
                 self._membership.wake()
 
-    def _committed(self, error: MillpondError | None) -> None:
+    def _log_commit_error(self, error: MillpondError | None) -> None:
         if error is not None and not isinstance(
             error, CommitFenced
         ):  # `_on_partitions_lost` logs fenced commits
@@ -458,7 +458,9 @@ class GroupConsumer(Consumer[K, V]):
         """Whether the group has read up to `stop="end"`, and this consumer has no unfinished records."""
         return self._group_end.is_reached and self._hand.finished and not self._cut_short
 
-    async def _ask(self, work: Callable[[], Awaitable[T]], what: InHand, *, is_claimed: bool = False) -> T:
+    async def _fetch_for_program(
+        self, work: Callable[[], Awaitable[T]], what: InHand, *, is_claimed: bool = False
+    ) -> T:
         """Fetch more for the program, which by asking has finished the records that it received before.
 
         The records returned now count as in progress, and so does a record that could not be read.
@@ -488,16 +490,16 @@ class GroupConsumer(Consumer[K, V]):
         return result
 
     async def _more(self) -> bool:
-        return await self._ask(self._until_more, InHand.RECORD)
+        return await self._fetch_for_program(self._wait_for_more, InHand.RECORD)
 
-    async def _until_more(self) -> bool:
+    async def _wait_for_more(self) -> bool:
         while self._is_fenced() or not await super()._more():
             if self.finished or (self._is_fenced() and not await self._wait(None)):
                 return False
         return True
 
     async def _next_batch(self) -> RecordBatch[K, V] | None:
-        return await self._ask(super()._next_batch, InHand.ALL)
+        return await self._fetch_for_program(super()._next_batch, InHand.ALL)
 
     def poll(
         self, max_records: int = 500, timeout: Duration | None = 1.0
@@ -505,7 +507,9 @@ class GroupConsumer(Consumer[K, V]):
         """Return up to `max_records` records: those that are ready, or the first within `timeout` seconds."""
         if not self._is_asked:
             self._reader.asks()  # now, since `asyncio.wait_for` may run the rest in a task of its own
-        return self._ask(partial(self._poll, max_records, in_seconds(timeout)), InHand.ALL, is_claimed=True)
+        return self._fetch_for_program(
+            partial(self._poll, max_records, in_seconds(timeout)), InHand.ALL, is_claimed=True
+        )
 
     async def _poll(self, max_records: int, timeout: float | None) -> list[Record[K, V]]:
         deadline = self._connection.deadline(timeout)
@@ -547,7 +551,7 @@ class GroupConsumer(Consumer[K, V]):
         _log.warning("%s; the group continues at %d", error, error.log_end)
         self._fetcher.seek(cursor.key, error.log_end)
         self._share.moved(cursor)
-        self._tell_all()
+        self._wake_all()
         return True
 
     def _diverged(self, found: FetchedDivergence) -> None:

@@ -51,7 +51,7 @@ _log: Final = logging.getLogger("millpond")
 
 
 async def on_loop(work: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
-    """Await the work. This is the `wait` function for a task."""
+    """Await `work()`. This is the `wait` function for a task."""
     return await work()
 
 
@@ -65,7 +65,7 @@ def blocking(run: Callable[[Callable[[], Coroutine[Any, Any, Any]]], Any]) -> Wa
 
 
 def run_here(work: Coroutine[Any, Any, Any]) -> Any:
-    """Run a coroutine whose `wait` blocks."""
+    """Run a coroutine to completion in this thread. Its `wait` must block, so that it never suspends."""
     try:
         work.send(None)
     except StopIteration as end:
@@ -73,21 +73,21 @@ def run_here(work: Coroutine[Any, Any, Any]) -> Any:
     raise AssertionError("it has awaited something else than its `wait`")
 
 
-async def _handle(handler: Handler, what: Record[Any, Any], changes: Changes, wait: Wait) -> object:
+async def _call_handler(handler: Handler, what: Record[Any, Any], changes: Changes, wait: Wait) -> object:
     result = handler(what, changes)
     return await wait(partial(finished, result)) if is_unfinished(result) else result
 
 
-def _may_pass(error: BaseException | None) -> bool:
+def _is_transient_failure(error: BaseException | None) -> bool:
     """Whether a transaction failed for a transient reason in the cluster, not because of its contents."""
     if isinstance(error, TransactionAborted):
         cause = error.__cause__
-        return cause is None or isinstance(cause, ProducerFenced) or _may_pass(cause)
+        return cause is None or isinstance(cause, ProducerFenced) or _is_transient_failure(cause)
     is_passing = isinstance(error, CommitFenced | TimeoutError)
     return is_passing or (isinstance(error, MillpondError) and error.retriable)
 
 
-async def _catch_up(transaction: Transaction) -> None:
+async def _catch_up_tables(transaction: Transaction) -> None:
     """Wait until the tables have everything that the previous owner of this work wrote."""
     for table in transaction._tables():  # noqa: SLF001 - its other half
         await table.catch_up()
@@ -106,7 +106,7 @@ async def process_records(
     """Handle what each poll returns in one transaction, until the consumer has finished or is closed."""
     if not isinstance(consumer, GroupConsumer):
         raise InvalidConfig(key="source", reason="must be a worker, or a consumer with group=")
-    await wait(partial(_bind, producer, consumer))
+    await wait(partial(_bind_consumer, producer, consumer))
     failures, assignments = 0, -1
     while not (consumer.finished or consumer._closed):  # noqa: SLF001 - its other half
         try:
@@ -120,11 +120,11 @@ async def process_records(
             transaction._enter()  # noqa: SLF001 - as above
             await wait(transaction._begin)  # noqa: SLF001 - as above
             if assignments != (latest := consumer._callbacks.assignments):  # noqa: SLF001 - as above
-                await wait(partial(_catch_up, transaction))
+                await wait(partial(_catch_up_tables, transaction))
                 assignments = latest
             is_handling = True
             for record in records:
-                await _handle(handler, record, transaction, wait)
+                await _call_handler(handler, record, transaction, wait)
             is_handling = False
             await wait(transaction.commit)
             failures = 0
@@ -132,13 +132,13 @@ async def process_records(
             if not transaction._is_decided:  # noqa: SLF001 - as above
                 await wait(transaction._abort)  # noqa: SLF001 - as above
             failures += 1
-            if is_handling or failures >= FAILURES_MAX or not _may_pass(error):
+            if is_handling or failures >= FAILURES_MAX or not _is_transient_failure(error):
                 raise
             _log.warning("%s; its records are handled again", error)
             await wait(partial(asyncio.sleep, AGAIN_SECONDS))
 
 
-async def _bind(producer: Producer[Any, Any], consumer: GroupConsumer[Any, Any]) -> None:
+async def _bind_consumer(producer: Producer[Any, Any], consumer: GroupConsumer[Any, Any]) -> None:
     await producer
     await consumer
     consumer._binding.bind(producer._transactions(), is_declared=True)  # noqa: SLF001 - their other half
@@ -150,8 +150,8 @@ async def _bind(producer: Producer[Any, Any], consumer: GroupConsumer[Any, Any])
 async def process_messages(producer: Producer[Any, Any], worker: Worker[Any, Any], handler: Handler) -> None:
     """Run a worker whose messages are acknowledged by transactions."""
     await producer
-    await _catch_up(producer.transaction())
-    jobs, loop = _Jobs(producer, worker, handler), asyncio.get_running_loop()
+    await _catch_up_tables(producer.transaction())
+    jobs, loop = _JobCommitter(producer, worker, handler), asyncio.get_running_loop()
     in_thread = blocking(lambda work: asyncio.run_coroutine_threadsafe(work(), loop).result())
 
     async def in_task(message: Message[Any, Any]) -> object:
@@ -182,10 +182,10 @@ class _Job:
         """Resolves when the handler has run again; the open transaction waits for this."""
 
     @property
-    def waits(self) -> bool:
+    def is_waiting(self) -> bool:
         return self.answer is not None and not self.answer.done()
 
-    def tell(self, what: Transaction | BaseException | None) -> None:
+    def resolve(self, what: Transaction | BaseException | None) -> None:
         if self.answer is None or self.answer.done():  # its handler was cancelled
             self.message.release()
         elif isinstance(what, BaseException):
@@ -193,7 +193,7 @@ class _Job:
         else:
             self.answer.set_result(what)
 
-    def leave_turn(self) -> bool:
+    def wake_transaction(self) -> bool:
         """Wake the transaction that waits for the handler, and return whether there was one."""
         has_run, self.has_run = self.has_run, None
         if has_run is None or has_run.done():
@@ -202,7 +202,7 @@ class _Job:
         return True
 
 
-class _Jobs:
+class _JobCommitter:
     """Runs handlers concurrently, and commits their changes in one task.
 
     Each transaction contains the jobs that were ready when it began, in that order. A job that has read a
@@ -228,7 +228,7 @@ class _Jobs:
         self._is_closed = True
         await self._tasks.stop()
         while self._ready:
-            self._give_back(self._ready.popleft())
+            self._release_message(self._ready.popleft())
 
     # --- in the task or thread of a handler ------------------------------------------------------------
 
@@ -240,22 +240,25 @@ class _Jobs:
                 changes = Changes(self._producer, None if below is None else below._draft)  # noqa: SLF001 - its other half
                 changes._enter()  # noqa: SLF001 - as above
                 try:
-                    result = await _handle(self._handler, message, changes, wait)
+                    result = await _call_handler(self._handler, message, changes, wait)
                 finally:
                     changes._close()  # noqa: SLF001 - as above
-                if not _is_done(message) or (below := await wait(partial(self._offer, job, changes))) is None:
+                if (
+                    not _should_commit(message)
+                    or (below := await wait(partial(self._submit_for_commit, job, changes))) is None
+                ):
                     return result
         finally:
             if job.has_run is not None:
-                self._loop.call_soon_threadsafe(job.leave_turn)
+                self._loop.call_soon_threadsafe(job.wake_transaction)
 
-    async def _offer(self, job: _Job, changes: Changes) -> Transaction | None:
+    async def _submit_for_commit(self, job: _Job, changes: Changes) -> Transaction | None:
         if self._is_closed:
             job.message.release()
             return None
         job.changes, job.answer = changes, self._loop.create_future()
         is_late = job.has_run is not None
-        if not job.leave_turn():
+        if not job.wake_transaction():
             job.changes = None if is_late else changes  # it may have seen changes that were aborted since
             self._ready.append(job)
             self._has_ready.set()
@@ -281,11 +284,11 @@ class _Jobs:
                 self._on_commit_failed(jobs, error)
             except BaseException:  # cancelled: the transaction may or may not have acknowledged the messages
                 for job in jobs:
-                    self._give_back(job)
+                    self._release_message(job)
                 raise
             else:
                 for job in jobs:
-                    job.tell(None)
+                    job.resolve(None)
 
     async def _commit(self, jobs: list[_Job]) -> None:
         """Commit the jobs in one transaction. Jobs that do not become part of it are removed from `jobs`."""
@@ -293,7 +296,7 @@ class _Jobs:
         transaction._has_consumers = False  # noqa: SLF001 - its other half
         async with transaction:
             for job in [*jobs]:
-                if not await self._add(job, transaction):
+                if not await self._add_to_transaction(job, transaction):
                     jobs.remove(job)
                 elif job.message.outcome is None:
                     transaction.ack(job.message)
@@ -302,15 +305,15 @@ class _Jobs:
                         "message %s was acknowledged by its handler, before its commit", job.message.id
                     )
 
-    async def _add(self, job: _Job, transaction: Transaction) -> bool:
+    async def _add_to_transaction(self, job: _Job, transaction: Transaction) -> bool:
         """Add a job's changes. Returns False if it has none to commit, or will offer them again later."""
         for is_last in (False, True):
-            if not job.waits:  # the job was cancelled, has failed, or is still running
+            if not job.is_waiting:  # the job was cancelled, has failed, or is still running
                 if job.answer is not None and job.answer.cancelled():
                     job.message.release()
                 return False
-            if not _is_done(job.message):  # the handler exceeded its time limit
-                job.tell(None)
+            if not _should_commit(job.message):  # the handler exceeded its time limit
+                job.resolve(None)
                 return False
             if job.changes is not None and transaction._absorb(job.changes):  # noqa: SLF001 - its other half
                 return True
@@ -320,7 +323,7 @@ class _Jobs:
                 return False
             job.changes, job.has_run = None, self._loop.create_future()
             has_run = job.has_run
-            job.tell(transaction)
+            job.resolve(transaction)
             await asyncio.wait([has_run], timeout=RUN_AGAIN_SECONDS)
             has_run.cancel()
         return False
@@ -331,10 +334,12 @@ class _Jobs:
         if isinstance(error, MillpondError) and is_over:
             self.failure = error
             self._worker._taking.end()  # noqa: SLF001 - as above
-        elif isinstance(error, MillpondError) and (_may_pass(error) or error.outcome is Outcome.UNKNOWN):
+        elif isinstance(error, MillpondError) and (
+            _is_transient_failure(error) or error.outcome is Outcome.UNKNOWN
+        ):
             _log.warning("%s; %d message(s) go back to their queue", error, len(jobs))
         elif len(jobs) == 1:
-            jobs[0].tell(error)
+            jobs[0].resolve(error)
             return
         else:
             for job in reversed(jobs):
@@ -342,13 +347,13 @@ class _Jobs:
                 self._ready.appendleft(job)
             return
         for job in jobs:
-            self._give_back(job)
+            self._release_message(job)
 
-    def _give_back(self, job: _Job) -> None:
+    def _release_message(self, job: _Job) -> None:
         job.message.release(AGAIN_SECONDS)
-        job.tell(None)
+        job.resolve(None)
 
 
-def _is_done(message: Message[Any, Any]) -> bool:
-    """Whether the handler's changes are to count: it has not refused the message, or run out of time."""
+def _should_commit(message: Message[Any, Any]) -> bool:
+    """Whether to commit the handler's changes: it has neither refused the message nor timed out."""
     return message.outcome in (None, Verdict.ACK)

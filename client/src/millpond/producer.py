@@ -59,7 +59,7 @@ V = TypeVar("V")
 TRANSACTIONAL_ID_MAX: Final = 200
 """The longest transactional id, in characters."""
 TRANSACTION_SECONDS_MAX: Final = 900
-"""A transaction may block the readers of its partitions for this long."""
+"""The largest `transaction_timeout`: a transaction may block the readers of its partitions this long."""
 
 _open: weakref.WeakSet[Pipeline] = weakref.WeakSet()
 
@@ -137,8 +137,8 @@ class Producer(Delivering, Generic[K, V]):
             raise ValueError(f"acks must be 'all', 'leader' or 'none', not {acks!r}")
         codec = codec_named(compression)
         compress(codec, b"")  # a codec that is not installed raises here, and not with the first batch
-        _at_least("batch_bytes", batch_bytes, 1)
-        _at_least("buffer_bytes", buffer_bytes, 1)
+        _check_at_least("batch_bytes", batch_bytes, 1)
+        _check_at_least("buffer_bytes", buffer_bytes, 1)
         if linger is not None and not 0 <= linger < delivery_timeout:
             raise InvalidConfig(
                 key="linger", reason=f"must be at least 0 and less than delivery_timeout, not {linger}"
@@ -261,7 +261,7 @@ class Producer(Delivering, Generic[K, V]):
         Records sent through it have this `priority`; see `send`.
         """
         if priority is not None:
-            return self._companion(name, priority)
+            return self._priority_topic(name, priority)
         if (bound := self._topics.get(name)) is None:
             if not isinstance(name, str):
                 raise TypeError(f"a topic name must be a str, not {type(name).__name__}")
@@ -276,7 +276,7 @@ class Producer(Delivering, Generic[K, V]):
             return BoundTopic(self._pipeline, name, *serializers)
         return TracedTopic(self._pipeline, name, *serializers, tracer)
 
-    def _companion(self, name: str, priority: Priority) -> BoundTopic[K, V]:
+    def _priority_topic(self, name: str, priority: Priority) -> BoundTopic[K, V]:
         """Return the bound topic that holds the messages of this priority."""
         bound = self.topic(companion(name, priority))
         if bound.name != name:
@@ -355,7 +355,7 @@ class Producer(Delivering, Generic[K, V]):
         """
         if ttl is not None:
             headers = expiring(headers, ttl)
-        bound = self._topics.get(topic) if priority is None else self._companion(topic, priority)
+        bound = self._topics.get(topic) if priority is None else self._priority_topic(topic, priority)
         return (bound or self.topic(topic)).send_nowait(
             value, key=key, headers=headers, partition=partition, timestamp=timestamp
         )
@@ -548,9 +548,7 @@ class Producer(Delivering, Generic[K, V]):
 
     @property
     def throttled_ms(self) -> int:
-        """For how many ms brokers have held back acknowledgements, because this producer writes faster than
-        its quota allows.
-        """
+        """Total ms for which brokers have delayed acknowledgements to enforce this producer's quota."""
         return self._pipeline.sender.throttled_ms
 
     @property
@@ -578,6 +576,6 @@ def _transactional(
     return Transactional(connection, pipeline, transactional_id, round(timeout * 1000))
 
 
-def _at_least(key: str, value: int, least: int) -> None:
+def _check_at_least(key: str, value: int, least: int) -> None:
     if value < least:
         raise InvalidConfig(key=key, reason=f"must be at least {least}, not {value}")

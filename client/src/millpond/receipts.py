@@ -99,16 +99,16 @@ class Receipts:
         until = connection.deadline(wait)
         while True:
             places = self._partitions_to_ask(topic, group)
-            found = await self._take(places, max_messages, lease or 0.0, deadline)
+            found = await self._receive_from_partitions(places, max_messages, lease or 0.0, deadline)
             if found or connection.left_s(until) <= 0:
                 return list(map(_to_received_message, found))
             await receiving.look(connection, places, until)
             deadline = connection.deadline(timeout)
 
-    async def _take(
+    async def _receive_from_partitions(
         self, places: Sequence[QueuePartition], messages_max: int, lease: float, deadline: Deadline
     ) -> list[LeasedMessage]:
-        """Ask one partition after the other. Raises an error only if none has answered."""
+        """Lease messages from one partition after the other. Raises an error only if none has answered."""
         found: list[LeasedMessage] = []
         error: MillpondError | None = NotLeader(topic=places[0].partition.topic, partition=0)
         try:
@@ -130,13 +130,13 @@ class Receipts:
         except BaseException:  # the caller will not get the messages, so release them for others at once
             if found:
                 back = [Outcome(str(each.receipt), "release") for each in found]
-                self._connection.start(self._give_back(back), "give back")
+                self._connection.start(self._release_messages(back), "give back")
             raise
         if error is not None and not found:
             raise error
         return found
 
-    async def _give_back(self, outcomes: Sequence[Outcome]) -> None:
+    async def _release_messages(self, outcomes: Sequence[Outcome]) -> None:
         with suppress(MillpondError):  # if this fails, the leases expire
             await self.settle(outcomes)
 
@@ -146,16 +146,16 @@ class Receipts:
         if topic not in topics:
             raise UnknownTopic(topic=topic)
 
-        def drawn(name: str) -> float:
+        def weighted_random_key(name: str) -> float:
             priority = "normal" if name == topic else name.rpartition(".")[2]
             return float(random.random() ** (1 / WEIGHTS[priority]))  # noqa: S311 - a fair share needs no secure randomness
 
         places = []
-        for name in sorted(lanes(topic, topics), key=drawn, reverse=True):
+        for name in sorted(lanes(topic, topics), key=weighted_random_key, reverse=True):
             # First: they are older, and a backlog would hide them.
             for letters in dead_letters_of([name], topics):
-                places += _places_of(letters, topics[letters], group, redriven_only=True)
-            places += _places_of(name, topics[name], group, redriven_only=False)
+                places += _shuffled_partitions(letters, topics[letters], group, redriven_only=True)
+            places += _shuffled_partitions(name, topics[name], group, redriven_only=False)
         return places
 
     async def settle(
@@ -181,13 +181,13 @@ class Receipts:
             parsed.append(receiving.Settlement(receipt, VERDICTS[each.outcome], delay, reason))
         deadline = self._connection.deadline(timeout)
         results: dict[int, MillpondError | None] = {}
-        for numbers in _by_queue([each.receipt for each in parsed]):
+        for numbers in _group_by_queue([each.receipt for each in parsed]):
             receipts = [parsed[number].receipt for number in numbers]
             try:
-                partition = self._partition(receipts[0])
+                partition = self._partition_of_receipt(receipts[0])
                 group = [parsed[number] for number in numbers]
                 were_held = await receiving.settle(self._connection, partition, group, deadline)
-                results |= _results(numbers, partition, receipts, were_held)
+                results |= _lease_errors(numbers, partition, receipts, were_held)
             except MillpondError as error:
                 results |= dict.fromkeys(numbers, error)
         return [results[number] for number in range(len(parsed))]
@@ -202,24 +202,26 @@ class Receipts:
         parsed = list(map(Receipt.parse, receipts))
         deadline = self._connection.deadline(timeout)
         results: dict[int, MillpondError | None] = {}
-        for numbers in _by_queue(parsed):
+        for numbers in _group_by_queue(parsed):
             of_queue = [parsed[number] for number in numbers]
             try:
-                partition = self._partition(of_queue[0])
+                partition = self._partition_of_receipt(of_queue[0])
                 were_held = await receiving.extend(self._connection, partition, of_queue, lease, deadline)
-                results |= _results(numbers, partition, of_queue, were_held)
+                results |= _lease_errors(numbers, partition, of_queue, were_held)
             except MillpondError as error:
                 results |= dict.fromkeys(numbers, error)
         return [results[number] for number in range(len(parsed))]
 
-    def _partition(self, receipt: Receipt) -> TopicPartition:
+    def _partition_of_receipt(self, receipt: Receipt) -> TopicPartition:
         for name, topic in self._connection.view.topics.items():
             if topic.topic_id == receipt.topic_id:
                 return TopicPartition(name, receipt.partition)
         raise UnknownTopic(topic=receipt.topic_id.hex())
 
 
-def _places_of(name: str, topic: TopicView, group: str, *, redriven_only: bool) -> list[QueuePartition]:
+def _shuffled_partitions(
+    name: str, topic: TopicView, group: str, *, redriven_only: bool
+) -> list[QueuePartition]:
     numbers = list(range(len(topic.partitions)))
     random.shuffle(numbers)
     return [
@@ -235,7 +237,7 @@ def _to_received_message(each: LeasedMessage) -> Received:
     return message
 
 
-def _by_queue(receipts: Sequence[Receipt]) -> list[list[int]]:
+def _group_by_queue(receipts: Sequence[Receipt]) -> list[list[int]]:
     """Group the indexes of the receipts that can go to a broker in one request."""
     found: dict[object, list[int]] = {}
     for number, receipt in enumerate(receipts):
@@ -243,7 +245,7 @@ def _by_queue(receipts: Sequence[Receipt]) -> list[list[int]]:
     return list(found.values())
 
 
-def _results(
+def _lease_errors(
     numbers: Sequence[int], partition: TopicPartition, receipts: Sequence[Receipt], were_held: Sequence[bool]
 ) -> dict[int, MillpondError | None]:
     return {

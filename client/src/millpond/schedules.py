@@ -80,7 +80,7 @@ class ScheduleAdmin:
             ScheduledMessage(
                 topic=topic,
                 id=message.id,
-                at=_time(message.due_ms),
+                at=_to_datetime(message.due_ms),
                 key=message.key if message.HasField("key") else None,
                 size_bytes=message.size_bytes,
                 priority=PRIORITIES[message.priority],
@@ -92,7 +92,7 @@ class ScheduleAdmin:
         ]
 
 
-def _time(due_ms: int) -> datetime:
+def _to_datetime(due_ms: int) -> datetime:
     return _EPOCH + timedelta(milliseconds=due_ms)
 
 
@@ -107,7 +107,7 @@ class Schedules:
         self._scheduler = scheduling.Scheduler(connection)
         self._transactional = transactional
 
-    def _staging(self) -> Staging | None:
+    def _current_staging(self) -> Staging | None:
         """Return the staging area of the caller's transaction, or None outside a transaction."""
         return None if self._transactional is None else self._transactional.staging()
 
@@ -140,7 +140,7 @@ class Schedules:
         deadline = self._connection.deadline(timeout)
         bound = self._producer.topic(topic, priority=priority)
         bound.pipeline.check()
-        staging = self._staging()
+        staging = self._current_staging()
         with nullcontext() if staging is None else staging.call():
             view = await self._connection.topic(topic, deadline)
             await bound.learn(deadline)  # the first message of a priority creates the topic for it
@@ -152,14 +152,14 @@ class Schedules:
         tracer = self._connection.telemetry.tracer
         if tracer is not None and (span := tracer.begun(had)) is not None:
             span.end(topic=bound.name, scheduled_id=found.id)
-        return Scheduled(topic=topic, id=found.id, at=_time(found.due_ms), replaced=found.replaced)
+        return Scheduled(topic=topic, id=found.id, at=_to_datetime(found.due_ms), replaced=found.replaced)
 
     async def cancel(self, topic: str, message_id: str, timeout: Duration | None = None) -> bool:
         """Cancel a scheduled message, as `Producer.cancel` describes."""
         if not isinstance(message_id, str):
             raise TypeError(f"id must be a str, such as that of a Scheduled, not {type(message_id).__name__}")
         deadline: Deadline = self._connection.deadline(timeout)
-        if (staging := self._staging()) is not None:
+        if (staging := self._current_staging()) is not None:
             with staging.call():
                 view = await self._connection.topic(topic, deadline)
                 message = scheduling.cancellation_of(view.topic_id, message_id)

@@ -30,12 +30,12 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 POLL_SECONDS: Final = 5.0
-"""How long a caller waits for the registry. An event loop is blocked meanwhile."""
+"""The timeout of a blocking call to the registry. An event loop is blocked meanwhile."""
 BUILT_IN: Final = "google/protobuf/"
 """The path prefix of the files that come with every Protobuf compiler."""
 
 
-class _AtOnce(SchemaAdmin):
+class _BlockingSchemaAdmin(SchemaAdmin):
     """Calls the registry synchronously, blocking the caller even if that is an event loop.
 
     Its coroutines therefore never suspend.
@@ -65,7 +65,7 @@ def _run_without_loop(work: Coroutine[Any, Any, T]) -> T:
     raise AssertionError("it asks at once")
 
 
-class _WithSchema(Generic[T]):
+class _SchemaSerde(Generic[T]):
     """The base class of the serializers: finds and caches the schema version to write with."""
 
     def __init__(
@@ -78,8 +78,8 @@ class _WithSchema(Generic[T]):
     ) -> None:
         inner = client if isinstance(client, Client) else client._inner  # noqa: SLF001 - serializers ask outside of its thread
         self._connection = inner.connection
-        self._at_once = _AtOnce(inner.connection)
-        self._admin: SchemaAdmin = inner.admin if client is inner else self._at_once
+        self._blocking_admin = _BlockingSchemaAdmin(inner.connection)
+        self._admin: SchemaAdmin = inner.admin if client is inner else self._blocking_admin
         self._own = schema
         self._subject = subject
         self._register = register
@@ -89,11 +89,11 @@ class _WithSchema(Generic[T]):
     async def prepare(self, topic: str, field: Literal["key", "value"] = "value") -> None:
         """Fetch the schema with which a topic is written, so that no later call blocks on the registry."""
         subject = self._subject_of(SerdeContext(topic, field))
-        await self._learn(subject, self._admin)
+        await self._fetch_writer_schema(subject, self._admin)
 
-    async def _learn(self, subject: str, admin: SchemaAdmin) -> SchemaVersion:
-        version = await self._version(subject, admin)
-        await self._load(version, admin)
+    async def _fetch_writer_schema(self, subject: str, admin: SchemaAdmin) -> SchemaVersion:
+        version = await self._resolve_version(subject, admin)
+        await self._compile_schema(version, admin)
         self._versions[subject] = version  # only now: after a failure, the next call asks again
         return version
 
@@ -111,22 +111,24 @@ class _WithSchema(Generic[T]):
             return topic  # an ordinary topic that is only named like a priority topic
         return name
 
-    def _written_with(self, ctx: SerdeContext) -> SchemaVersion:
+    def _writer_schema(self, ctx: SerdeContext) -> SchemaVersion:
         subject = self._subject_of(ctx)
-        return self._versions.get(subject) or _run_without_loop(self._learn(subject, self._at_once))
+        return self._versions.get(subject) or _run_without_loop(
+            self._fetch_writer_schema(subject, self._blocking_admin)
+        )
 
-    async def _version(self, subject: str, admin: SchemaAdmin) -> SchemaVersion:
+    async def _resolve_version(self, subject: str, admin: SchemaAdmin) -> SchemaVersion:
         if self._own is None:
             return await admin.get_schema(subject)
         if self._register:
             return await admin.register_schema(subject, self._own)
         return await admin.find_schema(subject, self._own)
 
-    async def _load(self, version: SchemaVersion, admin: SchemaAdmin) -> None:
-        """Prepare what is needed to write with a schema version."""
+    async def _compile_schema(self, version: SchemaVersion, admin: SchemaAdmin) -> None:
+        """Build the validator or parsed schema for writing with a version. Does nothing by default."""
 
 
-class JsonSchema(_WithSchema[Any]):
+class JsonSchema(_SchemaSerde[Any]):
     """Serializes values as JSON, validated against a JSON Schema.
 
     Without a `schema`, values are written with the latest version of their subject. `register` adds the
@@ -150,7 +152,7 @@ class JsonSchema(_WithSchema[Any]):
 
     def encode(self, value: Any, ctx: SerdeContext) -> bytes:
         """Return the bytes of a value. Raises InvalidRecord."""
-        version = self._written_with(ctx)
+        version = self._writer_schema(ctx)
         validator = self._validators[version.id]
         try:
             if validator.is_valid(value):
@@ -162,22 +164,25 @@ class JsonSchema(_WithSchema[Any]):
         raise InvalidRecord(reason=f"{version.subject}: {where}: {error.message}")
 
     def decode(self, data: bytes, _ctx: SerdeContext) -> Any:
-        """Return the value of the bytes, which may also be JSON that names no schema."""
+        """Deserialize JSON, with or without a schema id before it."""
         head = unframed(data)
         return json.loads(data if head is None else data[head.start :])
 
-    async def _load(self, version: SchemaVersion, admin: SchemaAdmin) -> None:
+    async def _compile_schema(self, version: SchemaVersion, admin: SchemaAdmin) -> None:
         assert version.schema is not None, "this is not a list"
         value = json.loads(version.schema.text)
         own = value.get("$id") if isinstance(value, dict) else None
-        used = [(_uri(name, own), json.loads(each.text)) for name, each in await _used(version.schema, admin)]
+        used = [
+            (_resolve_reference_uri(name, own), json.loads(each.text))
+            for name, each in await _referenced_schemas(version.schema, admin)
+        ]
         has_draft = isinstance(value, dict) and "$schema" in value
         make = self._library.validator_for if has_draft else self._library.Draft7Validator
         registry = self._library.Registry(used, draft=self._library.Draft7) if used else None
         self._validators[version.id] = make(value, registry=registry, offline=True)
 
 
-class Avro(_WithSchema[Any]):
+class Avro(_SchemaSerde[Any]):
     """Serializes values as Avro. The arguments are those of `JsonSchema`.
 
     With a `schema`, values that were written with another version are converted to that schema when read.
@@ -201,7 +206,7 @@ class Avro(_WithSchema[Any]):
 
     def encode(self, value: Any, ctx: SerdeContext) -> bytes:
         """Return the bytes of a value. Raises InvalidRecord."""
-        version = self._written_with(ctx)
+        version = self._writer_schema(ctx)
         schema, output = self._parsed[version.id], io.BytesIO()
         try:
             # The writer alone would turn 1.5 into 1 and "no" into true, and does not name the field.
@@ -215,25 +220,25 @@ class Avro(_WithSchema[Any]):
 
     def decode(self, data: bytes, _ctx: SerdeContext) -> Any:
         """Return the value of the bytes."""
-        schema_id, start = _head(data)
+        schema_id, start = _parse_schema_prefix(data)
         if schema_id not in self._parsed:
-            self._parsed[schema_id] = _run_without_loop(self._read(schema_id))
+            self._parsed[schema_id] = _run_without_loop(self._fetch_schema_by_id(schema_id))
         if self._own is not None and self._reader is None:
-            self._reader = _run_without_loop(self._parse(self._own, self._at_once))
+            self._reader = _run_without_loop(self._parse(self._own, self._blocking_admin))
         schema = self._parsed[schema_id]
         return self._library.schemaless_reader(io.BytesIO(data[start:]), schema, self._reader)
 
-    async def _load(self, version: SchemaVersion, admin: SchemaAdmin) -> None:
+    async def _compile_schema(self, version: SchemaVersion, admin: SchemaAdmin) -> None:
         assert version.schema is not None, "this is not a list"
         self._parsed[version.id] = await self._parse(version.schema, admin)
 
-    async def _read(self, schema_id: int) -> Any:
-        schema, _ = await self._at_once.get_schema_by_id(schema_id)
-        return await self._parse(schema, self._at_once)
+    async def _fetch_schema_by_id(self, schema_id: int) -> Any:
+        schema, _ = await self._blocking_admin.get_schema_by_id(schema_id)
+        return await self._parse(schema, self._blocking_admin)
 
     async def _parse(self, schema: Schema, admin: SchemaAdmin) -> Any:
         named: dict[str, Any] = {}
-        for _, used in await _used(schema, admin):
+        for _, used in await _referenced_schemas(schema, admin):
             self._library.parse_schema(json.loads(used.text), named_schemas=named)
         return self._library.parse_schema(json.loads(schema.text), named_schemas=named)
 
@@ -244,7 +249,7 @@ class ProtobufMessage(Protocol):
     DESCRIPTOR: Any
 
     def SerializeToString(self) -> bytes:  # noqa: N802 - Protobuf's name
-        """Return the bytes."""
+        """Serialize the message."""
 
     @classmethod
     def FromString(cls, data: bytes) -> Any:  # noqa: N802 - likewise
@@ -254,7 +259,7 @@ class ProtobufMessage(Protocol):
 M = TypeVar("M", bound=ProtobufMessage)
 
 
-class Protobuf(_WithSchema[M]):
+class Protobuf(_SchemaSerde[M]):
     """Serializes messages of a generated Protobuf class.
 
     The schema is the class's .proto file. `register` adds it to the subject if it is not there, and adds each
@@ -274,25 +279,25 @@ class Protobuf(_WithSchema[M]):
         super().__init__(client, None, subject=subject, register=register)
 
     def encode(self, value: M, ctx: SerdeContext) -> bytes:
-        """Return the bytes of a message. Raises InvalidRecord."""
+        """Serialize a message. Raises InvalidRecord."""
         if not isinstance(value, self._message):
             raise InvalidRecord(reason=f"expected {self._message.__name__}, not {type(value).__name__}")
-        return framed(self._written_with(ctx).id, value.SerializeToString(), self._position)
+        return framed(self._writer_schema(ctx).id, value.SerializeToString(), self._position)
 
     def decode(self, data: bytes, _ctx: SerdeContext) -> M:
         """Return the message."""
-        _, start = position_in(data, _head(data).start)
+        _, start = position_in(data, _parse_schema_prefix(data).start)
         found: M = self._message.FromString(data[start:])
         return found
 
-    async def _version(self, subject: str, admin: SchemaAdmin) -> SchemaVersion:
-        return await self._of_file(self._message.DESCRIPTOR.file, subject, admin)
+    async def _resolve_version(self, subject: str, admin: SchemaAdmin) -> SchemaVersion:
+        return await self._resolve_proto_file(self._message.DESCRIPTOR.file, subject, admin)
 
-    async def _of_file(self, file: Any, subject: str, admin: SchemaAdmin) -> SchemaVersion:
+    async def _resolve_proto_file(self, file: Any, subject: str, admin: SchemaAdmin) -> SchemaVersion:
         references = []
         for used in file.dependencies:
             if not used.name.startswith(BUILT_IN):
-                version = await self._of_file(used, used.name, admin)
+                version = await self._resolve_proto_file(used, used.name, admin)
                 references.append(SchemaReference(name=used.name, subject=used.name, version=version.version))
         text = b64encode(file.serialized_pb).decode()
         schema = Schema(text=text, kind="PROTOBUF", references=tuple(references))
@@ -307,7 +312,7 @@ def _schema_of(schema: str | Mapping[str, Any] | None, kind: Kind) -> Schema | N
     return Schema(text=schema if isinstance(schema, str) else json.dumps(schema), kind=kind)
 
 
-def _head(data: bytes) -> Framed:
+def _parse_schema_prefix(data: bytes) -> Framed:
     head = unframed(data)
     if head is None:
         raise ValueError("the message does not name its schema")
@@ -322,19 +327,23 @@ def _position(descriptor: Any) -> tuple[int, ...]:
     return (number,) if around is None else (*_position(around), number)
 
 
-async def _used(schema: Schema, admin: SchemaAdmin) -> list[tuple[str, Schema]]:
+async def _referenced_schemas(schema: Schema, admin: SchemaAdmin) -> list[tuple[str, Schema]]:
     """Return the schemas that `schema` references, each after its own references."""
     found: dict[str, Schema] = {}
     for reference in schema.references:
         if reference.name not in found:
             version = await admin.get_schema(reference.subject, reference.version, deleted=True)
             assert version.schema is not None, "this is not a list"
-            found |= {name: used for name, used in await _used(version.schema, admin) if name not in found}
+            found |= {
+                name: used
+                for name, used in await _referenced_schemas(version.schema, admin)
+                if name not in found
+            }
             found[reference.name] = version.schema
     return list(found.items())
 
 
-def _uri(name: str, own_id: object) -> str:
+def _resolve_reference_uri(name: str, own_id: object) -> str:
     """Resolve a reference of a JSON Schema whose `$id` is `own_id`, in the same way as brokers do."""
     if "://" in name or name.startswith("urn:"):
         return name

@@ -1,7 +1,7 @@
 """`client.stats()`: how much a client sends and receives, how fast, and what has failed.
 
-A program can also be told every few seconds, with `millpond.connect(on_stats=…)`, and hand the numbers to
-Prometheus with `ClientStats.prometheus`.
+A program can also receive the statistics every few seconds, with `millpond.connect(on_stats=…)`, and export
+them to Prometheus with `ClientStats.prometheus`.
 """
 
 from __future__ import annotations
@@ -39,8 +39,9 @@ class ClientStats:
     outcomes: Mapping[str, int]
 
     def send_time(self, share: float = 0.5) -> float | None:
-        """The seconds within which this share of the acknowledged records was acknowledged, rounded up to a
-        bound of `send_times`: 0.99 for 99 %. Infinite if it is more than all bounds, None without records.
+        """Return a quantile of the send latency in seconds: `share=0.99` is the 99th percentile. It is
+        rounded up to a bound of `send_times`, infinite if above all bounds, and None if no record was
+        acknowledged.
         """
         if not self.records_sent:
             return None
@@ -48,14 +49,14 @@ class ClientStats:
         return next((bound for bound, count in self.send_times.items() if count >= wanted), float("inf"))
 
     def as_dict(self) -> dict[str, Any]:
-        """Return an object for JSON."""
+        """Return the statistics as a dictionary that can be written as JSON."""
         return {**asdict(self), "send_times": {f"{bound:g}": n for bound, n in self.send_times.items()}}
 
     def prometheus(self) -> str:
         """Return the numbers in the text format of Prometheus, as the answer to a scrape."""
-        return "".join(f"{line}\n" for line in self._lines())
+        return "".join(f"{line}\n" for line in self._prometheus_lines())
 
-    def _lines(self) -> Iterator[str]:
+    def _prometheus_lines(self) -> Iterator[str]:
         def family(name: str, kind: str, text: str) -> Iterator[str]:
             yield f"# HELP millpond_client_{name} {text}"
             yield f"# TYPE millpond_client_{name} {kind}"
@@ -85,7 +86,7 @@ def _escape_label(text: str) -> str:
 
 
 def stats_of(counters: Counters, client_id: str) -> ClientStats:
-    """The numbers as they are now. May be called in any thread."""
+    """Return a snapshot of the counters. May be called in any thread."""
     return ClientStats(
         client_id=client_id,
         records_sent=counters.records_sent,
@@ -98,7 +99,7 @@ def stats_of(counters: Counters, client_id: str) -> ClientStats:
 
 
 class Reporter:
-    """Calls a function of the program every few seconds, and once more when the client is closed."""
+    """Calls the program's `on_stats` callback every few seconds, and once more when the client is closed."""
 
     def __init__(
         self, connection: Connection, on_stats: Callable[[ClientStats], object], interval_s: float
@@ -109,7 +110,7 @@ class Reporter:
         self._tasks = Tasks("client")
 
     def start(self) -> None:
-        """Begin to report."""
+        """Start the task that calls `on_stats`."""
         self._connection.adopt(self)
         self._tasks.keep(self._run, "stats")
 

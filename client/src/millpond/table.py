@@ -55,11 +55,11 @@ _within: Final = ContextVar[object]("millpond_on_change", default=None)
 """The call of `on_change` that the current task is in, or was started by."""
 
 
-class _Lost(Exception):
+class _RecordsLost(Exception):
     """Records that the table has read are no longer in the topic."""
 
 
-class _Keys:
+class _HashableKeyDeserializer:
     """A key deserializer that also fails for unhashable keys, such as lists."""
 
     def __init__(self, deserializer: Deserializer[Any]) -> None:
@@ -71,10 +71,10 @@ class _Keys:
         return key
 
 
-class _Follower(Consumer[K, V]):
+class _TableConsumer(Consumer[K, V]):
     """A table's consumer.
 
-    Raises _Lost where another consumer would continue: after records were lost, and when the topic was
+    Raises _RecordsLost where another consumer would continue: after records were lost, and when the topic was
     deleted and created again.
     """
 
@@ -88,7 +88,7 @@ class _Follower(Consumer[K, V]):
         return self._first_view.topics[self._subscription.topics[0]].topic_id
 
     def compacted_to(self, key: TopicPartition) -> int:
-        """Return the offset to read up to, before which the table may lack keys because of compaction."""
+        """Return the offset that the table must reach before compaction can no longer have hidden a key."""
         cursor = self._fetcher.cursors.get(key)
         return 0 if cursor is None else cursor.compacted_to
 
@@ -111,11 +111,11 @@ class _Follower(Consumer[K, V]):
     def _check(self) -> None:
         super()._check()
         if self._is_replaced:
-            raise _Lost
+            raise _RecordsLost
 
     def _diverged(self, found: FetchedDivergence) -> None:
         super()._diverged(found)
-        raise _Lost
+        raise _RecordsLost
 
 
 class Table(Openable, Mapping[K, V], Generic[K, V]):
@@ -151,7 +151,9 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         self._connection = connection
         self._on_change = on_change
         self._deserializers: dict[str, Any] = {
-            "key_deserializer": None if key_deserializer is None else _Keys(key_deserializer),
+            "key_deserializer": None
+            if key_deserializer is None
+            else _HashableKeyDeserializer(key_deserializer),
             "value_deserializer": value_deserializer,
         }
         decode_key, decode_value = (
@@ -179,7 +181,7 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         self._consumer, self._values = await self._read_all()
         self._tasks.keep(self._follow, "table")
 
-    async def _compacted_topic(self) -> TopicView:
+    async def _require_compacted_topic(self) -> TopicView:
         view = await self._connection.topic(self.topic, self._connection.deadline(None))
         if not view.compacted:
             raise InvalidRequest(
@@ -269,10 +271,10 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
             raise self._error
         deadline = self._connection.deadline(timeout)
         ack = await self._producer.send(self.topic, value, key=key, timeout=deadline.timeout)
-        if self._waits_for_caller:
+        if self._is_caller_in_on_change:
             return
         try:
-            await self._until(ack.partition, ack.offset + 1, deadline)
+            await self._wait_until_applied(ack.partition, ack.offset + 1, deadline)
         except MillpondError as ended:
             if ended.outcome is Outcome.UNKNOWN:
                 raise
@@ -288,27 +290,27 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         """
         if self._error is not None:
             raise self._error
-        if self._waits_for_caller:
+        if self._is_caller_in_on_change:
             raise InvalidRequest(reason="on_change cannot wait for its table, which waits for it")
         deadline = self._connection.deadline(timeout)
         doubts = self._doubts
         topic = await self._connection.topic(self.topic, deadline)
         questions = [OffsetQuestion(topic, number) for number in range(len(topic.partitions))]
         for key, answer in (await find_ends(self._connection, questions, deadline)).items():
-            await self._until(key.partition, answer.high_watermark, deadline)
+            await self._wait_until_applied(key.partition, answer.high_watermark, deadline)
             while (end := self._consumer.compacted_to(key)) > self._position(key.partition):
-                await self._until(key.partition, end, deadline)
+                await self._wait_until_applied(key.partition, end, deadline)
         self._doubts_settled = max(self._doubts_settled, doubts)
 
     @property
-    def _waits_for_caller(self) -> bool:
+    def _is_caller_in_on_change(self) -> bool:
         return self._call is not None and _within.get() is self._call
 
     def _position(self, partition: int) -> int:
         is_read = TopicPartition(self.topic, partition) in self._consumer._fetcher.cursors  # noqa: SLF001 - its reader
         return self._consumer.position(self.topic, partition) if is_read else 0
 
-    async def _until(self, partition: int, next_offset: int, deadline: Deadline) -> None:
+    async def _wait_until_applied(self, partition: int, next_offset: int, deadline: Deadline) -> None:
         """Wait until the table has applied all records below this offset."""
         while self._position(partition) < next_offset:
             if self._error is not None:
@@ -344,21 +346,21 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
 
     # --- following the topic ----------------------------------------------------------------------------
 
-    def _new_consumer(self) -> _Follower[K, V]:
-        consumer = _Follower[K, V](self._connection, self.topic, stop="end", **self._deserializers)
+    def _new_consumer(self) -> _TableConsumer[K, V]:
+        consumer = _TableConsumer[K, V](self._connection, self.topic, stop="end", **self._deserializers)
         consumer.on_idle = self._wake_read_waiters
         return consumer
 
-    async def _read_all(self) -> tuple[_Follower[K, V], TableValues]:
+    async def _read_all(self) -> tuple[_TableConsumer[K, V], TableValues]:
         """Read the topic up to its current end. Return the values, and the consumer to continue with."""
         while True:
-            has_grown = (await self._compacted_topic()).config.get("has_grown") == "true"
+            has_grown = (await self._require_compacted_topic()).config.get("has_grown") == "true"
             consumer, values = self._new_consumer(), TableValues(has_grown=has_grown)
             try:
                 await consumer
-                await self._read(consumer, values, None)
+                await self._apply_records(consumer, values, None)
                 consumer._go_on()  # noqa: SLF001 - one reader, for the table as it was and what comes
-            except _Lost:
+            except _RecordsLost:
                 await consumer.close()
             except BaseException:  # of any kind, also a cancellation; re-raised
                 await consumer.close()
@@ -366,25 +368,27 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
             else:
                 return consumer, values
 
-    async def _read(self, consumer: _Follower[K, V], values: TableValues, on_change: OnChange | None) -> None:
+    async def _apply_records(
+        self, consumer: _TableConsumer[K, V], values: TableValues, on_change: OnChange | None
+    ) -> None:
         """Apply the consumer's records until it has no more."""
         while True:
             try:
                 async for read in consumer.batches():
-                    batch = values.counting(read)
+                    batch = values.without_superseded(read)
                     values.apply(batch)
                     if on_change is not None:
-                        await self._tell(zip(batch.keys, batch.values, strict=True), on_change)
+                        await self._call_on_change(zip(batch.keys, batch.values, strict=True), on_change)
                     self._wake_read_waiters()
             except DeserializationError as error:
                 _log.error("table %s lacks a key: %s", self.topic, error)
                 record: Any = error.record
                 key = self._key_of(record)
-                is_known = key is not None and values.counts(key, record.partition, record.timestamp)
+                is_known = key is not None and values.track_newest(key, record.partition, record.timestamp)
                 if is_known and key in values.latest:
                     values.put(key, None, record.partition, record.offset)
                     if on_change is not None:
-                        await self._tell([(key, None)], on_change)
+                        await self._call_on_change([(key, None)], on_change)
                 self._wake_read_waiters()
             else:
                 return
@@ -403,16 +407,16 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
         while self._error is None:
             try:
                 try:
-                    await self._read(self._consumer, self._values, self._on_change)
-                except _Lost:
-                    await self._begin_anew()
+                    await self._apply_records(self._consumer, self._values, self._on_change)
+                except _RecordsLost:
+                    await self._reload()
             except Exception as error:  # any error stops the table, and is raised to later writers
                 if self._error is None:
                     _log.error("table %s is no longer updated: %r", self.topic, error)
                     self._error = error
                     self._wake_read_waiters()
 
-    async def _begin_anew(self) -> None:
+    async def _reload(self) -> None:
         """Read the topic again, because records that the table applied are no longer in it."""
         found, self._own_meanwhile = None, {}
         while found is None:
@@ -433,9 +437,9 @@ class Table(Openable, Mapping[K, V], Generic[K, V]):
             new = self._values.latest
             gone = [(key, None) for key in old.latest if key not in new]
             changed = [(key, value) for key, value in new.items() if differs(old.latest.get(key), value)]
-            await self._tell([*gone, *changed], self._on_change)
+            await self._call_on_change([*gone, *changed], self._on_change)
 
-    async def _tell(self, changes: Iterable[tuple[Any, Any]], on_change: OnChange) -> None:
+    async def _call_on_change(self, changes: Iterable[tuple[Any, Any]], on_change: OnChange) -> None:
         for key, value in changes:
             self._call = object()
             _within.set(self._call)

@@ -54,7 +54,7 @@ SETTINGS: Final = {
     "segment_bytes": str(16 << 20),
     "flush": "interval",
 }
-"""Settings of the topic for traces. A trace is not worth an fsync."""
+"""Settings of the traces topic. It is flushed at intervals, since a trace is not worth an fsync."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -166,19 +166,19 @@ class Exporter:
         self._otlp = None
         if tracing.otlp:
             endpoint = tracing.otlp if isinstance(tracing.otlp, str) else None
-            self._otlp = Collector(endpoint, partial(self._tell, "otlp"))
+            self._otlp = Collector(endpoint, partial(self._report_export_result, "otlp"))
 
     def start(self) -> None:
         """Trace the producers, consumers and workers that are created from now on."""
         connection = self._connection
-        around = Surroundings(self._record)
+        around = Surroundings(self._queue_span)
         connection.telemetry.tracer = Tracer(self._tracing.sample, connection.client_id, around)
         connection.adopt(self)
         self._tasks.keep(self._run, "traces")
         if self._otlp is not None:
             self._otlp.start()
 
-    def _record(self, span: Span) -> None:
+    def _queue_span(self, span: Span) -> None:
         if len(self._spans) < SPANS_MAX:
             self._spans.append(span)
         else:
@@ -199,23 +199,27 @@ class Exporter:
             if not spans:
                 return
             with suppress(MillpondError):  # the broker may be unreachable; only its spans are lost
-                spans += await self._of_brokers(spans)
+                spans += await self._fetch_broker_spans(spans)
             if self._tracing.on_spans is not None:
                 try:
                     self._tracing.on_spans(spans)
                 except Exception as error:  # an error in the program's callback must not end the export
-                    self._tell("on_spans", error)
+                    self._report_export_result("on_spans", error)
                 else:
-                    self._tell("on_spans", None)
+                    self._report_export_result("on_spans", None)
             if self._otlp is not None:
                 self._otlp.add(spans)
             if self._file is not None:
-                self._tell("file", await _error_of_work(asyncio.to_thread(self._file.write, spans)))
+                self._report_export_result(
+                    "file", await _error_of_work(asyncio.to_thread(self._file.write, spans))
+                )
             if self._tracing.stored:
-                self._tell("topic", await _error_of_work(self._store(spans)))
+                self._report_export_result("topic", await _error_of_work(self._write_to_topic(spans)))
 
-    async def _of_brokers(self, spans: Sequence[Span]) -> list[Span]:
-        """Return the brokers' spans for the records of these spans. Leaders keep the times for a while."""
+    async def _fetch_broker_spans(self, spans: Sequence[Span]) -> list[Span]:
+        """Return the brokers' spans for the records of these spans. Leaders keep the timings only for a
+        while.
+        """
         view, sent = self._connection.view, dict[TopicPartition, dict[int, Span]]()
         for span in spans:
             about = span.attributes
@@ -235,14 +239,14 @@ class Exporter:
             for span in broker_spans(sent[key][offset], times.appended_ms, times.acknowledged_ms)
         ]
 
-    def _tell(self, name: str, error: Exception | None) -> None:
+    def _report_export_result(self, name: str, error: Exception | None) -> None:
         if error is None:
             self._failed.discard(name)
         elif name not in self._failed:
             self._failed.add(name)
             _log.warning("traces are lost, because exporting them has failed (%s): %s", name, error)
 
-    async def _store(self, spans: Sequence[Span]) -> None:
+    async def _write_to_topic(self, spans: Sequence[Span]) -> None:
         if self._producer is None:
             await self._create_topic()
             producer = Producer[bytes, bytes](

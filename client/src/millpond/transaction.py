@@ -114,9 +114,9 @@ class Transaction(Changes):
         self._check_open()
         if not isinstance(consumer, GroupConsumer):
             raise InvalidConfig(key="group", reason="only a consumer with group= has offsets to commit")
-        await self._stage(consumer._binding, self._transactional.deadline(self._timeout))  # noqa: SLF001 - its other half
+        await self._stage_offsets(consumer._binding, self._transactional.deadline(self._timeout))  # noqa: SLF001 - its other half
 
-    async def _stage(self, binding: Binding, deadline: Deadline) -> None:
+    async def _stage_offsets(self, binding: Binding, deadline: Deadline) -> None:
         writes = self._require_writes()
         try:
             await binding.stage(self._transactional, writes, deadline)
@@ -156,7 +156,7 @@ class Transaction(Changes):
         self._is_decided, self._takes_changes = True, False
         deadline = self._transactional.deadline(self._timeout)
         try:
-            await self._complete(writes, deadline)
+            await self._write_changes_and_offsets(writes, deadline)
             await self._transactional.commit(writes, deadline)
         except BaseException as error:  # also if this call is cancelled
             if writes.is_in_doubt:
@@ -173,7 +173,7 @@ class Transaction(Changes):
             message.committed()  # the commit settled it on the broker, so the worker forgets it
         self._messages.clear()
 
-    async def _complete(self, writes: TransactionWrites, deadline: Deadline) -> None:
+    async def _write_changes_and_offsets(self, writes: TransactionWrites, deadline: Deadline) -> None:
         """Write the buffered changes and the offsets of bound consumers. The commit raises any refusal."""
         self._draft.enter()
         writes.followed.update(table.topic for table in self._tables())
@@ -183,7 +183,7 @@ class Transaction(Changes):
                 check_not_stranded(self._transactional, writes)
             for binding in self._bindings() if self._has_consumers else ():
                 if binding.is_declared and binding.belongs_to(self._transactional):
-                    await self._stage(binding, deadline)
+                    await self._stage_offsets(binding, deadline)
         except MillpondError as error:
             writes.failed(error)
 

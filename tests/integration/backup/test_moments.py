@@ -36,7 +36,7 @@ async def test_what_was_committed_behind_an_open_transaction_is_waited_for_or_th
     client, tmp_path, monkeypatch
 ):
     await client.admin.create_topic("invoices", partitions=1)
-    wait, waits = ends._wait, asyncio.Event()
+    wait, waits = ends._wait_for_open_transactions, asyncio.Event()
 
     async def at_once(*arguments, until):
         return await wait(*arguments, until=0.0)
@@ -53,12 +53,12 @@ async def test_what_was_committed_behind_an_open_transaction_is_waited_for_or_th
         async with slow.transaction() as transaction:
             await slow.send("invoices", b"aborted")
             await other.send("invoices", b"acknowledged")
-            monkeypatch.setattr(ends, "_wait", at_once)
+            monkeypatch.setattr(ends, "_wait_for_open_transactions", at_once)
             with pytest.raises(OperationTimeout, match="open in invoices-0"):
                 await back_up(client, store, topics=["invoices"])
             assert await writing.snapshots(store) == []
 
-            monkeypatch.setattr(ends, "_wait", noticed)
+            monkeypatch.setattr(ends, "_wait_for_open_transactions", noticed)
             saving = asyncio.create_task(back_up(client, store, topics=["invoices"]))
             await asyncio.wait_for(waits.wait(), 60)
             await transaction.abort()

@@ -60,7 +60,7 @@ async def test_a_backup_saves_all_but_a_partition_that_is_down_and_keeps_what_it
 
 
 async def test_a_damaged_partition_makes_a_snapshot_incomplete_until_it_can_be_read(tmp_path, monkeypatch):
-    take = RecordReader._take
+    take = RecordReader._read_response
 
     async def damaged(reader):
         if reader._topic.name == "prices":
@@ -74,7 +74,7 @@ async def test_a_damaged_partition_makes_a_snapshot_incomplete_until_it_can_be_r
     ):
         await fill(client)
         with monkeypatch.context() as patched:
-            patched.setattr(RecordReader, "_take", damaged)
+            patched.setattr(RecordReader, "_read_response", damaged)
             first = await back_up(client, store)
         (text,) = first.missing
         assert text.startswith("prices-0 is damaged")

@@ -231,7 +231,7 @@ async def test_a_failed_status_request_cancels_the_requests_to_other_brokers(
     """Rule 10."""
     one, two = pair
     two.stalled = True
-    ask, under_way = survey._ask, set()
+    ask, under_way = survey._ask_broker, set()
 
     async def asked(connection: Connection, broker: metadata_pb2.Broker, *rest: Any) -> Any:
         if broker.id == 1:
@@ -243,7 +243,7 @@ async def test_a_failed_status_request_cancels_the_requests_to_other_brokers(
         finally:
             under_way.remove(broker.id)
 
-    monkeypatch.setattr(survey, "_ask", asked)
+    monkeypatch.setattr(survey, "_ask_broker", asked)
     async with millpond.connect(one.address) as client:
         with pytest.raises(ExceptionGroup):
             await client.admin.status()

@@ -31,13 +31,13 @@ def topic(millpond_topic: str) -> str:
 @pytest.fixture
 def waiting(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
     """Set when somebody waits for an open transaction."""
-    wait, event = ends._wait, asyncio.Event()
+    wait, event = ends._wait_for_open_transactions, asyncio.Event()
 
     async def noticed(*arguments: Any, **named: Any) -> Any:
         event.set()
         return await wait(*arguments, **named)
 
-    monkeypatch.setattr(ends, "_wait", noticed)
+    monkeypatch.setattr(ends, "_wait_for_open_transactions", noticed)
     return event
 
 

@@ -210,7 +210,9 @@ async def test_a_serializer_finds_what_a_schema_names_relative_to_its_id(client,
     )
     orders, context = JsonSchema(client, subject=subject), millpond.SerdeContext("orders", "value")
     with monkeypatch.context() as patch:
-        patch.setattr("millpond.serde._used", AsyncMock(side_effect=BrokerNotReady(reason="no leader")))
+        patch.setattr(
+            "millpond.serde._referenced_schemas", AsyncMock(side_effect=BrokerNotReady(reason="no leader"))
+        )
         with pytest.raises(BrokerNotReady):
             orders.encode({"price": 9.5}, context)
     assert orders.encode({"price": 9.5}, context).endswith(b'{"price":9.5}')

@@ -403,7 +403,7 @@ async def test_a_consumer_that_is_dropped_with_its_last_records_has_not_finished
                         await until(lambda: consumer.finished)
                         lost += consumer.assignment
                         consumer._member._start_over()  # as when its session has ended
-                        consumer._take_events()
+                        consumer._apply_member_events()
     assert await numbers(client, names.target) == inputs
 
 

@@ -177,7 +177,7 @@ def installed(world: World) -> Iterator[None]:
         (Tasks, "keep", _start_once),  # a process that ends cancels its tasks for good
         # What a process that died had open is not to be delivered at our end.
         (process, "connections", _Forgetful()),
-        (Connection, "_until_loop_ends", _stays_open),  # nor whenever the garbage collector finds it
+        (Connection, "_close_when_loop_ends", _stays_open),  # nor whenever the garbage collector finds it
         # Workers watch their event loops from a thread, and take signals: simulated processes have neither.
         (taking, "watch", lambda _what: None),
         (millpond.worker, "on_sigterm", lambda *_told: nullcontext()),

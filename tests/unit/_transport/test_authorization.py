@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from millpond._transport.authorization import authorization_of, explained
+from millpond._transport.authorization import authorization_of, with_certificate_hint
 from millpond.errors import InvalidConfig, Unauthenticated
 
 TOKEN = f"mpt_aa_{'0' * 48}"
@@ -41,6 +41,6 @@ def test_a_token_is_a_text() -> None:
 
 def test_who_has_only_a_certificate_is_told_that_nobody_asked_for_it() -> None:
     refusal = Unauthenticated(reason="who are you")
-    assert explained(refusal, "Bearer x", has_certificate=True) is refusal
-    assert explained(refusal, None, has_certificate=False) is refusal
-    assert "tls.client_ca" in explained(refusal, None, has_certificate=True).reason
+    assert with_certificate_hint(refusal, "Bearer x", has_certificate=True) is refusal
+    assert with_certificate_hint(refusal, None, has_certificate=False) is refusal
+    assert "tls.client_ca" in with_certificate_hint(refusal, None, has_certificate=True).reason

@@ -90,7 +90,7 @@ def test_a_handler_that_stays_busy_costs_a_bounded_number_of_records(handler: Ke
     logs.stop()
     loop.close()
     assert handler.messages == [str(number) for number in range(5, KEPT_MAX + 5)]
-    assert not any(isinstance(each, thread_logs._Filter) for each in LOGGER.filters)
+    assert not any(isinstance(each, thread_logs._InterceptingFilter) for each in LOGGER.filters)
 
 
 def test_filters_of_the_program_still_count(handler: Kept) -> None:

@@ -30,14 +30,14 @@ def addresses_of(bootstrap: str) -> tuple[str, ...]:
 
 
 def _address_of(text: str) -> str:
-    host, port = _split(text, _without_scheme(text))
+    host, port = _split_host_and_port(text, _without_scheme(text))
     if not (port.isascii() and port.isdecimal() and len(port) <= 5 and 0 < int(port) < 1 << 16):
-        raise _invalid(text, f"has a port that is not a number from 1 to 65535; {HOW_TO_WRITE}")
+        raise _invalid_address_error(text, f"has a port that is not a number from 1 to 65535; {HOW_TO_WRITE}")
     if ":" in host:
         return f"[{host}]:{int(port)}"
-    name = _ascii(host)
+    name = _to_idna(host)
     if _HOST.fullmatch(name) is None:
-        raise _invalid(text, f"has no valid host name; {HOW_TO_WRITE}")
+        raise _invalid_address_error(text, f"has no valid host name; {HOW_TO_WRITE}")
     return f"{name}:{int(port)}"
 
 
@@ -47,17 +47,21 @@ def _without_scheme(text: str) -> str:
         return text
     scheme, rest = match[1].lower(), match[2].removesuffix("/")
     if scheme not in _SCHEMES:
-        raise _invalid(text, f"begins with {match[1]}://, which is not supported; {HOW_TO_WRITE}")
+        raise _invalid_address_error(
+            text, f"begins with {match[1]}://, which is not supported; {HOW_TO_WRITE}"
+        )
     return rest
 
 
-def _split(text: str, address: str) -> tuple[str, str]:
+def _split_host_and_port(text: str, address: str) -> tuple[str, str]:
     """Host and port of an address without a scheme; an IPv6 host without its brackets."""
     default = str(DEFAULT_PORT)
     if address.startswith("["):
         host, bracket, rest = address[1:].partition("]")
         if not bracket or not _is_ipv6(host) or (rest and not rest.startswith(":")):
-            raise _invalid(text, "is not an IPv6 address in brackets and a port, as in [::1]:7070")
+            raise _invalid_address_error(
+                text, "is not an IPv6 address in brackets and a port, as in [::1]:7070"
+            )
         return host, rest[1:] if rest else default
     host, colon, port = address.rpartition(":")
     if ":" not in host:
@@ -66,12 +70,14 @@ def _split(text: str, address: str) -> tuple[str, str]:
     is_port = _is_ipv6(host) and port.isdecimal()
     if is_port and _is_ipv6(address):
         both = f"[{host}]:{port}, or [{address}]:{default}"
-        raise _invalid(text, f"can be read in two ways; put brackets around the IPv6 address: {both}")
+        raise _invalid_address_error(
+            text, f"can be read in two ways; put brackets around the IPv6 address: {both}"
+        )
     if is_port:
         return host, port
     if _is_ipv6(address):
         return address, default
-    raise _invalid(text, f"has more than one colon and is not an IPv6 address; {HOW_TO_WRITE}")
+    raise _invalid_address_error(text, f"has more than one colon and is not an IPv6 address; {HOW_TO_WRITE}")
 
 
 def _is_ipv6(text: str) -> bool:
@@ -82,7 +88,7 @@ def _is_ipv6(text: str) -> bool:
     return text.isprintable()  # a zone may be of any characters
 
 
-def _ascii(host: str) -> str:
+def _to_idna(host: str) -> str:
     """The name in IDNA encoding, as resolvers need it; unchanged if it cannot be encoded."""
     try:
         return host if host.isascii() else host.encode("idna").decode("ascii")
@@ -90,5 +96,5 @@ def _ascii(host: str) -> str:
         return host
 
 
-def _invalid(text: str, reason: str) -> InvalidConfig:
+def _invalid_address_error(text: str, reason: str) -> InvalidConfig:
     return InvalidConfig(key="bootstrap", reason=f"the address {without_secrets(text)!r} {reason}")

@@ -19,10 +19,10 @@ class AsDict:
 def dict_of(data: Any, *, without: tuple[str, ...] = ()) -> dict[str, Any]:
     """Return the fields of a data class by name, in their order, as values for JSON. Bytes stay bytes."""
     names = (field.name for field in dataclasses.fields(data))
-    return {name: _plain(getattr(data, name)) for name in names if name not in without}
+    return {name: _to_json_value(getattr(data, name)) for name in names if name not in without}
 
 
-def _plain(value: Any) -> Any:
+def _to_json_value(value: Any) -> Any:
     if hasattr(value, "as_dict"):
         return value.as_dict()
     if dataclasses.is_dataclass(value):
@@ -30,9 +30,9 @@ def _plain(value: Any) -> Any:
     if hasattr(value, "_asdict"):  # a named tuple
         value = value._asdict()
     if isinstance(value, Mapping):
-        return {key: _plain(each) for key, each in value.items()}
+        return {key: _to_json_value(each) for key, each in value.items()}
     if isinstance(value, tuple | list):
-        return [_plain(each) for each in value]
+        return [_to_json_value(each) for each in value]
     if isinstance(value, datetime):
         return value.isoformat(timespec="milliseconds")
     return value

@@ -119,7 +119,7 @@ class ClusterView(NamedTuple):
             return self
         topics = {topic.name: topic for topic in update.topics}
         if not update.whole:
-            kept = _without(self.topics, set(update.removed_topic_ids))
+            kept = _without_removed_topics(self.topics, set(update.removed_topic_ids))
             kept.update(topics)
             topics = kept
         return ClusterView(
@@ -145,7 +145,7 @@ class ClusterView(NamedTuple):
         return None if leader is None else self.brokers.get(leader)
 
 
-def _without(topics: Mapping[str, TopicView], removed: set[bytes]) -> dict[str, TopicView]:
+def _without_removed_topics(topics: Mapping[str, TopicView], removed: set[bytes]) -> dict[str, TopicView]:
     if not removed and isinstance(topics, MappingProxyType):
         return topics.copy()
     return {topic.name: topic for topic in topics.values() if topic.topic_id not in removed}
@@ -185,6 +185,6 @@ class NotTrusted(str):
     __slots__ = ()
 
 
-def is_final(reason: str | None) -> bool:
-    """Whether an address cannot be used with the client's settings, however long it waits."""
+def is_permanent_failure(reason: str | None) -> bool:
+    """Whether `reason` means that an address can never be used with the client's settings."""
     return isinstance(reason, NotTrusted) or (isinstance(reason, Unreached) and reason.is_misdirected)

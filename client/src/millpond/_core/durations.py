@@ -19,7 +19,7 @@ Retries: TypeAlias = int | Sequence[Duration]
 RETRIES_MAX: Final = 200
 """The most retries of one message that brokers allow."""
 TTL_SECONDS_MAX: Final = 100 * 366 * 24 * 3600.0
-"""A hundred years. More is a mistake, such as a point in time."""
+"""The longest time to live: a hundred years. More is a mistake, such as a point in time."""
 _WAITS_SECONDS: Final = (5.0, 15.0, 60.0, 300.0, 900.0, 3600.0)
 """The waits before retries in a queue with default settings. The last one repeats."""
 

@@ -39,7 +39,7 @@ class Turns:
     """Alternates between priorities evenly, in proportion to their weights."""
 
     def __init__(self, weights: Mapping[str, float]) -> None:
-        """`weights` lists the most urgent priority first, which wins ties."""
+        """`weights` must list the most urgent priority first, which wins ties."""
         self.weights = weights
         self._credits = dict.fromkeys(weights, 0.0)
 

@@ -38,7 +38,7 @@ class DeadLetter(NamedTuple):
 def lanes(topic: str, known: Mapping[str, TopicView]) -> list[str]:
     """The topics that hold a queue's messages, the most urgent first."""
     names = [companion(topic, priority) for priority in PRIORITIES]
-    return [name for name in names if name == topic or _belongs(name, topic, known)]
+    return [name for name in names if name == topic or _is_companion_of(name, topic, known)]
 
 
 def dead_letters(topic: str, known: Mapping[str, TopicView]) -> list[str]:
@@ -51,7 +51,7 @@ def topics_of(topics: Sequence[str], priority: str, known: Mapping[str, TopicVie
     if priority == "normal":
         return [name for name in dict.fromkeys(topics) if name in known]
     names = ((topic, companion(topic, priority)) for topic in topics)
-    return [name for topic, name in names if name not in topics and _belongs(name, topic, known)]
+    return [name for topic, name in names if name not in topics and _is_companion_of(name, topic, known)]
 
 
 def dead_letters_of(topics: Iterable[str], known: Mapping[str, TopicView]) -> list[str]:
@@ -61,7 +61,7 @@ def dead_letters_of(topics: Iterable[str], known: Mapping[str, TopicView]) -> li
 
 def check_companion(name: str, owner: str, known: Mapping[str, TopicView]) -> None:
     """Raise InvalidRequest if an unrelated topic has the name of a priority topic of `owner` (rule Q8)."""
-    if name in known and owner in known and not _belongs(name, owner, known):
+    if name in known and owner in known and not _is_companion_of(name, owner, known):
         raise InvalidRequest(
             reason=f"{name!r} was created as a topic of its own, so that no worker of {owner!r} would get the"
             " message; delete it, and the first message of this priority creates the right one"
@@ -71,12 +71,16 @@ def check_companion(name: str, owner: str, known: Mapping[str, TopicView]) -> No
 def owner_of(name: str, known: Mapping[str, TopicView]) -> str:
     """Return the queue's main topic for a priority or dead-letter topic, and `name` for any other."""
     owner, _, kind = name.rpartition(".")
-    if owner in known and (kind in PRIORITIES or f".{kind}" == DEAD_LETTERS) and _belongs(name, owner, known):
+    if (
+        owner in known
+        and (kind in PRIORITIES or f".{kind}" == DEAD_LETTERS)
+        and _is_companion_of(name, owner, known)
+    ):
         return owner_of(owner, known)
     return name
 
 
-def _belongs(name: str, owner: str, known: Mapping[str, TopicView]) -> bool:
+def _is_companion_of(name: str, owner: str, known: Mapping[str, TopicView]) -> bool:
     if name not in known or owner not in known:
         return False
     return companion_id(known[name].topic_id, known[owner].topic_id) == known[name].topic_id

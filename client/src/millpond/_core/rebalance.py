@@ -46,8 +46,8 @@ def plan(
     """
     placement = _Placement(partitions, racks)
     for key, before in partitions.items():
-        placement.fit(key, min(replicas or len(before), len(racks)))
-    placement.even_out()
+        placement.set_replica_count(key, min(replicas or len(before), len(racks)))
+    placement.even_out_replicas()
     placement.even_out_leaders()
     return [
         Move(*key, tuple(partitions[key]), tuple(members))
@@ -65,33 +65,33 @@ class _Placement:
             for broker in members:
                 self._held[broker][key] = None
 
-    def _count(self, broker: int) -> int:
+    def _replica_count(self, broker: int) -> int:
         return len(self._held[broker])
 
-    def fit(self, key: TopicPartition, replicas: int) -> None:
+    def set_replica_count(self, key: TopicPartition, replicas: int) -> None:
         """Give a partition this many replicas."""
         members = self.members[key]
         while len(members) > replicas:
-            gone = max(members[1:], key=lambda broker: (self._count(broker), broker))
+            gone = max(members[1:], key=lambda broker: (self._replica_count(broker), broker))
             members.remove(gone)
             del self._held[gone][key]
         while len(members) < replicas:
             used = Counter(self._racks[broker] for broker in members)
             new = min(
                 (broker for broker in self._held if broker not in members),
-                key=lambda broker: (used[self._racks[broker]], self._count(broker), broker),
+                key=lambda broker: (used[self._racks[broker]], self._replica_count(broker), broker),
             )
             members.append(new)
             self._held[new][key] = None
-        while self._spread(members) < min(replicas, self._spread(self._held)):
+        while self._rack_count(members) < min(replicas, self._rack_count(self._held)):
             used = Counter(self._racks[broker] for broker in members)
             crowded = [broker for broker in members if used[self._racks[broker]] > 1]
             self._replace(
                 key,
-                max(crowded, key=lambda broker: (self._count(broker), broker)),
+                max(crowded, key=lambda broker: (self._replica_count(broker), broker)),
                 min(
                     (broker for broker in self._held if not used[self._racks[broker]]),
-                    key=lambda broker: (self._count(broker), broker),
+                    key=lambda broker: (self._replica_count(broker), broker),
                 ),
             )
 
@@ -100,26 +100,26 @@ class _Placement:
         del self._held[old][key]
         self._held[new][key] = None
 
-    def even_out(self) -> None:
+    def even_out_replicas(self) -> None:
         """Move replicas until no broker holds two more than another that could take one."""
-        while self._move_one():
+        while self._move_one_replica():
             pass
 
-    def _move_one(self) -> bool:
-        order = sorted(self._held, key=lambda broker: (self._count(broker), broker))
+    def _move_one_replica(self) -> bool:
+        order = sorted(self._held, key=lambda broker: (self._replica_count(broker), broker))
         for full in reversed(order):
             for spare in order:
-                if self._count(full) - self._count(spare) < 2:
+                if self._replica_count(full) - self._replica_count(spare) < 2:
                     break
                 for key in self._held[full]:
                     members = self.members[key]
                     after = [spare if broker == full else broker for broker in members]
-                    if spare not in members and self._spread(after) >= self._spread(members):
+                    if spare not in members and self._rack_count(after) >= self._rack_count(members):
                         self._replace(key, full, spare)
                         return True
         return False
 
-    def _spread(self, members: Iterable[int]) -> int:
+    def _rack_count(self, members: Iterable[int]) -> int:
         return len({self._racks[broker] for broker in members})
 
     def even_out_leaders(self) -> None:

@@ -56,7 +56,7 @@ def when_of(
         raise TypeError("schedule() takes exactly one of delay=, at=, cron= and every=")
     lives_ms = None if ttl is None else ttl_ms(ttl)
     if cron is not None:
-        return When(cron=_expression(cron), timezone=_zone_name(timezone), ttl_ms=lives_ms)
+        return When(cron=_normalize_cron(cron), timezone=_zone_name(timezone), ttl_ms=lives_ms)
     if every is not None:
         if _zone_name(timezone) != "UTC":
             raise ValueError("timezone is for cron; every counts in UTC")
@@ -69,7 +69,7 @@ def when_of(
     return When(delay_ms=delay_ms(delay), ttl_ms=lives_ms)
 
 
-def _expression(cron: str) -> str:
+def _normalize_cron(cron: str) -> str:
     if not isinstance(cron, str):
         raise TypeError(f"cron must be a str, not {type(cron).__name__}; every= takes an interval")
     fields = cron.split()

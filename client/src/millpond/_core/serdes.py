@@ -26,10 +26,10 @@ class Serde(Protocol[T]):
     """A serializer and deserializer in one object. Its methods get a context, which schemas need."""
 
     def encode(self, value: T, ctx: SerdeContext, /) -> bytes | None:
-        """Return the bytes of a value."""
+        """Serialize a key or value."""
 
     def decode(self, data: bytes, ctx: SerdeContext, /) -> T:
-        """Return the value of the bytes."""
+        """Deserialize a key or value."""
 
 
 Serializer = Callable[[T], bytes | None] | Serde[T]
@@ -41,7 +41,7 @@ Decode = Callable[[bytes, SerdeContext], Any]
 
 def encode_with(serializer: Serializer[Any], what: str) -> Encode:
     """Turn a callable or a Serde into one function. Raises TypeError, which names `what`, for others."""
-    method: Encode | None = _method(serializer, "encode")
+    method: Encode | None = _serde_method(serializer, "encode")
     if method is not None:
         return method
     if not callable(serializer):
@@ -50,8 +50,8 @@ def encode_with(serializer: Serializer[Any], what: str) -> Encode:
 
 
 def decode_with(deserializer: Deserializer[Any], what: str) -> Decode:
-    """Do the same as `encode_with`, for deserializers."""
-    method: Decode | None = _method(deserializer, "decode")
+    """Turn a deserializing callable or a Serde into one function. Raises TypeError as `encode_with` does."""
+    method: Decode | None = _serde_method(deserializer, "decode")
     if method is not None:
         return method
     if not callable(deserializer):
@@ -59,7 +59,7 @@ def decode_with(deserializer: Deserializer[Any], what: str) -> Decode:
     return lambda data, _: deserializer(data)
 
 
-def _method(serde: object, name: str) -> Any:
+def _serde_method(serde: object, name: str) -> Any:
     # `str` and `bytes` have methods of these names too. The types themselves are plain callables. An
     # instance, such as the name of an encoding, is neither a callable nor a Serde.
     return None if isinstance(serde, type | str | bytes) else getattr(serde, name, None)

@@ -10,20 +10,20 @@ from millpond.wire.errors import InvalidRequest
 from millpond.wire.record import TopicPartition
 
 
-class _Unread(dict[Any, Any]):
-    """The values of a table that has not been read. It must not look like an empty one."""
+class _UnopenedValues(dict[Any, Any]):
+    """Stands in for the values of a table that is not open. Lookups raise, so that it does not seem empty."""
 
-    def _refuse(self, *_: object) -> NoReturn:
+    def _raise_not_open(self, *_: object) -> NoReturn:
         raise InvalidRequest(reason="the table is not open: await it, or enter it with `async with`")
 
-    __getitem__ = __contains__ = __iter__ = __len__ = copy = _refuse
+    __getitem__ = __contains__ = __iter__ = __len__ = copy = _raise_not_open
 
 
 class TableValues:
     """A table's current value of each key. Other threads may read `latest` at any time."""
 
     def __init__(self, *, is_read: bool = True, has_grown: bool = False) -> None:
-        self.latest: dict[Any, Any] = {} if is_read else _Unread()
+        self.latest: dict[Any, Any] = {} if is_read else _UnopenedValues()
         self.is_read = is_read
         self.version = 0
         """Grows with each change."""
@@ -36,8 +36,8 @@ class TableValues:
         gained partitions: there, a key may be in several partitions, which are read in any order.
         """
 
-    def counts(self, key: Any, partition: int, timestamp: int) -> bool:
-        """Note a record. Return False if another partition has had a later one with its key."""
+    def track_newest(self, key: Any, partition: int, timestamp: int) -> bool:
+        """Record a key's latest write. Return False if another partition has a later record with that key."""
         if self._newest is None:
             return True
         newest = self._newest.get(key)
@@ -46,11 +46,11 @@ class TableValues:
         self._newest[key] = partition, timestamp
         return True
 
-    def counting(self, batch: RecordBatch[Any, Any]) -> RecordBatch[Any, Any]:
-        """Note records that were read, and return those that no other partition has superseded."""
+    def without_superseded(self, batch: RecordBatch[Any, Any]) -> RecordBatch[Any, Any]:
+        """Pass each record to `track_newest`, and return those that no other partition has superseded."""
         if self._newest is None:
             return batch
-        counts = list(map(self.counts, batch.keys, repeat(batch.partition), batch.timestamps))
+        counts = list(map(self.track_newest, batch.keys, repeat(batch.partition), batch.timestamps))
         values, offsets, timestamps, keys = (
             list(compress(column, counts))
             for column in (batch.values, batch.offsets, batch.timestamps, batch.keys)
@@ -88,7 +88,7 @@ class TableValues:
             ahead = self._ahead.get(key)
             is_overwritten = ahead is not None and ahead[0] == batch.partition and ahead[1] > offset
             is_new = offset >= position and not is_overwritten and index not in batch.errors
-            if is_new and self.counts(key, batch.partition, batch.timestamps[index]):
+            if is_new and self.track_newest(key, batch.partition, batch.timestamps[index]):
                 self._ahead[key] = batch.partition, offset
                 self._store(key, value)
 

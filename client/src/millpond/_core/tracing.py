@@ -138,10 +138,10 @@ class Tracer:
 
     def begin(self, name: str, parent: TraceContext, **attributes: Attribute) -> OpenSpan:
         """Begin a span below another one."""
-        context = TraceContext(parent.trace_id, f"{self._draw(SPAN_ID_BITS):016x}", state=parent.state)
+        context = TraceContext(parent.trace_id, f"{self._random_id(SPAN_ID_BITS):016x}", state=parent.state)
         return OpenSpan(self, context, parent.span_id, name, self.around.now_ns(), attributes)
 
-    def _draw(self, bits: int) -> int:
+    def _random_id(self, bits: int) -> int:
         return self.around.draw(bits) or 1  # an id of zeros is not valid
 
     # --- sending ----------------------------------------------------------------------------------------
@@ -156,7 +156,7 @@ class Tracer:
         if parent is None:
             if self.around.draw(32) >= self._sampled_below:
                 return headers
-            parent = TraceContext(f"{self._draw(TRACE_ID_BITS):032x}", "")
+            parent = TraceContext(f"{self._random_id(TRACE_ID_BITS):032x}", "")
         if not parent.is_sampled:
             return headers if given is not None else with_context(headers, parent)
         span = self.begin("publish", parent)
@@ -194,7 +194,16 @@ def broker_spans(sent: Span, appended_ms: float, acknowledged_ms: float) -> list
     about = {name: sent.attributes[name] for name in shared if name in sent.attributes}
     return [
         # Their ids are derived from the parent's, so that they are the same if they are made twice.
-        Span(sent.trace_id, _below(sent.span_id, number), sent.span_id, name, start_ns, end_ns, "", about)
+        Span(
+            sent.trace_id,
+            _child_span_id(sent.span_id, number),
+            sent.span_id,
+            name,
+            start_ns,
+            end_ns,
+            "",
+            about,
+        )
         for number, name, start_ns, end_ns in (
             (1, "append", begin_ns, middle_ns),
             (2, "commit", middle_ns, sent.end_ns),
@@ -202,7 +211,7 @@ def broker_spans(sent: Span, appended_ms: float, acknowledged_ms: float) -> list
     ]
 
 
-def _below(span_id: str, number: int) -> str:
+def _child_span_id(span_id: str, number: int) -> str:
     return f"{(int(span_id, 16) + number) % (1 << SPAN_ID_BITS) or number:016x}"
 
 
@@ -217,6 +226,6 @@ def batch_delivered(tracer: Tracer, group: str, batch: RecordBatch[Any, Any]) ->
 
 
 def reason_of(error: BaseException) -> str:
-    """The text of an error in a span."""
+    """Return the text that a span shows for an error."""
     name = error.code if isinstance(error, MillpondError) else type(error).__name__
     return f"{name}: {error}"

@@ -58,7 +58,7 @@ def opened(connection: OpenConnection) -> None:
     if not _is_prepared and multiprocessing is not None and multiprocessing.parent_process() is not None:
         from multiprocessing.util import Finalize  # noqa: PLC0415 - only needed in child processes
 
-        Finalize(None, _end_of_worker, exitpriority=LAST)
+        Finalize(None, _on_child_process_exit, exitpriority=LAST)
     _is_prepared = True
 
 
@@ -80,14 +80,14 @@ def warn_unclosed() -> None:
     warnings.warn("a millpond client was not closed", ResourceWarning, stacklevel=2)
 
 
-def _deliver(left_open: list[OpenConnection]) -> bool:
+def _deliver_all(left_open: list[OpenConnection]) -> bool:
     """Deliver the remaining records and report lost ones. Returns whether all were delivered."""
     hurried = getattr(sys, "last_type", None) is KeyboardInterrupt
     ends_at = process.monotonic() + max((each.timeout for each in left_open), default=0.0)
     for connection in left_open:
         left_s = INTERRUPTED_SECONDS if hurried else max(0.0, ends_at - process.monotonic())
         try:
-            _run(connection, left_s)
+            _deliver_connection(connection, left_s)
         except DeliveryFailed as failed:
             lose(failed)
         except BaseException:  # interrupted, or timed out: the remaining records are lost
@@ -101,7 +101,7 @@ def _deliver(left_open: list[OpenConnection]) -> bool:
     return told is None
 
 
-def _run(connection: OpenConnection, timeout: float) -> None:
+def _deliver_connection(connection: OpenConnection, timeout: float) -> None:
     if connection.loop.is_closed():
         raise ClientClosed(what="event loop")
     if connection.loop.is_running():
@@ -111,7 +111,7 @@ def _run(connection: OpenConnection, timeout: float) -> None:
         connection.loop.run_until_complete(connection.deliver(timeout))
 
 
-class _LostOutput:
+class _FailingStderr:
     """A wrapper of standard error whose last flush fails, so that Python exits with status 120.
 
     Python flushes standard error after all exit handlers have run.
@@ -130,16 +130,16 @@ class _LostOutput:
             raise OSError("records were not delivered")
 
 
-def _end() -> None:
+def _on_exit() -> None:
     left_open = list(process.connections)
-    if not _deliver(left_open):
-        sys.stderr = _LostOutput(sys.stderr)
+    if not _deliver_all(left_open):
+        sys.stderr = _FailingStderr(sys.stderr)
     if left_open:
         warn_unclosed()  # last: where warnings are errors, it raises
 
 
-def _end_of_worker() -> None:
-    if not _deliver(list(process.connections)):
+def _on_child_process_exit() -> None:
+    if not _deliver_all(list(process.connections)):
         sys.exit(LOST_STATUS)
 
 
@@ -148,5 +148,5 @@ def _after_fork() -> None:
     _is_prepared, _lost = False, None
 
 
-atexit.register(_end)
+atexit.register(_on_exit)
 os.register_at_fork(after_in_child=_after_fork)

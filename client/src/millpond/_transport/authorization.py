@@ -1,4 +1,4 @@
-"""What a client shows of itself with every call: a token, maybe from a file, or a name and password."""
+"""The credentials that a client sends with every call: a token, maybe from a file, or name and password."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PASSWORD_VARIABLE: Final = "MILLPOND_PASSWORD"  # noqa: S105 - the name of a var
 AUTHORIZATION_KEY: Final = "authorization"
 """Key in the metadata of every call. The value is that of the HTTP header of this name."""
 TOKEN_BYTES_MAX: Final = 4096
-"""How much of a token's file is read."""
+"""The most characters that are read from a token file."""
 READ_SECONDS: Final = 1.0
 """How often a token's file is read again, at most, while the token is accepted."""
 OUTDATED_SECONDS: Final = 2.0
@@ -29,8 +29,8 @@ OUTDATED_SECONDS: Final = 2.0
 
 
 class UserKey(NamedTuple):
-    """A user whose password a broker has checked: what `connect(user=…)` takes in place of a name and the
-    password. The key, in hexadecimal digits, is as secret as that.
+    """A user whose password a broker has verified. `connect(user=…)` accepts it in place of name and
+    password. `key`, in hexadecimal digits, is as secret as the password.
     """
 
     name: str
@@ -52,16 +52,16 @@ class TokenFile:
         self._value = self._read()
         self._read_at = time.monotonic()
         self._outdated_at = -math.inf
-        """When the latest call ended that had shown an earlier token."""
+        """When the latest call ended that had sent an earlier token."""
 
     def current(self) -> str:
-        """Return the value to send."""
+        """Return the authorization header, re-reading the file at most once in READ_SECONDS."""
         if time.monotonic() - self._read_at >= READ_SECONDS:
             self._refresh()
         return self._value
 
     def ended(self, shown: str) -> None:
-        """Note that a call with this value has ended, maybe because it was refused."""
+        """Record that a call with the header `shown` has ended, maybe because it was refused."""
         if shown != self._value:
             self._outdated_at = time.monotonic()
 
@@ -85,7 +85,7 @@ class TokenFile:
         except (OSError, ValueError) as error:  # ValueError: a NUL in the path
             reason = error.strerror if isinstance(error, OSError) else error
             raise InvalidConfig(key=self._key, reason=f"{self._path} cannot be read: {reason}") from None
-        return _bearer(self._key, text, f"the text in {self._path} is not a token")
+        return _bearer_header(self._key, text, f"the text in {self._path} is not a token")
 
 
 Authorization = str | TokenFile | None
@@ -98,7 +98,7 @@ def authorization_of(
     user: tuple[str, str] | None = None,
     token_file: str | os.PathLike[str] | None = None,
 ) -> Authorization:
-    """Return what the client shows. Without arguments, it comes from `environ`.
+    """Return the client's credentials. Without further arguments, they come from `environ`.
 
     Raises InvalidConfig, which never repeats the secret.
     """
@@ -110,45 +110,45 @@ def authorization_of(
         if token is not None:
             raise InvalidConfig(key="user", reason="cannot be combined with a token")
         if isinstance(user, UserKey):
-            return f"Scram {_encoded(*user)}"
-        return _basic(*user)
+            return f"Scram {_encode_credentials(*user)}"
+        return _basic_header(*user)
     if token is not None and not isinstance(token, str):
         raise TypeError(f"token must be a str, not {type(token).__name__}")
     key, text = ("token", token) if token is not None else (TOKEN_VARIABLE, environ.get(TOKEN_VARIABLE, ""))
     if text := text.strip():
-        return _bearer(key, text, "is not a token")
+        return _bearer_header(key, text, "is not a token")
     if token is None and (path := environ.get(TOKEN_FILE_VARIABLE)):
         return TokenFile(path, TOKEN_FILE_VARIABLE)
-    return _of_user_in(environ)
+    return _basic_header_from_environ(environ)
 
 
-def _bearer(key: str, text: str, flaw: str) -> str:
+def _bearer_header(key: str, text: str, flaw: str) -> str:
     if token_id_of(text) is None:
         raise InvalidConfig(key=key, reason=f"{flaw}: give all of it, as `millpond token create` printed it")
     return f"Bearer {text}"
 
 
-def _of_user_in(environ: Mapping[str, str]) -> str | None:
+def _basic_header_from_environ(environ: Mapping[str, str]) -> str | None:
     name, password = environ.get(USER_VARIABLE, ""), environ.get(PASSWORD_VARIABLE, "")
     if name and not password:
         raise InvalidConfig(key=PASSWORD_VARIABLE, reason=f"is not set, but {USER_VARIABLE} is")
-    return _basic(name, password) if name else None
+    return _basic_header(name, password) if name else None
 
 
-def _basic(name: str, password: str) -> str:
+def _basic_header(name: str, password: str) -> str:
     if ":" in name:
         raise InvalidConfig(key="user", reason="has a colon, which user names may not have")
-    return f"Basic {_encoded(name, password)}"
+    return f"Basic {_encode_credentials(name, password)}"
 
 
-def _encoded(name: str, secret: str) -> str:
+def _encode_credentials(name: str, secret: str) -> str:
     return base64.b64encode(f"{name}:{secret}".encode()).decode()
 
 
-def explained(
+def with_certificate_hint(
     refusal: Unauthenticated, authorization: Authorization, *, has_certificate: bool
 ) -> Unauthenticated:
-    """Say of a client that has only a certificate why that did not help."""
+    """Add to a refusal why a client's certificate did not help, if that was its only credential."""
     if authorization is not None or not has_certificate:
         return refusal
     unused = "the certificate of this client was not asked for, because the brokers have no tls.client_ca"

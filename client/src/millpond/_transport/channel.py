@@ -30,7 +30,7 @@ from millpond.wire.errors import (
 )
 
 MESSAGE_BYTES_MAX: Final = 32 << 20
-"""The limit on both ends: the largest batch and some room around it."""
+"""The message size limit of client and broker: the largest batch, plus room for framing."""
 
 KEEPALIVE_MS: Final = 10_000
 """After this time without incoming data, the client pings the broker."""
@@ -105,8 +105,8 @@ class Link:
             return grpc.aio.insecure_channel(self.address, options=_OPTIONS)
         return grpc.aio.secure_channel(self.address, self._credentials, options=_OPTIONS)
 
-    def _renew(self) -> None:
-        """Use newer certificates, if their files have changed since this client was connected."""
+    def _reload_certificates(self) -> None:
+        """Reopen the channel if the certificate files have changed since it was opened."""
         self._is_lost = False
         if self._tls is not None:
             self._tls.refresh()
@@ -128,7 +128,7 @@ class Link:
         try:
             # gRPC computes deadlines from `time.time()`, which a test library may have changed.
             deadline_s = timeout + wall_clock_ahead_s()
-            return await self._begin(multicallable, request, timeout=deadline_s)
+            return await self._start_call(multicallable, request, timeout=deadline_s)
         except grpc.aio.AioRpcError as error:
             raise self.error_of(error, method, timeout) from None
         except asyncio.CancelledError:
@@ -140,7 +140,7 @@ class Link:
             raise
 
     def call_now(self, service: ServiceDescriptor, method: str, request: Any, timeout: float) -> Any:
-        """The same for a caller that cannot await, on a connection of its own, which ends with the call."""
+        """Like `call`, but blocking, for a caller that cannot await. It uses a temporary connection."""
         self._check()
         descriptor = service.methods_by_name[method]
         with (
@@ -164,16 +164,16 @@ class Link:
     def stream(self, service: ServiceDescriptor, method: str) -> Any:
         """Open a bidirectional stream (grpc.aio.StreamStreamCall). `error_of` converts its errors."""
         self._check()
-        return self._begin(self._callable(service, method, "stream_stream"))
+        return self._start_call(self._callable(service, method, "stream_stream"))
 
     def raw_stream(self, service: ServiceDescriptor, method: str) -> Any:
         """Open a stream of serialized messages, which the broker may offer a direct connection."""
         self._check()
         multicallable = self._callable(service, method, "stream_stream", is_raw=True)
         if not self._is_direct:
-            return self._begin(multicallable)
+            return self._start_call(multicallable)
         wished = wish(self.address.rpartition(":")[2], is_encrypted=self._tls is not None)
-        return self._begin(multicallable, more=((WISH_KEY, wished),))
+        return self._start_call(multicallable, more=((WISH_KEY, wished),))
 
     async def connect_directly(self, offer: Offer) -> FrameSocket:
         """Return the connection that the broker has offered for a stream. Raises OSError."""
@@ -193,9 +193,9 @@ class Link:
     def watch(self, service: ServiceDescriptor, method: str, request: Any) -> Any:
         """Open a stream of responses to one request (grpc.aio.UnaryStreamCall)."""
         self._check()
-        return self._begin(self._callable(service, method, "unary_stream"), request)
+        return self._start_call(self._callable(service, method, "unary_stream"), request)
 
-    def _begin(
+    def _start_call(
         self,
         multicallable: Any,
         *request: Any,
@@ -225,7 +225,7 @@ class Link:
         if code is grpc.StatusCode.DEADLINE_EXCEEDED:
             return OperationTimeout(what=f"{what} at {self.address}", timeout=timeout)
         if code is grpc.StatusCode.UNAVAILABLE:
-            return ClusterUnavailable(tried={self.address: _brief(details)})
+            return ClusterUnavailable(tried={self.address: _shorten_reason(details)})
         if code is grpc.StatusCode.UNIMPLEMENTED:
             return UnsupportedFormat(
                 what=f"{self.address} does not support {what}: upgrade it, if it is a millpond broker"
@@ -238,8 +238,8 @@ class Link:
             return ClusterUnavailable(tried={self.address: "the call was cancelled"})
         return InternalError(reason=f"{what} at {self.address}: {code.name} {details}")
 
-    async def explained(self, error: grpc.aio.AioRpcError, what: str) -> MillpondError:
-        """Like `error_of`, but if no connection was made, find out whether that is a matter of encryption."""
+    async def diagnose_error(self, error: grpc.aio.AioRpcError, what: str) -> MillpondError:
+        """Like `error_of`, but if no connection was made, check whether TLS is the reason."""
         told = self.error_of(error, what)
         if (
             isinstance(told, ClusterUnavailable)
@@ -252,7 +252,7 @@ class Link:
 
     def _callable(self, service: ServiceDescriptor, method: str, kind: str, *, is_raw: bool = False) -> Any:
         if self._is_lost:
-            self._renew()
+            self._reload_certificates()
         key = service.full_name, method, is_raw
         if (found := self._callables.get(key)) is None:
             descriptor = service.methods_by_name[method]
@@ -285,9 +285,9 @@ async def read_within(call: Any, seconds: float | None) -> Any:
 
 
 _WRITE_FAILED: Final = "Internal error from Core"
-"""What gRPC itself says if a write failed because the stream had just ended. Why it ended is lost."""
+"""gRPC's error text for a write that failed because the stream had just ended. It hides why it ended."""
 _NEVER_CONNECTED: Final = "failed to connect"
-_BRIEFLY: Final = (
+_SHORT_REASONS: Final = (
     ("http1.x server", Unreached.HTTP_PORT),
     ("failed parsing http/2", "something that does not speak gRPC answers there"),
     ("connection refused", Unreached.REFUSED),
@@ -297,13 +297,13 @@ _BRIEFLY: Final = (
 )
 
 
-def _brief(details: str) -> str:
+def _shorten_reason(details: str) -> str:
     """Shorten grpc's description of a failed connection."""
     text = details.lower()
     if "connection refused" in text and _NEVER_CONNECTED not in text:
         # A firewall rejected an established connection, so earlier messages may have arrived.
         return "connection broken"
-    for words, told in _BRIEFLY:
+    for words, told in _SHORT_REASONS:
         if words in text:
             return told
     return details or "unavailable"

@@ -18,12 +18,12 @@ import grpc.aio
 from google.protobuf.descriptor import ServiceDescriptor
 
 from millpond._core.addresses import addresses_of
-from millpond._core.cluster_view import ClusterView, NotReady, TopicView, Unreached, is_final
+from millpond._core.cluster_view import ClusterView, NotReady, TopicView, Unreached, is_permanent_failure
 from millpond._core.counters import Telemetry
 from millpond._core.durations import Duration, in_seconds
 from millpond._core.retry import Backoff, Deadline
 from millpond._transport import at_exit, process
-from millpond._transport.authorization import Authorization, explained
+from millpond._transport.authorization import Authorization, with_certificate_hint
 from millpond._transport.channel import Link, may_have_arrived, read_within
 from millpond._transport.convert import update_of
 from millpond._transport.own_loop import OwnLoop
@@ -64,7 +64,9 @@ WATCH_FIRST_SECONDS: Final = 3.0
 WATCH_BEHIND_SECONDS: Final = 3.0
 """How long a broker's metadata may be older than the client's before the client tries the next address."""
 TOO_LATE_SECONDS: Final = 0.05
-"""With less time left there is no further attempt, which would only hide why the previous one failed."""
+"""With less time than this left, no further attempt is made, since it would only hide why the previous one
+failed.
+"""
 ATTEMPT_SECONDS: Final = 10.0
 """How long one broker may take for a call before the next is tried, if the call has time left."""
 SILENT_SECONDS: Final = 2.0
@@ -85,13 +87,13 @@ WARN_AFTER_SECONDS: Final = 1.0
 RETRY: Final = Backoff(first_s=0.05, factor=2.0, max_s=1.0)
 """Pauses between rounds over all addresses. A restarted broker is found within a second."""
 REFUSED_AGAIN_SECONDS: Final = 5.0
-"""The pause before a client asks again for metadata after a broker did not know it."""
+"""The pause before a client asks again for metadata after a broker refused its credentials."""
 
 NOTHING: Final = metadata_pb2.DescribeRequest(topics=["."])
 """Asks for a topic with an invalid name, so that the answer has brokers but no topics."""
 
 _running_loop: Final = asyncio._get_running_loop  # noqa: SLF001 - documented, and raises nothing
-"""Returns None if no loop runs. The program may then still start the client's own loop again."""
+"""Returns the running loop, or None. Without one, the program may still start the client's loop again."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -102,7 +104,7 @@ def patience_s(idle_s: float) -> float | None:
 
 
 @contextmanager
-def _doubting(unanswered: Sized) -> Iterator[None]:
+def _unknown_outcome_if_unanswered(unanswered: Sized) -> Iterator[None]:
     """Give an error that leaves the block an unknown outcome if `unanswered` is not empty by then."""
     try:
         yield
@@ -123,7 +125,7 @@ class ExitWork(Protocol):
     """What a child has to do before the program ends: deliver buffered records, or leave a group."""
 
     async def deliver(self, timeout: float) -> None:
-        """Do it. A producer stays open if that succeeds, and raises DeliveryFailed otherwise."""
+        """Do the exit work. A producer stays open if that succeeds, and raises DeliveryFailed otherwise."""
 
     @property
     def undelivered(self) -> int:
@@ -148,7 +150,7 @@ class Connection:
         self._tls = tls
         self._authorization = authorization
         self._refusal: Unauthenticated | None = None
-        """Why the last broker that was asked for metadata does not know this client."""
+        """The authentication error from the last broker that was asked for metadata, if any."""
         self.timeout = timeout
         """The default timeout of calls in seconds."""
         self.view = ClusterView()
@@ -166,7 +168,7 @@ class Connection:
         self.loop = self._loop = asyncio.get_running_loop()
         self._is_shared = isinstance(self._loop, OwnLoop)
         """Whether the loop runs in a thread of its own, for synchronous clients."""
-        self._guard: AsyncGenerator[None, None] | None = self._until_loop_ends()
+        self._guard: AsyncGenerator[None, None] | None = self._close_when_loop_ends()
         self._changed: asyncio.Future[None] = self._loop.create_future()
         """Completed at the next change of the view, and on close."""
         self._tried: dict[str, str] = {}
@@ -298,7 +300,7 @@ class Connection:
             if self._guard is not None:
                 await self._guard.aclose()
 
-    async def _until_loop_ends(self) -> AsyncGenerator[None, None]:
+    async def _close_when_loop_ends(self) -> AsyncGenerator[None, None]:
         """Close the connection at the end of its event loop if the program did not.
 
         `asyncio.run` closes open async generators after it has cancelled the remaining tasks, and waits for
@@ -335,7 +337,7 @@ class Connection:
             await self._close_children(errors, deadline)
         finally:
             self._closed = True
-            self._tell()
+            self._wake_view_waiters()
             try:
                 # After a cancellation some children are still open. Now that the client is closed, this is
                 # quick.
@@ -369,7 +371,7 @@ class Connection:
         return deadline.left_s(self._loop.time())
 
     @contextmanager
-    def _named(self, what: str, deadline: Deadline) -> Iterator[None]:
+    def _as_operation_timeout(self, what: str, deadline: Deadline) -> Iterator[None]:
         try:
             yield
         except TimeoutError as error:
@@ -391,7 +393,7 @@ class Connection:
     async def until(self, holds: Callable[[ClusterView], bool], deadline: Deadline, what: str) -> ClusterView:
         """Wait for the first view that satisfies `holds`. Raises OperationTimeout, which names `what`."""
         self.check()
-        with self._named(what, deadline):
+        with self._as_operation_timeout(what, deadline):
             async with asyncio.timeout_at(deadline.at):
                 while not holds(self.view):
                     await asyncio.shield(self._changed)
@@ -403,7 +405,7 @@ class Connection:
         return await self.until(lambda view: view.version > version, deadline, "waiting for metadata")
 
     def changed(self) -> asyncio.Future[None]:
-        """Done when the view that is current now changes, or the connection closes."""
+        """Return a future that completes at the next change of the view, or when the connection closes."""
         return asyncio.shield(self._changed)
 
     async def topic(self, name: str, deadline: Deadline) -> TopicView:
@@ -449,11 +451,11 @@ class Connection:
         """Whether no known address can ever be used with the settings of this client."""
         if self.view.version >= 0 or self._refusal is not None:
             return self.view.version < 0
-        return all(is_final(self._tried.get(each)) for each in self._candidates())
+        return all(is_permanent_failure(self._tried.get(each)) for each in self._known_addresses())
 
     def tried(self) -> dict[str, str]:
         """The last error of each known address."""
-        return {address: self._tried.get(address, "no answer") for address in self._candidates()}
+        return {address: self._tried.get(address, "no answer") for address in self._known_addresses()}
 
     def _warn_unreachable(self, tried: dict[str, str], since: float) -> None:
         """Log once that callers wait for unreachable brokers, WARN_AFTER_SECONDS after that began."""
@@ -499,9 +501,10 @@ class Connection:
         tried: dict[str, str] = {}
         unanswered = [] if unanswered is None else unanswered
         rounds, began = 0, self._loop.time()
-        with _doubting(unanswered if service is not METADATA else ()):  # reading metadata changes nothing
+        # Reading metadata changes nothing.
+        with _unknown_outcome_if_unanswered(unanswered if service is not METADATA else ()):
             while True:
-                for address in self._candidates():
+                for address in self._known_addresses():
                     link, seconds = self.link(address), min(self.left_s(deadline), attempt_s)
                     try:
                         answer = await self._attempt(link, service, method, request, seconds)
@@ -509,7 +512,7 @@ class Connection:
                         # ClientClosed means here that the client was closed while the request was in flight.
                         if may_have_arrived(error) or isinstance(error, ClientClosed):
                             unanswered.append(address)
-                        tried[address] = self._why_next(error, address, method, deadline, tried)
+                        tried[address] = self._reason_to_try_next(error, address, method, deadline, tried)
                     else:
                         if accept is None or accept(answer):
                             return answer
@@ -523,7 +526,7 @@ class Connection:
                 except OperationTimeout:
                     raise ClusterUnavailable(tried=tried) from None
 
-    def _why_next(
+    def _reason_to_try_next(
         self, error: MillpondError, address: str, method: str, deadline: Deadline, tried: dict[str, str]
     ) -> str:
         """Return why `call_any` goes on to the next broker after this error, or raise what ends the call."""
@@ -570,7 +573,7 @@ class Connection:
             except MillpondError:
                 self.check()  # any other error is an answer
 
-    def _candidates(self) -> tuple[str, ...]:
+    def _known_addresses(self) -> tuple[str, ...]:
         """All known addresses without duplicates: the watched one, the cluster's, and the bootstrap ones."""
         first = () if self._watched is None else (self._watched,)
         brokers = (broker.address for broker in self.view.brokers.values())
@@ -583,17 +586,17 @@ class Connection:
         failures, began = 0, self._loop.time()
         last: str | None = None
         while True:
-            candidates = self._candidates()
+            candidates = self._known_addresses()
             # Go round all addresses, continuing after the one that failed last.
             at = candidates.index(last) + 1 if last in candidates else 0
             last = candidates[at % len(candidates)]
             if await self._watch(last):
                 failures, self._is_warned, self._refusal = 0, False, None
                 self._tried.clear()
-                candidates = self._candidates()
+                candidates = self._known_addresses()
             failures += 1
             if self.is_misdirected:
-                self._tell()
+                self._wake_view_waiters()
             if failures % len(candidates) == 0:
                 if self.view.version < 0 and not self.is_misdirected:
                     # While `open` waits. Later, waiting calls log their own warning.
@@ -613,7 +616,7 @@ class Connection:
                 if not heard:
                     patience = patience_s(update.idle_ms / 1000)
                 if update.HasField("changed"):
-                    self._apply(update, whole=not heard)
+                    self._apply_update(update, whole=not heard)
                     version = update.changed.version
                 heard, self._watched = True, address
                 if version >= self.view.version:
@@ -626,7 +629,7 @@ class Connection:
         except TimeoutError:
             self._tried[address] = f"connected, but no answer within {patience:g} s"
         except grpc.aio.AioRpcError as error:
-            told = await self.link(address).explained(error, "Watch")
+            told = await self.link(address).diagnose_error(error, "Watch")
             tried = told.tried.get(address) if isinstance(told, ClusterUnavailable) else None
             if isinstance(told, UnsupportedFormat):
                 tried = Unreached.PEER_PORT
@@ -634,7 +637,9 @@ class Connection:
                 tried = NotReady(told)
             elif isinstance(told, Unauthenticated):
                 has_certificate = self._tls is not None and self._tls.files.certificate is not None
-                self._refusal = explained(told, self._authorization, has_certificate=has_certificate)
+                self._refusal = with_certificate_hint(
+                    told, self._authorization, has_certificate=has_certificate
+                )
             self._tried[address] = tried or str(told)
         except (ValueError, TypeError) as error:  # only this broker's metadata is invalid
             self._tried[address] = f"invalid metadata: {error}"
@@ -644,11 +649,11 @@ class Connection:
             call.cancel()
         return heard
 
-    def _apply(self, update: metadata_pb2.MetadataUpdate, *, whole: bool) -> None:
+    def _apply_update(self, update: metadata_pb2.MetadataUpdate, *, whole: bool) -> None:
         self.view = self.view.updated(update_of(update, whole=whole))
-        self._tell()
+        self._wake_view_waiters()
 
-    def _tell(self) -> None:
+    def _wake_view_waiters(self) -> None:
         changed, self._changed = self._changed, self._loop.create_future()
         if not changed.done():
             changed.set_result(None)

@@ -24,7 +24,7 @@ CLIENT_ID_METADATA_KEY: Final = "millpond-client-id"
 
 
 def call_metadata(client_id: str, authorization: str | None) -> tuple[tuple[str, str | bytes], ...]:
-    """The metadata of every call, which say who calls."""
+    """Return the gRPC metadata for every call: the credentials and the client id."""
     shown = () if authorization is None else ((AUTHORIZATION_KEY, authorization),)
     if client_id.isascii() and client_id.isprintable():
         return (*shown, (CLIENT_ID_METADATA_KEY, client_id))
@@ -36,7 +36,7 @@ _CLASSES: Final[Mapping[int, type[MillpondError]]] = types.MappingProxyType(
 )
 
 
-def _fields(cls: type[MillpondError]) -> Mapping[str, tuple[Any, bool]]:
+def _fact_types(cls: type[MillpondError]) -> Mapping[str, tuple[Any, bool]]:
     """The facts of an error class by name: the type of each, and whether it is required."""
     hints = typing.get_type_hints(cls)
     return {
@@ -45,7 +45,7 @@ def _fields(cls: type[MillpondError]) -> Mapping[str, tuple[Any, bool]]:
     }
 
 
-_FIELDS: Final = types.MappingProxyType({number: _fields(cls) for number, cls in _CLASSES.items()})
+_FIELDS: Final = types.MappingProxyType({number: _fact_types(cls) for number, cls in _CLASSES.items()})
 
 
 def error_of(detail: errors_pb2.ErrorDetail) -> MillpondError:
@@ -61,7 +61,7 @@ def error_of(detail: errors_pb2.ErrorDetail) -> MillpondError:
     facts = dict(detail.facts)
     return cls(
         **{
-            name: _fact(kind, facts.get(name), detail.message)
+            name: _parse_fact(kind, facts.get(name), detail.message)
             for name, (kind, required) in _FIELDS[detail.code].items()
             if required or name in facts
         }
@@ -79,7 +79,7 @@ def error_in(metadata: Any) -> MillpondError | None:
     return None
 
 
-def _fact(kind: Any, text: str | None, message: str) -> Any:
+def _parse_fact(kind: Any, text: str | None, message: str) -> Any:
     """Convert `text` to a value of `kind`. Missing or invalid text gives an empty value."""
     choices = typing.get_args(kind) if isinstance(kind, types.UnionType) else (kind,)
     if type(None) in choices and text is None:
@@ -136,12 +136,14 @@ def topic_of(topic: metadata_pb2.Topic) -> TopicView:
         tuple(partitions),
         topic.replicas,
         topic.min_insync,
-        types.MappingProxyType(_config(topic.config)),
+        types.MappingProxyType(_user_facing_config(topic.config)),
     )
 
 
-def _config(texts: Mapping[str, str]) -> dict[str, str]:
-    """The settings under the names that users give them: older clients need another one for `both`."""
+def _user_facing_config(texts: Mapping[str, str]) -> dict[str, str]:
+    """Return a topic's settings as users write them. Brokers send `both` as `compact,delete` for older
+    clients.
+    """
     config = dict(texts)
     if config.get("cleanup_policy") == "compact,delete":
         config["cleanup_policy"] = "both"

@@ -19,7 +19,7 @@ from millpond._transport.tls import ClientTls
 from millpond.wire.errors import MillpondError
 
 PORTS_APART: Final = 10
-"""How far apart the brokers of `millpond up` are."""
+"""The difference between the ports of consecutive brokers of `millpond up`."""
 OTHERS: Final = 2
 """How many other brokers are tried. By default `millpond up` starts three in all."""
 POLL_SECONDS: Final = 1.0
@@ -38,7 +38,7 @@ async def default_bootstrap(
     default = f"localhost:{port}"
     with suppress(TimeoutError):
         async with asyncio.timeout(POLL_SECONDS):
-            if await _is_refused(port):
+            if await _is_port_closed(port):
                 for number in range(1, OTHERS + 1):
                     other = f"localhost:{port + number * PORTS_APART}"
                     if await _knows_broker_at(other, port, client_id, tls, authorization):
@@ -46,7 +46,7 @@ async def default_bootstrap(
     return default
 
 
-async def _is_refused(port: int) -> bool:
+async def _is_port_closed(port: int) -> bool:
     try:
         _, writer = await asyncio.open_connection("localhost", port)
     except OSError:

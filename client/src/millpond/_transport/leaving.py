@@ -15,7 +15,7 @@ _log: Final = logging.getLogger("millpond")
 
 
 class Delivering(Openable):
-    """An openable whose `close` delivers records, and raises DeliveryFailed for those that were not."""
+    """An `Openable` whose `close` delivers buffered records, and raises DeliveryFailed if some fail."""
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

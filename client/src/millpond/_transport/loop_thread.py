@@ -18,7 +18,7 @@ from typing import Any, Final, TypeVar
 from millpond._transport import process
 from millpond._transport.own_loop import OwnLoop
 from millpond._transport.tasks import Tasks
-from millpond._transport.thread_logs import ThreadLogs, warm
+from millpond._transport.thread_logs import ThreadLogs, fill_level_caches
 from millpond.wire.errors import ClientClosed, ForkedClient, InvalidRequest, Outcome
 
 T = TypeVar("T")
@@ -60,7 +60,7 @@ class LoopThread:
         # Used instead of `Thread.is_alive`, which can return False for a running thread if it is interrupted.
         self._ended = False
         self._loop = OwnLoop()
-        self._loop.set_exception_handler(_report)
+        self._loop.set_exception_handler(_handle_loop_exception)
         self._tasks = Tasks("client")
         self._logs = ThreadLogs(self._loop)
         self._thread = threading.Thread(target=self._main, name="millpond-sync", daemon=True)
@@ -78,7 +78,7 @@ class LoopThread:
             return _shared
 
     def release(self) -> None:
-        """Give the thread back. The last user ends it and waits for its end."""
+        """Undo one `acquire`. The last user stops the thread and joins it."""
         global _shared  # noqa: PLW0603 - one per process
         if self.forked or sys.is_finalizing():
             return
@@ -128,10 +128,10 @@ class LoopThread:
         """
         self.check()
         self.refuse_itself()
-        warm()
+        fill_level_caches()
         call = _Call()
         try:
-            self._call_soon(self._begin, call, work)
+            self._call_soon(self._start_call, call, work)
             self.wait(call.done)
         except (ForkedClient, ClientClosed):
             raise
@@ -191,7 +191,7 @@ class LoopThread:
                 outcome=outcome,
             )
 
-    def _begin(self, call: _Call, work: Callable[[], Coroutine[Any, Any, Any]]) -> None:
+    def _start_call(self, call: _Call, work: Callable[[], Coroutine[Any, Any, Any]]) -> None:
         if call.cancelled:
             call.is_over = True
             call.done.release()
@@ -222,7 +222,7 @@ def _cancel(call: _Call) -> None:
         call.task.cancel()
 
 
-def _report(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+def _handle_loop_exception(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
     # If the program has another event loop that uses grpc.aio, both loops read the same events, and the
     # slower one gets this error. It is harmless.
     if not isinstance(context.get("exception"), BlockingIOError):

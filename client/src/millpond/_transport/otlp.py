@@ -17,11 +17,11 @@ from millpond.wire.trace_context import TRACESTATE
 
 PATH: Final = "v1/traces"
 WAITING_MAX: Final = 20_000
-"""Spans that wait for a collector that is slow. More of them are dropped."""
+"""The most spans queued for a slow collector. Further spans are dropped."""
 REQUEST_SPANS_MAX: Final = 2000
-"""Less than a megabyte, which collectors and the proxies before them take."""
+"""The most spans in one request: less than a megabyte, which collectors and their proxies accept."""
 KINDS: Final = {"publish": "PRODUCER", "deliver": "CONSUMER", "process": "CONSUMER"}
-"""Of spans, as OpenTelemetry calls them. All others are INTERNAL."""
+"""OpenTelemetry's span kinds, by span name. All other spans are INTERNAL."""
 ATTRIBUTES: Final = {
     "topic": "messaging.destination.name",
     "partition": "messaging.destination.partition.id",
@@ -43,18 +43,18 @@ class OtlpExporter:
         except ImportError as error:
             reason = f"{error}; install it with: pip install 'millpond[tracing]'"
             raise InvalidConfig(key="otlp", reason=reason) from None
-        self._exporter: Any = OTLPSpanExporter(endpoint=None if endpoint is None else _url(endpoint))
+        self._exporter: Any = OTLPSpanExporter(endpoint=None if endpoint is None else _traces_url(endpoint))
         self._resource = Resource.create()  # named by OTEL_SERVICE_NAME and OTEL_RESOURCE_ATTRIBUTES
         self._scope = InstrumentationScope("millpond")
 
     def write(self, spans: Sequence[Span]) -> None:
-        """Send them, which may take some seconds. Raises OSError."""
+        """Send spans to the collector, which may block for some seconds. Raises OSError."""
         from opentelemetry.sdk.trace.export import SpanExportResult  # noqa: PLC0415 - it is installed
 
-        if self._exporter.export([self._converted(span) for span in spans]) is not SpanExportResult.SUCCESS:
+        if self._exporter.export([self._to_sdk_span(span) for span in spans]) is not SpanExportResult.SUCCESS:
             raise OSError("the collector does not accept them")
 
-    def _converted(self, span: Span) -> Any:
+    def _to_sdk_span(self, span: Span) -> Any:
         from opentelemetry.sdk.trace import ReadableSpan  # noqa: PLC0415 - it is installed
         from opentelemetry.trace import SpanContext, SpanKind, Status, StatusCode, TraceFlags, TraceState  # noqa: PLC0415 - likewise
 
@@ -74,7 +74,7 @@ class OtlpExporter:
         for name, value in own.items():
             known = ATTRIBUTES.get(name, f"messaging.millpond.{name}")
             is_text = isinstance(value, str) or name == "partition"
-            attributes[known] = _valid(str(value)) if is_text else value
+            attributes[known] = _to_valid_utf8(str(value)) if is_text else value
         topic = span.attributes.get("topic", "")
         return ReadableSpan(
             name=f"{span.name} {topic}".strip(),
@@ -83,14 +83,16 @@ class OtlpExporter:
             resource=self._resource,
             attributes=attributes,
             kind=SpanKind[KINDS.get(span.name, "INTERNAL")],
-            status=Status(StatusCode.ERROR, _valid(span.error)) if span.error else Status(StatusCode.UNSET),
+            status=Status(StatusCode.ERROR, _to_valid_utf8(span.error))
+            if span.error
+            else Status(StatusCode.UNSET),
             start_time=span.start_ns,
             end_time=span.end_ns,
             instrumentation_scope=self._scope,
         )
 
     def close(self) -> None:
-        """Release its connections."""
+        """Close the connections to the collector."""
         self._exporter.shutdown()
 
 
@@ -100,7 +102,7 @@ class Collector:
     """
 
     def __init__(self, endpoint: str | None, tell: Callable[[Exception | None], None]) -> None:
-        """`tell` is called, in any thread, with why spans are lost, and with None when some have arrived."""
+        """`tell` is called, in any thread, with the error when spans are lost, and with None on success."""
         self._exporter = OtlpExporter(endpoint)
         self._tell = tell
         self._waiting: list[Span] = []
@@ -109,11 +111,11 @@ class Collector:
         self._thread = threading.Thread(target=self._run, name="millpond-otlp", daemon=True)
 
     def start(self) -> None:
-        """Begin to send."""
+        """Start the sending thread."""
         self._thread.start()
 
     def add(self, spans: Sequence[Span]) -> None:
-        """Have them sent. This does not wait."""
+        """Queue spans for sending, without blocking."""
         with self._changed:
             room = WAITING_MAX - len(self._waiting)
             self._waiting += spans[:room]
@@ -122,7 +124,7 @@ class Collector:
             self._tell(OSError("the collector is too slow"))
 
     def _run(self) -> None:
-        while spans := self._next():
+        while spans := self._wait_for_spans():
             try:
                 self._exporter.write(spans)
             except (OSError, ValueError) as error:
@@ -130,7 +132,7 @@ class Collector:
             else:
                 self._tell(None)
 
-    def _next(self) -> list[Span]:
+    def _wait_for_spans(self) -> list[Span]:
         with self._changed:
             self._changed.wait_for(lambda: self._waiting or self._is_closed)
             spans, self._waiting = self._waiting[:REQUEST_SPANS_MAX], self._waiting[REQUEST_SPANS_MAX:]
@@ -150,7 +152,7 @@ class Collector:
         self._exporter.close()
 
 
-def _url(address: str) -> str:
+def _traces_url(address: str) -> str:
     """Return where spans are posted. An address without a path, or whose path ends in a slash, is a base
     address as OTLP defines it. OpenTelemetry's SDK adds the path only to the one in its variable.
     """
@@ -165,6 +167,6 @@ def _url(address: str) -> str:
     raise InvalidConfig(key="otlp", reason="is not an address such as http://localhost:4318")
 
 
-def _valid(text: str) -> str:
-    """The text without what has no encoding in UTF-8: one such text would keep all spans from being sent."""
+def _to_valid_utf8(text: str) -> str:
+    """Replace characters that UTF-8 cannot encode: one of them would keep all spans from being sent."""
     return text.encode(errors="replace").decode()

@@ -13,7 +13,7 @@ from typing import Any, Final
 from millpond._transport import process
 
 LEFT_SECONDS: Final = 1.0
-"""For cancelled tasks to end, before their loop is closed."""
+"""How long cancelled tasks may take to end before their loop is closed."""
 
 
 class OwnLoop(asyncio.SelectorEventLoop):

@@ -30,12 +30,10 @@ ANSWER_SECONDS: Final = 5.0
 
 
 class ScramExchange:
-    """One attempt. Enter it with `async with`; both messages of the client go to the same broker."""
+    """One SCRAM sign-in attempt. Enter it with `async with`; both client messages go to the same broker."""
 
     def __init__(self, bootstrap: str | None, client_id: str, tls: ClientTls | None) -> None:
-        """Without `bootstrap`, brokers are looked for where other clients look. Raises InvalidConfig for an
-        invalid address.
-        """
+        """Without `bootstrap`, the default address is used. Raises InvalidConfig for an invalid address."""
         self._addresses = None if bootstrap is None else addresses_of(bootstrap)
         self._client_id = client_id
         self._tls = tls
@@ -56,17 +54,17 @@ class ScramExchange:
             await self._link.close()
 
     async def challenge(self, first: str) -> str:
-        """Hand on the client's first message, and return the broker's. Raises InvalidRequest for what is no
-        such message, and ClusterUnavailable.
+        """Forward the client's first message, and return the broker's challenge. Raises InvalidRequest for a
+        malformed message, and ClusterUnavailable.
         """
         tried: dict[str, str] = {}
         if self._addresses is None:
             self._addresses = addresses_of(await default_bootstrap(self._client_id, tls=self._tls))
         for address in self._addresses:
-            self._link = Link(address, self._client_id, _is_open, self._tls)
+            self._link = Link(address, self._client_id, _check_nothing, self._tls)
             self._call = self._link.stream(SIGN_IN, "Scram")
             try:
-                return (await self._ask(first)).text
+                return (await self._exchange_message(first)).text
             except (ClusterUnavailable, OperationTimeout) as error:
                 tried[address] = str(error)
                 self._call.cancel()
@@ -74,13 +72,13 @@ class ScramExchange:
         raise ClusterUnavailable(tried=tried)
 
     async def finish(self, name: str, last: str) -> tuple[str, UserKey]:
-        """Hand on the client's last message. Return the broker's, and what to connect with in the name of the
-        user. Raises Unauthenticated for a wrong password.
+        """Forward the client's final message. Return the broker's final message, and the key with which to
+        connect as that user. Raises Unauthenticated for a wrong password.
         """
-        answer = await self._ask(last)
+        answer = await self._exchange_message(last)
         return answer.text, UserKey(name, answer.client_key.hex())
 
-    async def _ask(self, text: str) -> pb.ScramMessage:
+    async def _exchange_message(self, text: str) -> pb.ScramMessage:
         assert self._link is not None, "there was a challenge"
         with suppress(*WRITE_ERRORS):  # reading tells why
             await self._call.write(pb.ScramMessage(text=text))
@@ -89,13 +87,13 @@ class ScramExchange:
         except TimeoutError:
             raise OperationTimeout(what="signing in", timeout=ANSWER_SECONDS) from None
         except grpc.aio.AioRpcError as error:
-            raise await self._link.explained(error, "signing in with SCRAM") from None
+            raise await self._link.diagnose_error(error, "signing in with SCRAM") from None
         if answer is grpc.aio.EOF:
-            raise await self._ended()
+            raise await self._error_of_ended_call()
         found: pb.ScramMessage = answer
         return found
 
-    async def _ended(self) -> MillpondError:
+    async def _error_of_ended_call(self) -> MillpondError:
         """Why the broker has ended the call instead of answering."""
         assert self._link is not None, "there is a call"
         error = grpc.aio.AioRpcError(
@@ -104,8 +102,8 @@ class ScramExchange:
             await self._call.trailing_metadata(),
             await self._call.details(),
         )
-        return await self._link.explained(error, "signing in with SCRAM")
+        return await self._link.diagnose_error(error, "signing in with SCRAM")
 
 
-def _is_open() -> None:
-    """Such a call belongs to no client that could be closed."""
+def _check_nothing() -> None:
+    """The `check` function of a sign-in's link. It never raises: there is no client that could be closed."""

@@ -1,4 +1,4 @@
-"""A file with a span in each line, as JSON. When it is full, it is renamed, and a new one begins.
+"""Writes spans to a file as JSON, one per line. A full file is rotated.
 
 Several processes can write the same file.
 """
@@ -15,7 +15,7 @@ from millpond._core.tracing import Span
 
 
 class SpanFile:
-    """`path` is the newest one, `path.1` the one before, and so on, up to `files` in all."""
+    """A rotating span file: `path` is the newest, `path.1` the one before, up to `files` in all."""
 
     def __init__(self, path: str | os.PathLike[str], bytes_max: int, files: int) -> None:
         self._path = Path(path)
@@ -23,7 +23,7 @@ class SpanFile:
         self._files = files
 
     def write(self, spans: Sequence[Span]) -> None:
-        """Append them. Raises OSError."""
+        """Append spans, rotating the file first if they do not fit. Raises OSError."""
         data = "".join(f"{json.dumps(span.as_dict())}\n" for span in spans).encode()
         while True:
             descriptor = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
@@ -33,7 +33,7 @@ class SpanFile:
                 if not self._is_current(found):
                     continue  # another process has renamed it meanwhile
                 if found.st_size and found.st_size + len(data) > self._bytes_max:
-                    self._rename()
+                    self._rotate()
                     continue
                 left = memoryview(data)
                 while left:
@@ -48,7 +48,7 @@ class SpanFile:
         except FileNotFoundError:
             return False
 
-    def _rename(self) -> None:
+    def _rotate(self) -> None:
         names = [self._path, *(self._path.with_name(f"{self._path.name}.{n}") for n in range(1, self._files))]
         if len(names) == 1:
             self._path.unlink()

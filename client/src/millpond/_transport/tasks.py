@@ -12,7 +12,7 @@ from millpond.wire.errors import ClientClosed
 T = TypeVar("T")
 
 RESTARTS_MAX: Final = 1000
-"""A limit, because a program may cancel all tasks in a loop until none is left."""
+"""The most restarts of one task, because a program may cancel all tasks in a loop until none is left."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -36,7 +36,7 @@ class Tasks:
             raise ClientClosed(what=self._what)
         task = asyncio.Task(work, name=f"millpond-{name}")  # owned by this object
         self._running.add(task)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
         return task
 
     def keep(self, work: Callable[[], Coroutine[Any, Any, None]], name: str, restarts: int = 0) -> None:
@@ -46,14 +46,14 @@ class Tasks:
         interrupt this one.
         """
 
-        def ended(task: asyncio.Task[None]) -> None:
+        def restart_if_interrupted(task: asyncio.Task[None]) -> None:
             by_program = task.cancelled() or not isinstance(task.exception(), Exception | None)
             if by_program and not self._stopped and restarts < RESTARTS_MAX:
                 self.keep(work, name, restarts + 1)
 
-        self.start(work(), name).add_done_callback(ended)
+        self.start(work(), name).add_done_callback(restart_if_interrupted)
 
-    def _ended(self, task: asyncio.Task[Any]) -> None:
+    def _on_task_done(self, task: asyncio.Task[Any]) -> None:
         self._running.discard(task)
         if not task.cancelled() and isinstance(error := task.exception(), Exception):
             _log.error("%s failed: %r", task.get_name(), error, exc_info=error)

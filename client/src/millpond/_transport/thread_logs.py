@@ -29,44 +29,44 @@ class ThreadLogs:
 
     def __init__(self, loop: AbstractEventLoop) -> None:
         self._loop = loop
-        self._filters = [_Filter(self, logging.getLogger(name)) for name in NAMES]
+        self._filters = [_InterceptingFilter(self, logging.getLogger(name)) for name in NAMES]
         self._kept: deque[tuple[logging.Logger, logging.LogRecord]] = deque(maxlen=KEPT_MAX)
         self._waits = False
         self.thread: int | None = None
 
     def start(self) -> None:
-        """Begin with the calling thread."""
+        """Start intercepting the log records of the calling thread."""
         self.thread = threading.get_ident()
         for each in self._filters:
             each.logger.addFilter(each)
 
     def stop(self) -> None:
-        """End, and pass kept records to the handlers that are free."""
+        """Stop intercepting, and pass kept records to the handlers that are free."""
         for each in self._filters:
             each.logger.removeFilter(each)
-        self._hand_over()
+        self._flush_kept_records()
 
     def take(self, logger: logging.Logger, record: logging.LogRecord) -> None:
         """Log a record now, or as soon as its handlers are free."""
         self._kept.append((logger, record))
         if not self._waits:
-            self._hand_over()
+            self._flush_kept_records()
 
-    def _hand_over(self) -> None:
+    def _flush_kept_records(self) -> None:
         self._waits = False
         while self._kept:
             logger, record = self._kept[0]
             with ExitStack() as held:
-                if not all(_take(handler, held) for handler in _handlers(logger)):
+                if not all(_try_lock_handler(handler, held) for handler in _effective_handlers(logger)):
                     break
                 self._kept.popleft()
                 logger.callHandlers(record)
         if self._kept and not self._loop.is_closed():
             self._waits = True
-            self._loop.call_later(AGAIN_SECONDS, self._hand_over)
+            self._loop.call_later(AGAIN_SECONDS, self._flush_kept_records)
 
 
-class _Filter(logging.Filter):
+class _InterceptingFilter(logging.Filter):
     def __init__(self, logs: ThreadLogs, logger: logging.Logger) -> None:
         super().__init__()
         self.logger = logger
@@ -82,7 +82,7 @@ class _Filter(logging.Filter):
         return False
 
 
-def warm() -> None:
+def fill_level_caches() -> None:
     """Fill the loggers' caches of enabled levels from the calling thread.
 
     Loggers need the global lock of `logging` only to fill this cache. The caller may hold that lock, as
@@ -94,7 +94,7 @@ def warm() -> None:
             logger.isEnabledFor(level)
 
 
-def _handlers(logger: logging.Logger) -> Iterator[logging.Handler]:
+def _effective_handlers(logger: logging.Logger) -> Iterator[logging.Handler]:
     above: logging.Logger | None = logger
     found = False
     while above is not None:
@@ -106,7 +106,7 @@ def _handlers(logger: logging.Logger) -> Iterator[logging.Handler]:
         yield logging.lastResort
 
 
-def _take(handler: logging.Handler, held: ExitStack) -> bool:
+def _try_lock_handler(handler: logging.Handler, held: ExitStack) -> bool:
     """Take a handler's lock if it is free. The lock is reentrant, so `handle` does not wait for it then."""
     lock = handler.lock
     if lock is None:

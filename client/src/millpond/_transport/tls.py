@@ -25,7 +25,7 @@ CERTIFICATE_VARIABLE: Final = "MILLPOND_CERTIFICATE"
 KEY_VARIABLE: Final = "MILLPOND_KEY"
 
 EXAMINE_SECONDS_MAX: Final = 2.0
-"""How long finding out the reason may take: a handshake, and the broker's answer to it."""
+"""The timeout for diagnosing a failed connection: a handshake, and the broker's answer to it."""
 FILE_BYTES_MAX: Final = 4 << 20
 """Larger files are refused. Those with all authorities of a system have a quarter of a megabyte."""
 
@@ -61,7 +61,7 @@ def tls_files(
     certificate: FilePath | None = None,
     key: FilePath | None = None,
 ) -> TlsFiles | None:
-    """Return the files of a client, or None if it does not use TLS. What is not given comes from `environ`.
+    """Return the files of a client, or None if it does not use TLS. Omitted arguments come from `environ`.
 
     Raises InvalidConfig for arguments that contradict each other.
     """
@@ -91,7 +91,7 @@ def switch(environ: Mapping[str, str], name: str) -> bool | None:
 
 
 class ClientTls:
-    """What a client needs for its connections, read from its files.
+    """A client's TLS credentials for gRPC and for Python's `ssl`, loaded from its files.
 
     Raises InvalidConfig if one of them cannot be used.
     """
@@ -101,31 +101,29 @@ class ClientTls:
         self._read()
 
     def refresh(self) -> None:
-        """Read the files again if they have changed. What cannot be used is ignored, as it may be half of
-        a change.
-        """
-        if self._signature() != self._seen:
+        """Reload the files if they have changed. Invalid files are ignored, as an update may be half done."""
+        if self._file_versions() != self._seen:
             with suppress(InvalidConfig):
                 self._read()
 
-    def _signature(self) -> tuple[tuple[int, int] | None, ...]:
-        return tuple(map(_state, self.files))
+    def _file_versions(self) -> tuple[tuple[int, int] | None, ...]:
+        return tuple(map(_file_version, self.files))
 
     def _read(self) -> None:
-        files, seen = self.files, self._signature()
+        files, seen = self.files, self._file_versions()
         roots = _read("ca", files.ca) if files.ca else _system_authorities()
         certificate = _read("certificate", files.certificate) if files.certificate else None
         key = _read("key", files.key) if files.key else certificate
         if key is not None and b"PRIVATE KEY-----" not in key:
             reason = f"{files.key or files.certificate} has no private key"
             raise InvalidConfig(key="key", reason=f"{reason}; give the file that has it (MILLPOND_KEY)")
-        self.context = _context(files, roots)
-        """The same for Python's TLS."""
+        self.context = _ssl_context(files, roots)
+        """The credentials as a context for Python's `ssl`."""
         self.credentials = grpc.ssl_channel_credentials(roots, key, certificate)
         self._seen = seen
 
 
-def _state(path: str | None) -> tuple[int, int] | None:
+def _file_version(path: str | None) -> tuple[int, int] | None:
     try:
         found = None if path is None else Path(path).stat()
     except OSError:
@@ -154,7 +152,7 @@ def _system_authorities() -> bytes | None:
     return None
 
 
-def _context(files: TlsFiles, roots: bytes | None) -> ssl.SSLContext:
+def _ssl_context(files: TlsFiles, roots: bytes | None) -> ssl.SSLContext:
     # Not `create_default_context`, which refuses some certificates of private authorities that gRPC accepts.
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.set_alpn_protocols(["h2"])
@@ -167,17 +165,17 @@ def _context(files: TlsFiles, roots: bytes | None) -> ssl.SSLContext:
             raise InvalidConfig(key="ca", reason=f"{files.ca} has no valid certificate") from None
     if files.certificate is not None:
         try:
-            context.load_cert_chain(files.certificate, files.key, password=_no_password)
+            context.load_cert_chain(files.certificate, files.key, password=_refuse_encrypted_key)
         except ssl.SSLError as error:
-            raise _not_a_pair(files, error) from None
+            raise _key_pair_error(files, error) from None
     return context
 
 
-def _no_password() -> str:
+def _refuse_encrypted_key() -> str:
     raise InvalidConfig(key="key", reason="is encrypted; store it without a password, readable only by you")
 
 
-def _not_a_pair(files: TlsFiles, error: ssl.SSLError) -> InvalidConfig:
+def _key_pair_error(files: TlsFiles, error: ssl.SSLError) -> InvalidConfig:
     if error.reason == "KEY_VALUES_MISMATCH":
         return InvalidConfig(key="key", reason=f"{files.key} does not belong to {files.certificate}")
     where = files.certificate if files.key is None else f"{files.certificate} or {files.key}"
@@ -201,7 +199,7 @@ _X509_NOT_YET_VALID: Final = 9
 _X509_UNKNOWN_AUTHORITY: Final = (2, 18, 19, 20, 21)
 _X509_OTHER_NAME: Final = (62, 64)
 _FLIGHTS: Final = 3
-"""How often each side of a handshake has its turn."""
+"""The number of turns that each side takes in a handshake."""
 _NO_TLS: Final = ("WRONG_VERSION_NUMBER", "HTTP_REQUEST", "UNKNOWN_PROTOCOL", "RECORD_LAYER_FAILURE")
 
 
@@ -209,7 +207,7 @@ async def why_unreached(address: str, tls: ClientTls | None) -> NotTrusted | Non
     """Return why client and broker cannot agree on TLS, or None if that is not the reason."""
     host, _, port = address.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
-    context = _unchecked() if tls is None else tls.context
+    context = _unverified_context() if tls is None else tls.context
     try:
         async with asyncio.timeout(EXAMINE_SECONDS_MAX):
             reader, writer = await asyncio.open_connection(host, int(port), ssl=context, server_hostname=host)
@@ -231,8 +229,8 @@ async def why_unreached(address: str, tls: ClientTls | None) -> NotTrusted | Non
     return None if is_accepted else _why_refused(tls)
 
 
-def _unchecked() -> ssl.SSLContext:
-    """For a handshake after which nothing is sent."""
+def _unverified_context() -> ssl.SSLContext:
+    """Return a context that verifies nothing, for a diagnostic handshake after which nothing is sent."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -258,7 +256,7 @@ def _why_not_trusted(host: str, error: ssl.SSLCertVerificationError) -> NotTrust
 
 
 def _why_refused(tls: ClientTls) -> NotTrusted:
-    """Return the likely reason, because the broker's gRPC ends the connection without one."""
+    """Guess why the broker has refused this client's certificate, since its gRPC gives no reason."""
     if tls.files.certificate is None:
         return NEEDS_CERTIFICATE
     if _has_expired(tls.files.certificate, tls.files.key):
@@ -273,7 +271,7 @@ def _has_expired(certificate: str, key: str | None) -> bool:
     """Whether a certificate has expired. Python's TLS tells that only of the other side's certificate, so two
     sides talk to each other in memory.
     """
-    client, server = _unchecked(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    client, server = _unverified_context(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     server.verify_mode = ssl.CERT_REQUIRED
     server.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # trust it whatever has signed it
     server.load_verify_locations(certificate)

@@ -1,4 +1,4 @@
-"""In which trace a program is now: that of the message that it handles, or of its own OpenTelemetry span."""
+"""The current trace context: that of the message being handled, or of the program's OpenTelemetry span."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ _current: Final[ContextVar[TraceContext | None]] = ContextVar("millpond_trace", 
 
 
 class Surroundings:
-    """Implements the port of tracers. `record` is called with each span that has ended, in any thread."""
+    """Gives a tracer the real clock, randomness and current trace context. `record` is called with each span
+    that has ended, in any thread.
+    """
 
     def __init__(self, record: Callable[[Span], None]) -> None:
         self.record = record
@@ -26,8 +28,10 @@ class Surroundings:
         self.within = within
 
     def current(self) -> TraceContext | None:
-        """Return the span that the caller is in. The program's own spans count before those of messages."""
-        if (api := _api()) is not None:
+        """Return the span that the caller is in. The program's own spans take precedence over those of
+        messages.
+        """
+        if (api := _opentelemetry_api()) is not None:
             context = api.get_current_span().get_span_context()
             if context.is_valid:
                 return TraceContext(
@@ -39,16 +43,16 @@ class Surroundings:
         return _current.get()
 
 
-def _api() -> Any:
-    """The interface of OpenTelemetry, if the program uses it."""
+def _opentelemetry_api() -> Any:
+    """Return the module `opentelemetry.trace` if the program has imported it, otherwise None."""
     return sys.modules.get("opentelemetry.trace")
 
 
 @contextmanager
 def within(context: TraceContext) -> Iterator[None]:
-    """What is sent in this block, and spans of OpenTelemetry that begin in it, belong to this trace."""
+    """Make `context` current, so that messages and OpenTelemetry spans from this block join its trace."""
     token = _current.set(context)
-    api = _api()
+    api = _opentelemetry_api()
     try:
         if api is None:
             yield
@@ -70,6 +74,6 @@ def within(context: TraceContext) -> Iterator[None]:
 
 
 def in_trace(message: Any) -> AbstractContextManager[None]:
-    """A hook by which a handler runs in the trace of its message."""
+    """Return a context manager in which a handler runs in the trace of its message."""
     context: TraceContext | None = getattr(message, "trace", None)
     return nullcontext() if context is None else within(context)

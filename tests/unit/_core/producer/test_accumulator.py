@@ -256,7 +256,7 @@ def test_a_retry_keeps_its_sequence_and_goes_before_what_follows() -> None:
     assert (first.state, second.state) == (BatchState.WAITING, BatchState.WAITING)
     assert queue.next_retry() is first
     assert (first.base_sequence, second.base_sequence) == (0, 1)
-    assert not queue.takes_new(5)
+    assert not queue.can_send_new_batch(5)
 
 
 def test_behind_a_hole_a_batch_gets_another_sequence_only_if_it_is_nowhere() -> None:
@@ -288,16 +288,16 @@ def test_five_are_in_flight_counted_from_the_oldest_that_is_unsettled() -> None:
     queue, batches = lane_with(5)
     for batch in batches[1:]:
         queue.acked(batch, 1)
-    assert not queue.takes_new(5)
+    assert not queue.can_send_new_batch(5)
     queue.acked(batches[0], 0)
-    assert queue.takes_new(5)
+    assert queue.can_send_new_batch(5)
 
 
 def test_a_producer_that_the_broker_may_not_know_sends_one_batch_at_first() -> None:
     """Rule 18: an unknown producer id accepts any sequence."""
     queue, _ = lane_with(1)
     queue.confirmed = False
-    assert not queue.takes_new(5)
+    assert not queue.can_send_new_batch(5)
 
 
 def test_an_outcome_once_unknown_stays_unknown() -> None:

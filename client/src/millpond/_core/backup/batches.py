@@ -64,7 +64,7 @@ def parts_of(data: bytes, offset: int, left_out: Container[tuple[int, int]] = ()
         is_left_out = (header.producer_id, header.producer_epoch) in left_out
         if is_left_out and header.attributes & Attributes.TRANSACTIONAL:
             found.append(_aborted_placeholder(header))
-        elif header.producer_id == NO_PRODUCER_ID or _has_key(header):
+        elif header.producer_id == NO_PRODUCER_ID or _has_idempotency_key(header):
             found.append(whole)
         else:
             found.append(_strip_producer(header, whole))
@@ -73,7 +73,7 @@ def parts_of(data: bytes, offset: int, left_out: Container[tuple[int, int]] = ()
         yield Part(b"".join(found), start, end)
 
 
-def _has_key(header: BatchHeader) -> bool:
+def _has_idempotency_key(header: BatchHeader) -> bool:
     return header.producer_id >= KEYED_ID_MIN and not header.attributes & Attributes.TRANSACTIONAL
 
 
@@ -100,7 +100,7 @@ def _aborted_placeholder(header: BatchHeader) -> bytes | memoryview:
     return seal(header, memoryview(empty.data)[HEADER_BYTES:]).data
 
 
-def rest_of(batch: Batch, offset: int) -> bytes | memoryview:
+def batch_from_offset(batch: Batch, offset: int) -> bytes | memoryview:
     """Return the part of a batch from `offset` on. Compaction merged it with batches already copied."""
     header, whole = batch.header, decode_batch(batch)
     first = bisect_left(whole.offsets, offset)

@@ -49,7 +49,7 @@ def lacking(copies: Iterable[TopicCopy], sizes: Mapping[str, int | None]) -> set
 
 
 def durable(copy: PartitionCopy, files: Container[str]) -> PartitionCopy:
-    """Return the part of a copy whose files are written."""
+    """Return the leading part of a copy whose pieces are all in the written `files`."""
     pieces = tuple(takewhile(lambda piece: piece.file in files, copy.pieces))
     if pieces == copy.pieces:
         return copy
@@ -59,7 +59,7 @@ def durable(copy: PartitionCopy, files: Container[str]) -> PartitionCopy:
 def stand_in(
     own: PartitionCopy | None, before: TopicCopy | None, partition: int, files: Container[str]
 ) -> PartitionCopy:
-    """Return the longest copy of a partition that cannot be read: from this run, or from an earlier one."""
+    """For a partition that cannot be read, return the longest copy from this run or an earlier one."""
     found = [own or PartitionCopy()]
     if before is not None and partition < len(before.partitions):
         found.append(durable(before.partitions[partition], files))

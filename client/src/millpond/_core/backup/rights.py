@@ -21,8 +21,10 @@ def without_moved(stored: Mapping[str, Any], present: Mapping[str, Any]) -> tupl
     Their rules and credentials would apply in that tenant. The cluster would also refuse their old tenant's
     list of members as a whole, and nothing would confine the others on it.
     """
-    now = _tenants(present)
-    moved = {name for name, tenant in _tenants(stored).items() if now.get(name, tenant) != tenant}
+    now = _tenants_by_principal(present)
+    moved = {
+        name for name, tenant in _tenants_by_principal(stored).items() if now.get(name, tenant) != tenant
+    }
     parties = [
         {**party, "added": [name for name in party.get("added", ()) if name not in moved]}
         for party in stored.get("members", ())
@@ -36,7 +38,7 @@ def without_moved(stored: Mapping[str, Any], present: Mapping[str, Any]) -> tupl
     }, sorted(moved)
 
 
-def _tenants(requests: Mapping[str, Any]) -> dict[str, str]:
+def _tenants_by_principal(requests: Mapping[str, Any]) -> dict[str, str]:
     """The tenant of each principal that has one."""
     parties = (party for party in requests.get("members", ()) if party["party"].startswith("tenant:"))
     return {name: party["party"] for party in parties for name in party.get("added", ())}

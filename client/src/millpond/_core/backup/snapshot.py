@@ -53,7 +53,7 @@ class PartitionCopy:
 
     @property
     def last_epoch(self) -> int | None:
-        """The leader epoch of the last batch; None: there is none."""
+        """The leader epoch of the last batch, or None if the copy is empty."""
         return self.pieces[-1].epoch if self.pieces else None
 
     def from_here_on(self, offset: int) -> PartitionCopy:
@@ -170,7 +170,7 @@ def decode(data: bytes) -> Snapshot:
     return Snapshot(
         **{
             **values,
-            "topics": {name: _topic(topic) for name, topic in values["topics"].items()},
+            "topics": {name: _parse_topic_copy(topic) for name, topic in values["topics"].items()},
             "groups": {
                 group: tuple(GroupPosition(*position) for position in positions)
                 for group, positions in values["groups"].items()
@@ -184,7 +184,7 @@ def decode(data: bytes) -> Snapshot:
     )
 
 
-def _topic(values: Mapping[str, Any]) -> TopicCopy:
+def _parse_topic_copy(values: Mapping[str, Any]) -> TopicCopy:
     partitions = tuple(
         PartitionCopy(**{**partition, "pieces": tuple(Piece(*piece) for piece in partition["pieces"])})
         for partition in values["partitions"]

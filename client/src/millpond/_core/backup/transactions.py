@@ -14,7 +14,7 @@ from millpond.wire.header import Attributes, BatchHeader
 Transaction = tuple[int, int]
 """Producer id and epoch."""
 _COMMITTED = 1
-"""The sequence of a marker that commits."""
+"""The `base_sequence` that identifies a commit marker."""
 
 
 class LateTransactions:
@@ -28,7 +28,7 @@ class LateTransactions:
         """The offset of the marker in each partition."""
 
     def see(self, partition: Hashable, header: BatchHeader, cut: int) -> None:
-        """Note a batch of a partition that is cut at this offset."""
+        """Record a batch of a partition whose snapshot ends at the offset `cut`."""
         if not header.attributes & Attributes.TRANSACTIONAL:
             return
         transaction = header.producer_id, header.producer_epoch

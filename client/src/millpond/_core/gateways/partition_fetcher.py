@@ -57,7 +57,9 @@ class PartitionBuffer(FetchBuffer):
 
 
 class PartitionFetcher(Fetcher):
-    """Fetches for a gateway. Call `want` for each partition, then `take`, and `keep` now and then."""
+    """Fetches batches for a gateway. Call `want` for each partition, then `take`, and periodically
+    `drop_unwanted`.
+    """
 
     buffer: PartitionBuffer
 
@@ -79,16 +81,16 @@ class PartitionFetcher(Fetcher):
             return True
         if cursor.next_offset == offset:
             return False
-        self._drop(cursor)
+        self._drop_buffered(cursor)
         self.seek(key, offset)
         return True
 
     def remove(self, key: TopicPartition) -> None:
-        self._drop(self.cursors[key])
+        self._drop_buffered(self.cursors[key])
         self._wanted_at.pop(key, None)
         super().remove(key)
 
-    def _drop(self, cursor: Cursor) -> None:
+    def _drop_buffered(self, cursor: Cursor) -> None:
         while self.buffer.of(cursor):
             self._take_from_buffer(cursor)
 
@@ -121,7 +123,7 @@ class PartitionFetcher(Fetcher):
             if not isinstance(item, FetchedBatch):
                 if batches:
                     break  # the next call handles this item
-                self._begin_again(cursor)
+                self._resubscribe(cursor)
                 if isinstance(item, FetchedError):
                     raise item.error
                 # The log has lost what was read, and now has other records there. The client detects that
@@ -129,7 +131,7 @@ class PartitionFetcher(Fetcher):
                 cursor.fetched_epoch = cursor.read_epoch = None
                 break
             if item.unreadable is not None and not batches:
-                self._begin_again(cursor)
+                self._resubscribe(cursor)
                 raise item.unreadable
             size = len(item.batch.data)
             if item.unreadable is not None or (batches and size > bytes_max):
@@ -140,13 +142,13 @@ class PartitionFetcher(Fetcher):
             cursor.next_offset = item.next_offset
         return batches
 
-    def _begin_again(self, cursor: Cursor) -> None:
+    def _resubscribe(self, cursor: Cursor) -> None:
         """Subscribe to a partition again, at its current position."""
-        self._drop(cursor)
+        self._drop_buffered(cursor)
         self.seek(cursor.key, cursor.next_offset)
         self.replan = True
 
-    def keep(self, wanted: Collection[TopicPartition], since: float) -> None:
+    def drop_unwanted(self, wanted: Collection[TopicPartition], since: float) -> None:
         """Stop reading partitions that were last requested before `since`. If the buffer is half full, also
         stop those with buffered data, to make room. Partitions in `wanted` are always kept.
         """

@@ -94,12 +94,12 @@ def check(history: Sequence[Operation]) -> list[Anomaly]:
     for partition in partitions.values():
         found += _find_lost_records(partition)
         found += _find_aborted_reads(partition)
-        found += _unordered_sends(partition)
+        found += _find_unordered_sends(partition)
         for process in dict.fromkeys(operation.process for operation in partition.polls):
             polls = [operation for operation in partition.polls if operation.process == process]
-            found += _poll_order(partition, polls)
-        found += _high_watermarks(partition)
-        found += _gaps(partition)
+            found += _check_poll_order(partition, polls)
+        found += _check_high_watermarks(partition)
+        found += _find_unexplained_gaps(partition)
     found += _find_torn_transactions(transactions, partitions)
     found += (Anomaly(*each) for each in transactions.reads())
     return found
@@ -185,7 +185,7 @@ def _find_torn_transactions(
             yield Anomaly("torn-transaction", missing[0][0], told)
 
 
-def _unordered_sends(partition: _Partition) -> Iterator[Anomaly]:
+def _find_unordered_sends(partition: _Partition) -> Iterator[Anomaly]:
     """Find acknowledged sends of one process whose offsets are not in the order of sending."""
     if not partition.is_kept:
         return
@@ -204,7 +204,7 @@ def _unordered_sends(partition: _Partition) -> Iterator[Anomaly]:
 # --- the order of what one process read -------------------------------------------------------------------
 
 
-def _poll_order(partition: _Partition, polls: list[Poll | Assign | Gap]) -> Iterator[Anomaly]:
+def _check_poll_order(partition: _Partition, polls: list[Poll | Assign | Gap]) -> Iterator[Anomaly]:
     expected: int | None = None
     for poll in polls:
         if isinstance(poll, Assign):
@@ -217,13 +217,15 @@ def _poll_order(partition: _Partition, polls: list[Poll | Assign | Gap]) -> Iter
         if not offsets:
             continue
         for before, after in pairwise(offsets):
-            yield from _step(partition, poll, before + 1, after, "int-")
+            yield from _check_next_offset(partition, poll, before + 1, after, "int-")
         if expected is not None:
-            yield from _step(partition, poll, expected, offsets[0], "")
+            yield from _check_next_offset(partition, poll, expected, offsets[0], "")
         expected = offsets[-1] + 1
 
 
-def _step(partition: _Partition, poll: Poll, expected: int, offset: int, within: str) -> Iterator[Anomaly]:
+def _check_next_offset(
+    partition: _Partition, poll: Poll, expected: int, offset: int, within: str
+) -> Iterator[Anomaly]:
     if offset < expected:
         told = f"{poll.process} read {offset} where {expected} is next"
         yield Anomaly(f"{within}nonmonotonic-poll", partition.name, told)
@@ -234,7 +236,7 @@ def _step(partition: _Partition, poll: Poll, expected: int, offset: int, within:
         yield Anomaly(f"{within}poll-skip", partition.name, told)
 
 
-def _gaps(partition: _Partition) -> Iterator[Anomaly]:
+def _find_unexplained_gaps(partition: _Partition) -> Iterator[Anomaly]:
     """Find gaps that no trim explains."""
     for gap in partition.gaps:
         if gap.resumed_at > partition.trimmed_to:
@@ -242,7 +244,7 @@ def _gaps(partition: _Partition) -> Iterator[Anomaly]:
             yield Anomaly("gap", partition.name, told)
 
 
-def _high_watermarks(partition: _Partition) -> Iterator[Anomaly]:
+def _check_high_watermarks(partition: _Partition) -> Iterator[Anomaly]:
     """Find high watermarks that move back within one subscription (one broker, one leader epoch)."""
     latest: dict[str, int] = {}
     for poll in partition.polls:

@@ -207,7 +207,7 @@ def _parse_operation(facts: object) -> Operation:
         what, fits = _TYPES[str(known[name].type)]
         if not fits(value):
             raise ValueError(f"{name!r} must be {what}")
-    checked: dict[str, Any] = {name: _tuples(value) for name, value in facts.items()}
+    checked: dict[str, Any] = {name: _lists_to_tuples(value) for name, value in facts.items()}
     return kind(**checked)
 
 
@@ -235,5 +235,5 @@ _TYPES: Final[dict[str, tuple[str, Callable[[object], bool]]]] = {
 """The JSON values that a field accepts, by the field's annotation."""
 
 
-def _tuples(value: object) -> object:
-    return tuple(map(_tuples, value)) if isinstance(value, list) else value
+def _lists_to_tuples(value: object) -> object:
+    return tuple(map(_lists_to_tuples, value)) if isinstance(value, list) else value

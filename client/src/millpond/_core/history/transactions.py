@@ -55,10 +55,10 @@ class Transactions:
                     yield "precommitted-read", poll.partition, told
                 elif writer is not None and poll.isolation == "committed":
                     read_from[poll.transaction].setdefault(writer, (poll.partition, value))
-        yield from _cycles(read_from)
+        yield from _find_read_cycle(read_from)
 
 
-def _cycles(read_from: dict[str, dict[str, tuple[str, str]]]) -> Iterator[tuple[str, str, str]]:
+def _find_read_cycle(read_from: dict[str, dict[str, tuple[str, str]]]) -> Iterator[tuple[str, str, str]]:
     """Find a cycle in which each transaction read from the next, and so must have committed after it. Writes
     alone may interleave: transactions that are open at the same time have no order.
     """

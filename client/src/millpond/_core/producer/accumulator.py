@@ -35,9 +35,9 @@ from millpond.wire.record import NO_HEADERS, Headers
 VALUE_OVERHEAD_BYTES: Final = 16
 """Bytes of a batch that a record takes besides its value: lengths, null bits and a timestamp."""
 ROW_OVERHEAD_BYTES: Final = 24
-"""The same for a record that may have a key and headers."""
+"""Like VALUE_OVERHEAD_BYTES, for a record that may have a key and headers."""
 HEADER_OVERHEAD_BYTES: Final = 8
-"""The same for each header."""
+"""Bytes of a batch that each header takes besides its name and value."""
 BATCH_MARGIN_BYTES: Final = 256
 """Room for the batch header and framing within the largest batch that a broker accepts."""
 OPEN_SECONDS_MAX: Final = 1.0
@@ -54,7 +54,7 @@ Partitioner = Callable[[bytes | None, bytes | None, int], int]
 
 @dataclass(frozen=True, kw_only=True)
 class AccumulatorOptions:
-    """How records are collected."""
+    """Size limits, delivery timeout and partitioner of a producer's buffer."""
 
     batch_bytes: int = 262_144
     buffer_bytes: int = 32 << 20
@@ -65,7 +65,9 @@ class AccumulatorOptions:
 
 
 class RoomWaiter:
-    """A task or thread that waits for room. Once `granted`, it owns the bytes, unless `only_look` is set."""
+    """A task or thread that waits for buffer space. Once `granted`, it owns the bytes; with `only_look` it is
+    only told that they are free.
+    """
 
     def __init__(self, size_bytes: int, wake: Callable[[], None], *, only_look: bool) -> None:
         self.size_bytes = size_bytes
@@ -97,7 +99,7 @@ class Accumulator:
         self.queues: dict[tuple[bytes, int, int], PartitionQueue] = {}
         """By topic id, partition, and 0 or the number of a queue with an idempotency key."""
         self.tally = UnawaitedFailures()
-        self.on_settled: Callable[[PendingBatch], None] = _nothing
+        self.on_settled: Callable[[PendingBatch], None] = _ignore_batch
         """Called after a batch is settled and its bytes are free."""
         self.check_waiter: Callable[[], None] = _check_nothing
         """Raises if the caller cannot wait for a batch, for example in another event loop."""
@@ -109,7 +111,7 @@ class Accumulator:
         self._number = 0
         self._keyed = 0
         self._waiters: deque[RoomWaiter] = deque()
-        """First come, first served. Bounded by the number of tasks that send."""
+        """Waiters for buffer space, in order of arrival. Bounded by the number of tasks that send."""
         self._granted: set[RoomWaiter] = set()
         """Waiters that were granted room and have not used it yet."""
         self._refused_bytes = 1
@@ -195,7 +197,9 @@ class Accumulator:
             self.grant()
 
     def wait_for_room(self, size_bytes: int | None, wake: Callable[[], None]) -> RoomWaiter:
-        """Wait for that many bytes. None: until the last refused record would fit, without taking room."""
+        """Queue a waiter for `size_bytes`. With None it waits until the last refused record would fit, and
+        takes no room.
+        """
         only_look = size_bytes is None
         size = min(self._refused_bytes, self.options.buffer_bytes) if size_bytes is None else size_bytes
         waiter = RoomWaiter(size, wake, only_look=only_look)
@@ -214,7 +218,7 @@ class Accumulator:
         return caused(DeliveryTimeout(timeout=timeout, outcome=Outcome.NOT_WRITTEN), self.full())
 
     def join(self, waiter: RoomWaiter) -> None:
-        """Add a new waiter."""
+        """Queue a waiter for buffer space, and grant it room if there is any."""
         self._waiters.append(waiter)
         self.cool()
         self.grant()
@@ -245,7 +249,7 @@ class Accumulator:
 
     @property
     def crowded(self) -> bool:
-        """Whether there are waiters for room."""
+        """Whether any sender is waiting for buffer space."""
         return bool(self._waiters)
 
     def grant(self) -> None:
@@ -308,13 +312,13 @@ class Accumulator:
             assert root.parts is not None, "a root has parts"
             if all(part.settled for part in root.parts):
                 first = next((part.error for part in root.parts if part.error is not None), None)
-                self._let_go(root, -1, first)
+                self._settle_and_free(root, -1, first)
             return
         if error is not None:
             self.tally.add(batch)
-        self._let_go(batch, base_offset, error)
+        self._settle_and_free(batch, base_offset, error)
 
-    def _let_go(self, batch: PendingBatch, base_offset: int, error: MillpondError | None) -> None:
+    def _settle_and_free(self, batch: PendingBatch, base_offset: int, error: MillpondError | None) -> None:
         leased, batch.leased, batch.left = batch.leased, 0, 0
         del self.unsettled[batch.number]
         batch.settle(base_offset, error)
@@ -332,7 +336,7 @@ def _check_nothing() -> None:
     return
 
 
-def _nothing(_: PendingBatch) -> None:
+def _ignore_batch(_: PendingBatch) -> None:
     return
 
 

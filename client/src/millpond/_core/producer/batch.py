@@ -146,21 +146,21 @@ class PendingBatch:
         self.acked_base_offset = -1
         self.error: MillpondError | None = None
         self.waiters: dict[Callable[[], None], None] = {}
-        """Called once, when the batch is settled."""
+        """Callbacks that are called once, when the batch is settled."""
         self.claims: dict[int, int] = {}
         """The number of awaiting callers, past or present, by record index."""
         self.reported = False
         """A caller awaits the whole batch and reports the result of each record."""
         self.tally: UnawaitedFailures | None = None
-        """Counts its failed records until they are awaited."""
+        """The counter in which this batch's failed records stay until they are awaited."""
         self.refusal: MillpondError | None = None
         """Set if the broker refused some of its records, and the batch has to be split."""
         self.separations = 0
         """How often the batch, or a part of it, was halved because a refusal named no record."""
         self.parts: list[PendingBatch] | None = None
-        """The batches that carry its records instead. It is settled once they all are."""
+        """After a split, the batches that carry this one's records. It is settled once they all are."""
         self.places: dict[int, tuple[PendingBatch, int]] = {}
-        """The part and the index there, by record index."""
+        """After a split, each record's part and its index in that part, by original index."""
         self.root: PendingBatch | None = None
         """The original batch, if this is a part of one. Deliveries refer to the original."""
         self.indexes: list[int] = []
@@ -185,7 +185,7 @@ class PendingBatch:
         return self.last_error or queue.trouble
 
     @property
-    def awaited(self) -> str:
+    def awaited_broker(self) -> str:
         """Names the broker that the batch waits for; empty if it is settled, or no leader is known."""
         queue = self.queue
         if queue.broker is None or self.settled:
@@ -196,9 +196,9 @@ class PendingBatch:
         return f"still waiting to send{' again' if self.unknown else ''} to {leader}"
 
     def late(self, timeout: float, outcome: Outcome = Outcome.UNKNOWN) -> DeliveryTimeout:
-        """The error for a caller that waited for this batch for `timeout` seconds."""
+        """Return the DeliveryTimeout for a caller that has waited for this batch for `timeout` seconds."""
         error = caused(DeliveryTimeout(timeout=timeout, outcome=outcome), self.trouble)
-        error.reason = error.reason or self.awaited
+        error.reason = error.reason or self.awaited_broker
         return error
 
     # --- filling ----------------------------------------------------------------------------------------
@@ -211,7 +211,7 @@ class PendingBatch:
     def to_rows(self) -> list[Row]:
         """Convert the records to rows, which can have keys, headers and timestamps of their own."""
         if self.rows is None:
-            times = self._times() if self.values else []
+            times = self._timestamps_of_values() if self.values else []
             rows: list[Row] = list(zip(self.values, repeat(None), repeat(NO_HEADERS), times))
             # In this order an interrupt between the two loses nothing, since `rows` takes precedence.
             self.rows = rows
@@ -241,7 +241,7 @@ class PendingBatch:
             root.places.update({index: (part, at) for at, index in enumerate(part.indexes)})
         self.values, self.rows, self.columns, self.encoded = [], None, None, None
 
-    def _take_claims(self, root: PendingBatch) -> None:
+    def _copy_claims(self, root: PendingBatch) -> None:
         """Copy the claims of its records from the original batch, where callers registered them."""
         claims = root.claims
         self.claims = {at: claims[index] for at, index in enumerate(self.indexes) if index in claims}
@@ -263,7 +263,7 @@ class PendingBatch:
                 producer=producer,
                 is_transactional=is_transactional,
             )
-            self._keep_times(columns.timestamps)
+            self._keep_only_timestamps(columns.timestamps)
         elif _producer_of(self.encoded) != producer:
             header, data = self.encoded
             changed = header._replace(
@@ -278,7 +278,7 @@ class PendingBatch:
         if self.columns is not None:
             return self.columns
         if self.rows is None:
-            times = self.stamps[0][1] if len(self.stamps) == 1 else self._times()
+            times = self.stamps[0][1] if len(self.stamps) == 1 else self._timestamps_of_values()
             return Columns(self.values, None, None, times)
         values, keys, headers, timestamps = zip(*self.rows, strict=True)
         return Columns(
@@ -288,14 +288,14 @@ class PendingBatch:
             timestamps[0] if timestamps.count(timestamps[0]) == len(timestamps) else timestamps,
         )
 
-    def _times(self) -> list[int]:
+    def _timestamps_of_values(self) -> list[int]:
         times: list[int] = []
         ends = [index for index, _ in self.stamps[1:]] + [len(self.values)]
         for (start, now_ms), end in zip(self.stamps, ends, strict=True):
             times += [now_ms] * (end - start)
         return times
 
-    def _keep_times(self, timestamps: Sequence[int] | int) -> None:
+    def _keep_only_timestamps(self, timestamps: Sequence[int] | int) -> None:
         """Release the records after encoding, but keep their timestamps, which are part of each Ack."""
         if isinstance(timestamps, int):
             self.stamps = [(0, timestamps)]
@@ -327,7 +327,7 @@ class PendingBatch:
         """Set the final result: acknowledged, or failed with `error`. Wakes all waiters."""
         assert not self.settled, "a batch is settled once"
         if self.root is not None:
-            self._take_claims(self.root)
+            self._copy_claims(self.root)
         self.acked_base_offset, self.error = base_offset, error
         self.settled = True
         self.values, self.rows, self.columns, self.encoded = [], None, None, None

@@ -44,21 +44,21 @@ class IdempotencyKey:
 
     def of(self, records: Columns) -> IdempotencyKey:
         """Return this key with a sequence derived from the records, to tell different records apart."""
-        headers = records.headers and [_without(TRACE_HEADERS, each) for each in records.headers]
+        headers = records.headers and [_without_headers(TRACE_HEADERS, each) for each in records.headers]
         if headers != records.headers and not any(headers or ()):
             headers = None  # the same records without a trace may have no column of headers
-        headers = headers and [_without((EXPIRES,), each) for each in headers]
+        headers = headers and [_without_headers((EXPIRES,), each) for each in headers]
         _, data = body.encode_columns(body.Columns(records.values, records.keys, headers))
         return IdempotencyKey(self.text, crc32c(data) % SEQUENCE_MODULUS)
 
 
-def _without(names: Sequence[str], headers: Headers) -> Headers:
+def _without_headers(names: Sequence[str], headers: Headers) -> Headers:
     """Return the headers without those in `names`, which differ at every attempt."""
     return Headers.from_items(tuple(item for item in headers.multi_items() if item[0] not in names))
 
 
 class KeyedQueue(PartitionQueue):
-    """One batch with an idempotency key."""
+    """A partition queue that holds a single batch with an idempotency key."""
 
     def __init__(
         self,

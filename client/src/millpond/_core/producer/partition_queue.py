@@ -66,7 +66,7 @@ class PartitionQueue:
         self.topic_id = topic_id
         self.partition = partition
         self.number = 0
-        """Tells queues of the same partition apart."""
+        """Distinguishes queues of one partition: 0, or the number of a queue with an idempotency key."""
         self.check_waiter: Callable[[], None]
         """`Accumulator.check_waiter`; the accumulator sets it."""
         self.open: PendingBatch | None = None
@@ -154,7 +154,7 @@ class PartitionQueue:
                 return None if not self.confirmed and self.busy else batch
         return None
 
-    def takes_new(self, in_flight_max: int) -> bool:
+    def can_send_new_batch(self, in_flight_max: int) -> bool:
         """Whether another batch may get a sequence number and be sent."""
         if self.holed or not self.in_flight:
             return not self.holed
@@ -192,7 +192,7 @@ class PartitionQueue:
         """Record that an attempt was sent."""
         assert batch.state is BatchState.WAITING, "one attempt at a time"
         assert batch is self.in_flight[0] or all(
-            other.state is not BatchState.WAITING for other in self._before(batch)
+            other.state is not BatchState.WAITING for other in self._batches_before(batch)
         ), "attempts are in sequence order"
         batch.state, batch.attempt = BatchState.SENT, attempt
 
@@ -216,8 +216,8 @@ class PartitionQueue:
         if batch.settled:
             batch.state = BatchState.GIVEN_UP
         elif out_of_order:
-            self._out_of_order(batch, error)
-        elif _may_pass(error):
+            self._on_out_of_order(batch, error)
+        elif _should_retry(error):
             # The broker's metadata may be behind the client's. If the topic was deleted, the client's
             # metadata will tell.
             batch.state = BatchState.WAITING
@@ -230,9 +230,9 @@ class PartitionQueue:
         self._advance()
         return isinstance(error, ProducerFenced)
 
-    def _out_of_order(self, batch: PendingBatch, error: MillpondError) -> None:
+    def _on_out_of_order(self, batch: PendingBatch, error: MillpondError) -> None:
         unresolved = (BatchState.SENT, BatchState.WAITING)
-        if any(other.state in unresolved for other in self._before(batch)):
+        if any(other.state in unresolved for other in self._batches_before(batch)):
             batch.state = BatchState.WAITING  # an earlier batch has not arrived yet
         elif batch.unknown:
             self.fail(batch, error)
@@ -283,7 +283,7 @@ class PartitionQueue:
 
     # --- bookkeeping ------------------------------------------------------------------------------------
 
-    def _before(self, batch: PendingBatch) -> list[PendingBatch]:
+    def _batches_before(self, batch: PendingBatch) -> list[PendingBatch]:
         earlier: list[PendingBatch] = []
         for other in self.in_flight:
             if other is batch:
@@ -308,9 +308,9 @@ class PartitionQueue:
             hole = hole or batch.state in lost
         self.holed = hole
         if hole and not any(b.state in (BatchState.SENT, BatchState.WAITING) for b in in_flight):
-            self._restart()
+            self._restart_sequence()
 
-    def _restart(self) -> None:
+    def _restart_sequence(self) -> None:
         again = [batch for batch in self.in_flight if batch.state is BatchState.RESEQUENCE]
         for batch in again:
             assert not batch.unknown, "a batch that may be in the log keeps its sequence number"
@@ -331,7 +331,7 @@ class PartitionQueue:
             self.fail(batch, error)
 
 
-def _may_pass(error: MillpondError) -> bool:
+def _should_retry(error: MillpondError) -> bool:
     """Whether the queue retries after this error. QueueFull is not retried, but reported to the program."""
     is_behind = isinstance(error, UnknownTopic | UnknownPartition)  # or the topic was deleted
     return is_behind or (error.retriable and not isinstance(error, QueueFull))

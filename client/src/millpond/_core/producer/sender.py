@@ -48,14 +48,16 @@ message held all batches that a partition may have in flight, client and broker 
 both working.
 """
 NAGLE_MESSAGES: Final = 2
-"""One message that the broker is processing, and one that is under way meanwhile."""
+"""Unanswered messages at which batches start to linger: one that the broker processes, and one in transit."""
 SMALL_BYTES: Final = 16 << 10
 """Below this size, a message costs client and brokers about the same whatever is in it."""
 NAGLE_SECONDS: Final = 0.005
 STALL_SECONDS: Final = 20.0
-"""Twice as long as a replica may lag before it leaves the ISR (rule 9), which can delay acks="all"."""
+"""How long a session may get no answer. This is twice the time that a replica may lag before it leaves the
+ISR (rule 9), which can delay acks="all".
+"""
 EPOCH_MAX: Final = (1 << 15) - 1
-"""The header has 16 bits for the epoch."""
+"""The highest producer epoch. The batch header has 16 bits for it."""
 WARN_AFTER_SECONDS: Final = 1.0
 """How long a leader is unreachable before a warning is logged. A restarted leader is back by then."""
 RETRY: Final = Backoff(first_s=0.02, factor=2.0, max_s=1.0)
@@ -63,7 +65,7 @@ RETRY: Final = Backoff(first_s=0.02, factor=2.0, max_s=1.0)
 
 @dataclass(frozen=True, kw_only=True)
 class SenderOptions:
-    """How batches are sent."""
+    """Compression, linger, limits and acknowledgement mode of a sender."""
 
     codec: Codec = Codec.NONE
     linger: float | None = None
@@ -148,7 +150,7 @@ class Sender:
         self.flush_up_to = 0
         """Batches up to this number are sent without lingering."""
         self.throttled_ms = 0
-        """For how long brokers held answers back, because of a quota."""
+        """Total ms for which brokers have delayed responses because of a quota."""
         self._jitter = jitter
         self._new_producer_id = new_producer_id
         self._attempts = 0
@@ -162,15 +164,15 @@ class Sender:
         for queue in list(self.accumulator.queues.values()):
             topic = view.topics.get(queue.topic)
             if topic is None or topic.topic_id != queue.topic_id:
-                self._drop(queue, None)
+                self._drop_deleted_queue(queue, None)
             elif queue.partition >= len(topic.partitions):
-                self._drop(queue, len(topic.partitions))
+                self._drop_deleted_queue(queue, len(topic.partitions))
             else:
                 told = topic.partitions[queue.partition]
                 if told.partition_epoch != queue.partition_epoch:
                     # The leader or the ISR changed, so the reason of the last refusal may no longer hold.
                     queue.partition_epoch, queue.not_before, queue.failures = told.partition_epoch, 0.0, 0
-                self._place(queue, told.leader)
+                self._assign_to_broker(queue, told.leader)
 
     def place_new(self, view: ClusterView) -> bool:
         """Assign new queues to leaders. Returns whether any queue lacks a leader or a session."""
@@ -178,11 +180,11 @@ class Sender:
         for queue in self.accumulator.active:
             if queue.broker is None:
                 leader = view.leader(queue.topic, queue.partition)
-                self._place(queue, None if leader is None else leader.id)
+                self._assign_to_broker(queue, None if leader is None else leader.id)
             waiting = waiting or queue.broker is None or self.peers[queue.broker].session is None
         return waiting
 
-    def _place(self, queue: PartitionQueue, broker: int | None) -> None:
+    def _assign_to_broker(self, queue: PartitionQueue, broker: int | None) -> None:
         if broker is None or broker == queue.broker:
             return  # while there is no leader, the former one may still answer
         if queue.broker is not None:
@@ -199,7 +201,7 @@ class Sender:
         self.peers[broker].queues[queue] = None
         queue.trouble = _named(self.peers[broker].trouble, queue) or queue.trouble
 
-    def _drop(self, queue: PartitionQueue, partitions: int | None) -> None:
+    def _drop_deleted_queue(self, queue: PartitionQueue, partitions: int | None) -> None:
         def error_of(batch: PendingBatch) -> MillpondError:
             outcome = Outcome.UNKNOWN if batch.unknown else Outcome.NOT_WRITTEN
             if partitions is None:
@@ -259,7 +261,7 @@ class Sender:
             queue.confirmed = False
             queue.trouble = _named(error, queue) or queue.trouble
 
-    def unreached(self, now: float) -> MillpondError | None:
+    def take_unreachable_warning(self, now: float) -> MillpondError | None:
         """The error of an unreachable leader with batches waiting, for a warning. Returned once."""
         for peer in self.peers.values():
             queue = next((queue for queue in peer.queues if queue in self.accumulator.active), None)
@@ -288,9 +290,9 @@ class Sender:
 
     def _forget_attempt(self, session: Session | None, batch: PendingBatch) -> None:
         if session is not None and session.outstanding.pop(batch.attempt, None) is not None:
-            self._answered_one(session, batch)
+            self._count_answered_batch(session, batch)
 
-    def _answered_one(self, session: Session, batch: PendingBatch) -> None:
+    def _count_answered_batch(self, session: Session, batch: PendingBatch) -> None:
         assert batch.message is not None, "it was sent in a message"
         batch.message[0] -= 1
         if not batch.message[0]:
@@ -313,9 +315,9 @@ class Sender:
             while (
                 size < MESSAGE_BYTES
                 and message[0] < MESSAGE_BATCHES_MAX
-                and (batch := self._next(queue, session, now)) is not None
+                and (batch := self._next_batch_to_send(queue, session, now)) is not None
             ):
-                if (attempt := self._attempt(queue, batch)) is None:
+                if (attempt := self._start_attempt(queue, batch)) is None:
                     continue
                 batch.message = message
                 message[0] += 1
@@ -334,7 +336,7 @@ class Sender:
             session.messages += 1
         return attempts
 
-    def _next(self, queue: PartitionQueue, session: Session, now: float) -> PendingBatch | None:
+    def _next_batch_to_send(self, queue: PartitionQueue, session: Session, now: float) -> PendingBatch | None:
         """The queue's next batch to be sent, with its sequence number; None if there is none yet."""
         if now < queue.not_before:
             session.wake_at = min(session.wake_at, queue.not_before)
@@ -345,11 +347,11 @@ class Sender:
         if not has_ready and (queue.open is None or not self._should_close_batch(queue.open, session, now)):
             return None
         if not queue.in_flight:
-            if self.options.is_transactional and self._is_void(queue):
+            if self.options.is_transactional and self._fail_if_transaction_broken(queue):
                 return None
             if queue.identity is not self.identity or self.identity is None:
                 self._assign_identity(queue)
-        if not queue.takes_new(self.options.max_in_flight):
+        if not queue.can_send_new_batch(self.options.max_in_flight):
             return None
         if not has_ready:
             queue.close_open()
@@ -375,7 +377,7 @@ class Sender:
         session.wake_at = min(session.wake_at, due_at)
         return False
 
-    def _is_void(self, queue: PartitionQueue) -> bool:
+    def _fail_if_transaction_broken(self, queue: PartitionQueue) -> bool:
         """Whether a transaction has lost a batch in this partition. A transaction has only one identity, so
         it cannot continue or commit: the queue's other batches are failed here.
         """
@@ -402,7 +404,7 @@ class Sender:
         producer_id, epoch = self.identity
         self.identity = None if epoch >= EPOCH_MAX else Identity(producer_id, epoch + 1)
 
-    def _attempt(self, queue: PartitionQueue, batch: PendingBatch) -> Attempt | None:
+    def _start_attempt(self, queue: PartitionQueue, batch: PendingBatch) -> Attempt | None:
         self._attempts += 1
         try:
             is_transactional = self.options.is_transactional
@@ -428,7 +430,7 @@ class Sender:
             batch = session.outstanding.pop(attempt, None)
             if batch is None:
                 continue
-            self._answered_one(session, batch)
+            self._count_answered_batch(session, batch)
             queue = batch.queue
             if error is None:
                 if peer is not None:
@@ -466,7 +468,7 @@ class Sender:
         for attempt in attempts:
             batch = session.outstanding.pop(attempt.id, None)
             if batch is not None:
-                self._answered_one(session, batch)
+                self._count_answered_batch(session, batch)
                 batch.queue.acked(batch, -1)
                 self._retire_if_idle(batch.queue)
 
@@ -530,10 +532,10 @@ class Sender:
         batch = next(iter(self.accumulator.unsettled.values()), None)
         return None if batch is None else batch.trouble
 
-    def awaited(self) -> str:
+    def awaited_broker(self) -> str:
         """Names the broker that the oldest batch waits for; empty if there is none."""
         batch = next(iter(self.accumulator.unsettled.values()), None)
-        return "" if batch is None else batch.awaited
+        return "" if batch is None else batch.awaited_broker
 
     def wake_at(self) -> float:
         """The next time at which `tick` or `plan` has something to do without any other event."""
@@ -591,7 +593,7 @@ class Sender:
 
 
 def _named(error: MillpondError | None, queue: PartitionQueue) -> MillpondError | None:
-    """The error of a stream, with the partition whose leader was not reached."""
+    """Return a stream's error; a ClusterUnavailable also names the partition whose leader was not reached."""
     if isinstance(error, ClusterUnavailable):
         return ClusterUnavailable(tried=error.tried, leader_of=f"{queue.topic}-{queue.partition}")
     return error

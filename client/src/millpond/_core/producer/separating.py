@@ -39,25 +39,25 @@ def separate(batch: PendingBatch, error: MillpondError) -> tuple[list[PendingBat
     The new batches take the place of `batch`, and its deliveries refer to them from now on.
     """
     columns = batch.records()
-    refused = [index for index in range(batch.count) if _is_about(error, columns, index)]
+    refused = [index for index in range(batch.count) if _error_concerns_record(error, columns, index)]
     if refused:
         known = set(refused)
         # An error can list only a limited number of positions. Split the batch into pieces small enough for
         # an error to list all of theirs.
-        size = refused[-1] + 1 if _is_cut(error) else batch.count
+        size = refused[-1] + 1 if _has_truncated_positions(error) else batch.count
         pieces = [range(start, min(start + size, batch.count)) for start in range(0, batch.count, size)]
         groups = [[index for index in piece if index not in known] for piece in pieces]
     else:
         (batch.root or batch).separations += 1
         half = batch.count // 2
         groups = [list(range(half)), list(range(half, batch.count))]
-    parts = [_part(batch, columns, group) for group in groups if group]
-    failed = _part(batch, columns, refused) if refused else None
+    parts = [_make_part(batch, columns, group) for group in groups if group]
+    failed = _make_part(batch, columns, refused) if refused else None
     batch.replace_by(parts if failed is None else [*parts, failed])
     return parts, failed
 
 
-def _is_about(error: MillpondError, columns: Columns, index: int) -> bool:
+def _error_concerns_record(error: MillpondError, columns: Columns, index: int) -> bool:
     if isinstance(error, RecordTooLarge):
         key = None if columns.keys is None else columns.keys[index]
         return len(columns.values[index] or b"") + len(key or b"") > error.limit_bytes
@@ -73,21 +73,21 @@ def _is_about(error: MillpondError, columns: Columns, index: int) -> bool:
     return False
 
 
-def _is_cut(error: MillpondError) -> bool:
+def _has_truncated_positions(error: MillpondError) -> bool:
     return isinstance(error, InvalidRecord) and (error.positions or "").endswith(CUT)
 
 
-def _part(batch: PendingBatch, columns: Columns, indexes: list[int]) -> PendingBatch:
+def _make_part(batch: PendingBatch, columns: Columns, indexes: list[int]) -> PendingBatch:
     part = PendingBatch(batch.queue, batch.number, batch.created_at, batch.deadline)
 
-    def taken(column: Sequence[Any] | None) -> list[Any] | None:
+    def select_items(column: Sequence[Any] | None) -> list[Any] | None:
         return None if column is None else [column[index] for index in indexes]
 
     times = columns.timestamps
     part.columns = Columns(
-        taken(columns.values) or [],
-        taken(columns.keys),
-        taken(columns.headers),
+        select_items(columns.values) or [],
+        select_items(columns.keys),
+        select_items(columns.headers),
         times if isinstance(times, int) else [times[index] for index in indexes],
     )
     part.count = len(indexes)

@@ -60,7 +60,7 @@ class TransactionWrites:
         else:
             self._add(self.records, batch)
 
-    def awaited(self, unsettled: Iterable[PendingBatch]) -> dict[tuple[bytes, int], int]:
+    def expected_record_counts(self, unsettled: Iterable[PendingBatch]) -> dict[tuple[bytes, int], int]:
         """How many records there will be in the partitions of these batches, once they are acknowledged."""
         found: dict[tuple[bytes, int], int] = {}
         for batch in unsettled:
@@ -75,11 +75,11 @@ class TransactionWrites:
         records[key] = records.get(key, 0) + len(batch)
 
     def failed(self, error: MillpondError) -> None:
-        """Note that a batch was not written."""
+        """Record an error that prevents the commit. Only the first is kept."""
         self.error = self.error or error
 
     def queues(self) -> dict[tuple[str, bytes, int], list[Receipt]]:
-        """The messages by group, topic id and partition."""
+        """Return the receipts of the acknowledged messages, by group, topic id and partition."""
         found: dict[tuple[str, bytes, int], list[Receipt]] = {}
         for receipt in self.messages:
             found.setdefault((receipt.group, receipt.topic_id, receipt.partition), []).append(receipt)

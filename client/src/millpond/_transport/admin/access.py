@@ -14,13 +14,13 @@ ACCESS: Final = pb.DESCRIPTOR.services_by_name["AccessService"]
 
 
 async def identify(connection: Connection, deadline: Deadline) -> pb.IdentifyResponse:
-    """Ask a broker for whom it takes this client."""
+    """Ask a broker as which identity it has authenticated this client."""
     found: pb.IdentifyResponse = await connection.call_any(ACCESS, "Identify", pb.IdentifyRequest(), deadline)
     return found
 
 
-async def _read(connection: Connection, method: str, request: Any, deadline: Deadline) -> Any:
-    """Return an answer that is at least as recent as the client's view."""
+async def _call_read_only(connection: Connection, method: str, request: Any, deadline: Deadline) -> Any:
+    """Make a read-only call, and return an answer that is at least as recent as the client's view."""
 
     def is_current(answer: Any) -> bool:
         return bool(answer.version >= connection.view.version)
@@ -28,10 +28,12 @@ async def _read(connection: Connection, method: str, request: Any, deadline: Dea
     return await connection.call_any(ACCESS, method, request, deadline, accept=is_current)
 
 
-async def _change(
+async def _apply_change(
     connection: Connection, method: str, request: Any, deadline: Deadline, *, ends: bool = False
 ) -> None:
-    """Make a change that may be repeated; if it `ends` something, that may be gone by the second time."""
+    """Make a change, retrying if necessary. `ends` marks a removal: after a lost answer, a refused retry
+    counts as success.
+    """
     unanswered: list[str] = []
     try:
         response = await connection.call_any(ACCESS, method, request, deadline, unanswered=unanswered)
@@ -51,19 +53,19 @@ async def create_token(
     *,
     lifetime_ms: int | None,
 ) -> None:
-    """Make brokers accept a token."""
+    """Store a token's id, name and hash in the cluster."""
     request = pb.CreateTokenRequest(id=token_id, name=name, token_hash=token_hash, lifetime_ms=lifetime_ms)
-    await _change(connection, "CreateToken", request, deadline)
+    await _apply_change(connection, "CreateToken", request, deadline)
 
 
 async def list_tokens(connection: Connection, deadline: Deadline) -> list[pb.Token]:
     """List all tokens by id."""
-    return list((await _read(connection, "ListTokens", pb.ListTokensRequest(), deadline)).tokens)
+    return list((await _call_read_only(connection, "ListTokens", pb.ListTokensRequest(), deadline)).tokens)
 
 
 async def revoke_token(connection: Connection, token_id: str, deadline: Deadline) -> None:
-    """Make brokers refuse a token."""
-    await _change(connection, "RevokeToken", pb.RevokeTokenRequest(id=token_id), deadline, ends=True)
+    """Revoke a token by its id."""
+    await _apply_change(connection, "RevokeToken", pb.RevokeTokenRequest(id=token_id), deadline, ends=True)
 
 
 async def set_user(
@@ -72,14 +74,14 @@ async def set_user(
     """Add a user, or change the password of one."""
     kept = pb.ScramVerifier(**verifier._asdict())
     request = pb.SetUserRequest(name=name, verifier=kept, exists=exists)
-    await _change(connection, "SetUser", request, deadline)
+    await _apply_change(connection, "SetUser", request, deadline)
 
 
 async def list_users(connection: Connection, deadline: Deadline) -> list[str]:
     """List the names of all users."""
-    return list((await _read(connection, "ListUsers", pb.ListUsersRequest(), deadline)).names)
+    return list((await _call_read_only(connection, "ListUsers", pb.ListUsersRequest(), deadline)).names)
 
 
 async def delete_user(connection: Connection, name: str, deadline: Deadline) -> None:
     """Remove a user."""
-    await _change(connection, "DeleteUser", pb.DeleteUserRequest(name=name), deadline, ends=True)
+    await _apply_change(connection, "DeleteUser", pb.DeleteUserRequest(name=name), deadline, ends=True)

@@ -1,7 +1,7 @@
 """Finds "the end" of partitions, for consumers, workers, tables and backups (rule 24).
 
-The last stable offset will not do. Behind an open transaction may lie one half of a committed one, whose
-other half is readable in another partition.
+The last stable offset is not enough: an open transaction may block one half of a committed one, whose other
+half is readable in another partition.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from millpond.wire.errors import OperationTimeout
 from millpond.wire.record import TopicPartition
 
 OPEN_SECONDS: Final = 5.0
-"""How long a transaction is waited for that holds up nothing but its own records. It may be the caller's. One
-that is committed has its markers by then.
+"""How long to wait for an open transaction that blocks only its own records, and may be the caller's. A
+committed one has its markers by then.
 """
 POLL_SECONDS: Final = 0.01
 """The first interval between two requests to the leaders."""
@@ -29,18 +29,18 @@ Logs = dict[TopicPartition, OffsetAnswer]
 
 
 async def find_ends(connection: Connection, questions: Iterable[OffsetQuestion], deadline: Deadline) -> Logs:
-    """As `list_offsets`, but once the transactions that are open now have ended. Each `high_watermark` lies
-    behind everything that was committed before the call.
+    """Like `list_offsets`, but waits until the currently open transactions have ended. Each `high_watermark`
+    is past everything that was committed before the call.
 
     Raises OperationTimeout if committed records still wait behind an open transaction at the deadline.
     """
     asked = list(questions)
     everything = [question._replace(uncommitted=True) for question in asked]
     written = await list_offsets(connection, everything, deadline)
-    if everything == asked or not _short_of(written, written):
+    if everything == asked or not _blocked_partitions(written, written):
         return written
-    logs = await _wait(connection, asked, written, deadline, until=deadline.at)
-    if short := _short_of(written, logs):
+    logs = await _wait_for_open_transactions(connection, asked, written, deadline, until=deadline.at)
+    if short := _blocked_partitions(written, logs):
         for key in short:
             if logs[key].held_records:
                 where = f"{key.topic}-{key.partition} at offset {logs[key].stable_end}"
@@ -50,14 +50,14 @@ async def find_ends(connection: Connection, questions: Iterable[OffsetQuestion],
                 raise OperationTimeout(what=what, timeout=deadline.timeout)
         return logs
     # What those transactions have written meanwhile may lie behind others, which began later.
-    written = await list_offsets(connection, everything, _for_a_look(connection, deadline))
-    if not _short_of(written, written):
+    written = await list_offsets(connection, everything, _with_time_for_one_attempt(connection, deadline))
+    if not _blocked_partitions(written, written):
         return written
     until = min(deadline.at, connection.loop.time() + OPEN_SECONDS)
-    return await _wait(connection, asked, written, deadline, until=until)
+    return await _wait_for_open_transactions(connection, asked, written, deadline, until=until)
 
 
-async def _wait(
+async def _wait_for_open_transactions(
     connection: Connection,
     asked: Sequence[OffsetQuestion],
     written: Logs,
@@ -65,26 +65,26 @@ async def _wait(
     *,
     until: float,
 ) -> Logs:
-    """Ask until no transaction is open in what was written. Give up at the time `until`, or after
-    OPEN_SECONDS if they hold up no other records.
+    """Poll until no transaction is open below the ends in `written`. Give up at the time `until`, or after
+    OPEN_SECONDS if the open transactions block no other records.
     """
     pause, patience = POLL_SECONDS, min(until, connection.loop.time() + OPEN_SECONDS)
     while True:
         await asyncio.sleep(pause)
         pause = min(2 * pause, POLL_SECONDS_MAX)
-        logs = await list_offsets(connection, asked, _for_a_look(connection, deadline))
-        short = _short_of(written, logs)
+        logs = await list_offsets(connection, asked, _with_time_for_one_attempt(connection, deadline))
+        short = _blocked_partitions(written, logs)
         is_held_up = any(logs[key].held_records for key in short)
         if not short or connection.loop.time() >= (until if is_held_up else patience):
             return logs
 
 
-def _for_a_look(connection: Connection, deadline: Deadline) -> Deadline:
+def _with_time_for_one_attempt(connection: Connection, deadline: Deadline) -> Deadline:
     """Extend a deadline so that the last request also has time for an answer."""
     return deadline._replace(at=max(deadline.at, connection.loop.time() + ATTEMPT_SECONDS))
 
 
-def _short_of(written: Mapping[TopicPartition, OffsetAnswer], logs: Logs) -> list[TopicPartition]:
+def _blocked_partitions(written: Mapping[TopicPartition, OffsetAnswer], logs: Logs) -> list[TopicPartition]:
     """Return the partitions whose readers cannot yet get all that was written and is still in the log."""
     return sorted(
         key for key, log in logs.items() if log.stable_end < min(written[key].high_watermark, log.log_end)

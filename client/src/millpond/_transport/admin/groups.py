@@ -1,4 +1,4 @@
-"""Calls that read and change consumer groups, asked of their coordinators."""
+"""Calls to group coordinators that read and change consumer groups."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ async def ask_coordinator(
 ) -> Any:
     """Return the answer of a group's coordinator, waiting for its failover until the deadline."""
     return await Retry(connection, deadline).call_routed(
-        partial(_coordinator, group), GROUPS, method, request
+        partial(_require_coordinator, group), GROUPS, method, request
     )
 
 
@@ -34,11 +34,11 @@ async def reset_offsets(
     """Set a group's offsets in one topic, which may be too new for the coordinator's metadata."""
     retry = Retry(connection, deadline, topics=[topic])
     await retry.call_routed(
-        partial(_coordinator, group), GROUPS, "ResetOffsets", reset_request(group, offsets)
+        partial(_require_coordinator, group), GROUPS, "ResetOffsets", reset_request(group, offsets)
     )
 
 
-def _coordinator(group: str, view: ClusterView) -> int:
+def _require_coordinator(group: str, view: ClusterView) -> int:
     if (broker := coordinator_of(view, group)) is None:
         raise BrokerNotReady(reason=NO_COORDINATOR)
     return broker
@@ -47,9 +47,9 @@ def _coordinator(group: str, view: ClusterView) -> int:
 async def list_groups(
     connection: Connection, deadline: Deadline, *, whole: bool = False
 ) -> list[groups_pb2.GroupListing]:
-    """The groups of all coordinators, also of those that take over meanwhile. Raises ClusterUnavailable for a
-    broker that does not answer in time. Groups that have no coordinator now are left out; with `whole`, they
-    are waited for, and BrokerNotReady is raised at the deadline.
+    """List the groups of all coordinators, including those that take over during the call. Raises
+    ClusterUnavailable for a broker that does not answer in time. Groups that have no coordinator now are left
+    out; with `whole`, they are waited for, and BrokerNotReady is raised at the deadline.
     """
     found: dict[str, groups_pb2.GroupListing] = {}
     asked: set[int] = set()
@@ -60,7 +60,7 @@ async def list_groups(
         led = _leaderships(connection.view)
         waiting = (running - asked) | {leadership.broker for leadership in led - heard} & running
         if not waiting:
-            if not whole or _are_led(connection.view, running):
+            if not whole or _have_running_coordinators(connection.view, running):
                 return [found[name] for name in sorted(found)]
             await retry.pause(BrokerNotReady(reason=NO_COORDINATOR))
             continue
@@ -82,15 +82,15 @@ async def list_groups(
 
 
 class Leadership(NamedTuple):
-    """Who leads a partition of `__groups`, and in which epoch."""
+    """The broker that leads a partition of `__groups`, and its leader epoch."""
 
     partition: int
     epoch: int
     broker: int
 
 
-def _are_led(view: ClusterView, running: set[int]) -> bool:
-    """Whether all groups have a coordinator that runs."""
+def _have_running_coordinators(view: ClusterView, running: set[int]) -> bool:
+    """Whether every group has a running coordinator."""
     topic = view.topics.get(GROUPS_TOPIC)
     return topic is None or all(each.leader in running for each in topic.partitions)
 
@@ -121,7 +121,7 @@ def reset_request(group: str, offsets: Mapping[Partition, int]) -> groups_pb2.Re
 
 
 def group_request(kind: str, group: str) -> Any:
-    """A request that only names a group: "Describe" or "Delete"."""
+    """Build a request that only names a group. `kind` is "Describe" or "Delete"."""
     if kind == "Describe":
         return groups_pb2.DescribeGroupRequest(group=group)
     return groups_pb2.DeleteGroupRequest(group=group)

@@ -62,12 +62,18 @@ async def newest(connection: Connection, request: DescribeRequest, deadline: Dea
             older = answer
         return False
 
-    def enough() -> bool:
+    def should_stop_waiting() -> bool:
         return older is not None and (older.out_of_touch or connection.left_s(patience) <= 0)
 
     try:
         found = await connection.call_any(
-            METADATA, "Describe", request, deadline, attempt_s=DESCRIBE_SECONDS, accept=accept, enough=enough
+            METADATA,
+            "Describe",
+            request,
+            deadline,
+            attempt_s=DESCRIBE_SECONDS,
+            accept=accept,
+            enough=should_stop_waiting,
         )
     except ClusterUnavailable:
         if older is None:

@@ -25,11 +25,13 @@ OFFSETS: Final = offsets_pb2.DESCRIPTOR.services_by_name["OffsetService"]
 
 
 class OffsetQuestion(NamedTuple):
-    """A request for one partition. `timestamp` (ms UTC) also asks for the first record from that time on, and
-    `next_offset` for how long records have waited for a reader that goes on there. `written` are offsets of
-    records, and ask when these were written and replicated. `uncommitted`: the high watermark is that of all
-    records, and not the last stable offset. `with_replicas` asks how far each replica is. `shift` asks for
-    the offset that is so many records from `next_offset`.
+    """A query for the offsets of one partition, whose optional fields ask for more.
+
+    `timestamp` (ms UTC) asks for the first record from that time on, and `next_offset` for the lag of a
+    reader at that offset. `written` lists record offsets whose append and acknowledgement times are wanted.
+    With `uncommitted`, the high watermark covers all records, instead of being the last stable offset.
+    `with_replicas` asks for each replica's log end, and `shift` for the offset that many records from
+    `next_offset`.
     """
 
     topic: TopicView
@@ -43,8 +45,8 @@ class OffsetQuestion(NamedTuple):
 
 
 class WrittenTimes(NamedTuple):
-    """When the batch with a record arrived at the leader, in ms since 1970, and how long it took from then on
-    until it was in the log, and until it was acknowledged.
+    """When a record's batch reached the leader, in ms since 1970, and the ms from then until its append and
+    until its acknowledgement.
     """
 
     received_ms: int
@@ -68,11 +70,13 @@ class OffsetAnswer(NamedTuple):
     waiting_records: int | None = None
     last_stable: int | None = None
     replica_ends: Mapping[int, int] = MappingProxyType({})
-    """By broker id, if that was asked."""
+    """The log end of each replica by broker id, if `with_replicas` was set."""
     held_records: int = 0
-    """Records that only wait for open transactions before them."""
+    """The number of records that are unreadable only because an open transaction precedes them."""
     next_record: int | None = None
-    """There is no record from `next_offset` up to here. None: not asked, or the broker is too old."""
+    """The offset up to which there is no record from `next_offset` on. None if not asked for, or if the
+    broker is too old.
+    """
 
     @property
     def stable_end(self) -> int:
@@ -126,11 +130,11 @@ async def ask_leaders(
 ) -> Answers[OffsetAnswer]:
     """Ask each known leader once. Returns the answers, and one of the errors if there were any."""
     return await ask_each_leader(
-        connection.view, questions, lambda broker, group: _ask(connection, broker, group, seconds)
+        connection.view, questions, lambda broker, group: _ask_leader(connection, broker, group, seconds)
     )
 
 
-async def _ask(
+async def _ask_leader(
     connection: Connection, broker: int, group: Mapping[TopicPartition, OffsetQuestion], seconds: float
 ) -> Answers[OffsetAnswer]:
     request = offsets_pb2.ListOffsetsRequest(

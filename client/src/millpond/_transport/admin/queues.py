@@ -21,7 +21,7 @@ class QueueTexts(NamedTuple):
 
 
 class Queues(NamedTuple):
-    """All queues, and the settings of new ones by pattern."""
+    """All queues, and the default settings for new queues by topic name pattern."""
 
     queues: list[QueueTexts]
     defaults: Mapping[str, Mapping[str, str]]
@@ -37,7 +37,7 @@ async def list_queues(connection: Connection, deadline: Deadline) -> Queues:
         accept=lambda answer: answer.version >= connection.view.version,
     )
     defaults = {each.pattern: dict(each.settings) for each in answer.defaults}
-    return Queues(list(map(_queue, answer.queues)), defaults)
+    return Queues(list(map(_to_queue_texts, answer.queues)), defaults)
 
 
 async def alter_queue(
@@ -56,7 +56,7 @@ async def alter_queue(
     )
     response = await connection.call_any(ADMIN, "AlterQueue", request, deadline)
     await connection.newer_than(response.version - 1, deadline)
-    return _queue(response.queue)
+    return _to_queue_texts(response.queue)
 
 
 async def delete_queue(connection: Connection, topic: str, group: str, deadline: Deadline) -> None:
@@ -75,12 +75,12 @@ async def delete_queue(connection: Connection, topic: str, group: str, deadline:
 async def set_defaults(
     connection: Connection, pattern: str, settings: Mapping[str, str], deadline: Deadline
 ) -> None:
-    """Set what new queues begin with."""
+    """Set the default settings for new queues on topics that match a pattern."""
     defaults = admin_pb2.QueueDefaults(pattern=pattern, settings=settings)
     request = admin_pb2.SetQueueDefaultsRequest(defaults=defaults)
     response = await connection.call_any(ADMIN, "SetQueueDefaults", request, deadline)
     await connection.newer_than(response.version - 1, deadline)
 
 
-def _queue(queue: admin_pb2.Queue) -> QueueTexts:
+def _to_queue_texts(queue: admin_pb2.Queue) -> QueueTexts:
     return QueueTexts(queue.topic, queue.group, dict(queue.settings))

@@ -1,4 +1,4 @@
-"""Calls that read and change what principals may do."""
+"""Calls that read and change access rules, roles, tenants and quotas."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ BROKER_SECONDS: Final = 3.0
 
 
 class Rule(NamedTuple):
-    """Allows `subject` an operation on what has this kind and name."""
+    """An access rule: it allows `subject` an operation on the resource with this kind and name."""
 
     subject: str
     operation: str
@@ -38,7 +38,7 @@ class Rights(NamedTuple):
 
 
 class Tested(NamedTuple):
-    """Whether something is allowed, and why."""
+    """The result of an access test: the rule that allows the operation, or the reason for the denial."""
 
     allowed: bool
     rule: Rule | None
@@ -49,8 +49,10 @@ async def change_rules(
     connection: Connection, deadline: Deadline, *, added: Iterable[Rule] = (), removed: Iterable[Rule] = ()
 ) -> None:
     """Add and remove rules, all or none."""
-    request = pb.ChangeRulesRequest(added=map(_message, added), removed=map(_message, removed))
-    await _change(connection, "ChangeRules", request, deadline)
+    request = pb.ChangeRulesRequest(
+        added=map(_rule_to_message, added), removed=map(_rule_to_message, removed)
+    )
+    await _apply_change(connection, "ChangeRules", request, deadline)
 
 
 async def change_members(
@@ -63,10 +65,10 @@ async def change_members(
 ) -> None:
     """Add and remove members of a role or tenant, all or none."""
     request = pb.ChangeMembersRequest(party=party, added=added, removed=removed)
-    await _change(connection, "ChangeMembers", request, deadline)
+    await _apply_change(connection, "ChangeMembers", request, deadline)
 
 
-async def _change(
+async def _apply_change(
     connection: Connection,
     method: str,
     request: pb.ChangeRulesRequest | pb.ChangeMembersRequest,
@@ -113,14 +115,14 @@ async def change_quota(
     limits: Mapping[str, int],
     unset: Iterable[str],
 ) -> None:
-    """Change limits, all or none."""
+    """Set and unset a subject's quota limits atomically."""
     request = pb.ChangeQuotaRequest(subject=subject, set=limits, unset=unset)
     response = await connection.call_any(RIGHTS, "ChangeQuota", request, deadline)
     await _wait_for_all_brokers(connection, response.version, deadline)
 
 
 async def describe_quotas(connection: Connection, deadline: Deadline) -> list[pb.DescribeQuotasResponse]:
-    """Ask each running broker. One that does not answer in time is left out, unless none does."""
+    """Get quota usage from each running broker. Those that do not answer are left out, unless none does."""
     addresses = [broker.address for broker in connection.view.brokers.values() if broker.state == "running"]
     seconds = min(BROKER_SECONDS, connection.left_s(deadline))
     answers = await asyncio.gather(
@@ -138,7 +140,7 @@ async def describe_quotas(connection: Connection, deadline: Deadline) -> list[pb
 
 
 async def list_rules(connection: Connection, deadline: Deadline) -> Rights:
-    """All rights. The answer is not older than the client's view."""
+    """List all rules and memberships. The answer is not older than the client's view."""
     answer: pb.ListRulesResponse = await connection.call_any(
         RIGHTS,
         "ListRules",
@@ -147,22 +149,25 @@ async def list_rules(connection: Connection, deadline: Deadline) -> Rights:
         accept=lambda answer: answer.version >= connection.view.version,
     )
     return Rights(
-        list(map(_rule, answer.rules)), {party.name: tuple(party.members) for party in answer.parties}
+        list(map(_rule_from_message, answer.rules)),
+        {party.name: tuple(party.members) for party in answer.parties},
     )
 
 
 async def test_access(connection: Connection, rule: Rule, deadline: Deadline) -> Tested:
-    """Ask whether a principal may do what such a rule would allow it."""
+    """Ask whether `rule.subject` may perform the operation on the resource that `rule` names."""
     request = pb.TestAccessRequest(
         principal=rule.subject, operation=rule.operation, kind=rule.kind, name=rule.name
     )
     answer: pb.TestAccessResponse = await connection.call_any(RIGHTS, "TestAccess", request, deadline)
-    return Tested(answer.allowed, _rule(answer.rule) if answer.HasField("rule") else None, answer.reason)
+    return Tested(
+        answer.allowed, _rule_from_message(answer.rule) if answer.HasField("rule") else None, answer.reason
+    )
 
 
-def _message(rule: Rule) -> pb.AccessRule:
+def _rule_to_message(rule: Rule) -> pb.AccessRule:
     return pb.AccessRule(**rule._asdict())
 
 
-def _rule(message: pb.AccessRule) -> Rule:
+def _rule_from_message(message: pb.AccessRule) -> Rule:
     return Rule(message.subject, message.operation, message.kind, message.name)

@@ -28,7 +28,7 @@ async def ask(connection: Connection, method: str, fields: dict[str, Any], deadl
     """Send a request with these fields to the registry, waiting for its failover until the deadline."""
     request = GetMessageClass(SCHEMAS.methods_by_name[method].input_type)(**fields)
     retry = Retry(connection, deadline, attempt_s=ATTEMPT_SECONDS)
-    return await retry.call_routed(_registry, SCHEMAS, method, request)
+    return await retry.call_routed(_registry_broker, SCHEMAS, method, request)
 
 
 def ask_now(connection: Connection, method: str, fields: dict[str, Any], timeout: float) -> Any:
@@ -57,7 +57,7 @@ def ask_now(connection: Connection, method: str, fields: dict[str, Any], timeout
     raise caused(OperationTimeout(what="asking about schemas", timeout=timeout), error)
 
 
-def _registry(view: ClusterView) -> int:
+def _registry_broker(view: ClusterView) -> int:
     if (broker := find_coordinator(view, SCHEMAS_TOPIC, 0)) is None:
         raise BrokerNotReady(reason=f"{SCHEMAS_TOPIC}-0 has no leader now")
     return broker

@@ -71,7 +71,8 @@ class _NoMetadata(NamedTuple):
 
 
 async def survey(connection: Connection, deadline: Deadline, *, brief: bool = False) -> Survey:
-    """Survey the cluster. Raises ClusterUnavailable if no broker answers.
+    """Return the cluster's metadata, and which brokers answer. Raises ClusterUnavailable if no broker
+    answers.
 
     With `brief`, topics are left out, and the other brokers are not asked if the first to answer is in
     contact with the controller.
@@ -80,9 +81,9 @@ async def survey(connection: Connection, deadline: Deadline, *, brief: bool = Fa
     told = await newest(connection, question, deadline)
     answers: Mapping[int, ClusterMetadata | _NoMetadata] = {}
     if not brief or told.metadata.out_of_touch or told.behind:
-        answers = await _ask_all(connection, told.metadata, deadline)
+        answers = await _ask_all_brokers(connection, told.metadata, deadline)
     if told.metadata.out_of_touch:
-        told = await _told_by_another(connection, told, answers, question, deadline)
+        told = await _prefer_broker_in_contact(connection, told, answers, question, deadline)
     metadata = told.metadata
     without = {key: answer for key, answer in answers.items() if isinstance(answer, _NoMetadata)}
     return Survey(
@@ -103,21 +104,21 @@ async def survey(connection: Connection, deadline: Deadline, *, brief: bool = Fa
     )
 
 
-async def _ask_all(
+async def _ask_all_brokers(
     connection: Connection, told: ClusterMetadata, deadline: Deadline
 ) -> dict[int, ClusterMetadata | _NoMetadata]:
     """Ask all brokers at the same time, so that several hanging ones cost no more time than one."""
     seconds = min(ANSWER_SECONDS, connection.left_s(deadline))
     async with asyncio.TaskGroup() as group:
         asked = {
-            broker.id: group.create_task(_ask(connection, broker, told.cluster_id, seconds))
+            broker.id: group.create_task(_ask_broker(connection, broker, told.cluster_id, seconds))
             for broker in told.brokers
         }
     connection.check()  # if it was closed meanwhile, missing answers say nothing about the brokers
     return {key: task.result() for key, task in asked.items()}
 
 
-async def _ask(
+async def _ask_broker(
     connection: Connection, broker: Broker, cluster_id: bytes, seconds: float
 ) -> ClusterMetadata | _NoMetadata:
     """Ask one broker. Raises no MillpondError, which would cancel the requests to the others."""
@@ -142,7 +143,7 @@ async def _ask(
     return answer
 
 
-async def _told_by_another(
+async def _prefer_broker_in_contact(
     connection: Connection,
     told: ReportedMetadata,
     answers: Mapping[int, ClusterMetadata | _NoMetadata],

@@ -218,7 +218,7 @@ async def change_voters(
 
 
 async def set_leaving(connection: Connection, brokers: Iterable[int], deadline: Deadline) -> None:
-    """Name the brokers that get no new replicas."""
+    """Mark exactly these brokers as leaving, so that they get no new replicas."""
     request = admin_pb2.SetLeavingRequest(broker_ids=sorted(brokers))
     response = await connection.call_any(ADMIN, "SetLeaving", request, deadline)
     await connection.newer_than(response.version - 1, deadline)
@@ -227,7 +227,7 @@ async def set_leaving(connection: Connection, brokers: Iterable[int], deadline: 
 async def forget_broker(
     connection: Connection, broker: int, deadline: Deadline, *, lose_records: bool
 ) -> None:
-    """Give up the data directory of a broker."""
+    """Remove a stopped broker from the cluster; with `lose_records`, give up its data directory."""
     request = admin_pb2.ForgetBrokerRequest(broker_id=broker, lose_records=lose_records)
     response = await connection.call_any(ADMIN, "ForgetBroker", request, deadline)
     await connection.newer_than(response.version - 1, deadline)
@@ -299,12 +299,14 @@ async def _compact_followers(
 ) -> None:
     """Compact the replicas that did not lead. Brokers work concurrently."""
 
-    async def on(broker: int) -> None:
+    async def compact_on_broker(broker: int) -> None:
         for number, stable_end in stable_ends.items():
             if broker != leaders[number]:
                 await _compact_follower(connection, broker, topic, number, deadline, end=stable_end)
 
-    for ended in await asyncio.gather(*map(on, connection.view.brokers), return_exceptions=True):
+    for ended in await asyncio.gather(
+        *map(compact_on_broker, connection.view.brokers), return_exceptions=True
+    ):
         if ended is not None:
             raise ended
 
@@ -317,11 +319,11 @@ async def _compact_follower(
         topic_id=topic.topic_id, partitions=[number], stable_ends={number: end}
     )
     retry = Retry(connection, deadline, attempt_s=math.inf, topics=[topic], is_in_doubt=True)
-    while broker in _partition(connection, topic, number).replicas:
+    while broker in _current_partition(connection, topic, number).replicas:
         try:
             await retry.call(broker, ADMIN, "CompactTopic", request)
         except MillpondError as error:
-            is_in_sync = broker in _partition(connection, topic, number).isr
+            is_in_sync = broker in _current_partition(connection, topic, number).isr
             if is_in_sync and not isinstance(error, NotLeader):
                 await retry.pause(error)
                 continue
@@ -330,7 +332,7 @@ async def _compact_follower(
         return
 
 
-def _partition(connection: Connection, topic: TopicView, number: int) -> PartitionView:
+def _current_partition(connection: Connection, topic: TopicView, number: int) -> PartitionView:
     """Return the current view of a partition. Raises UnknownTopic."""
     found = connection.view.topics.get(topic.name)
     if found is None or found.topic_id != topic.topic_id:

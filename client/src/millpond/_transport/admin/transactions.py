@@ -14,7 +14,7 @@ from millpond.wire.errors import MillpondError
 
 
 async def list_transactions(connection: Connection, deadline: Deadline) -> list[pb.ListTransactionsResponse]:
-    """List the transactions of each broker, waiting for failovers. Raises the error of a silent one."""
+    """List each broker's transactions, waiting for failovers. Raises the error of one that stays silent."""
     retry = Retry(connection, deadline)
     while True:
         answers, errors = await list_once(connection, retry)

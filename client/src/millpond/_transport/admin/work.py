@@ -1,4 +1,4 @@
-"""Calls about the messages of a queue: each is asked of the leader of one partition."""
+"""Calls about the messages of a queue. Each goes to the leader of one partition."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _STATES: Final = {
 
 
 class Listed(NamedTuple):
-    """A message, and what brokers know of it. `due`: ms since 1970; 0: it does not wait."""
+    """A message's delivery state as a broker lists it. `due`: its next attempt in ms since 1970, or 0."""
 
     offset: int
     failures: int
@@ -47,9 +47,10 @@ async def describe(
 ) -> dict[TopicPartition, pb.DescribeWorkResponse]:
     """Return a group's progress in these partitions, counting the messages before an offset, or all."""
     requests = {
-        key: pb.DescribeWorkRequest(**_queue(connection, group, key), end=end) for key, end in ends.items()
+        key: pb.DescribeWorkRequest(**_queue_request_fields(connection, group, key), end=end)
+        for key, end in ends.items()
     }
-    return await _ask(connection, "Describe", requests, deadline)
+    return await _ask_leaders(connection, "Describe", requests, deadline)
 
 
 async def list_page(
@@ -63,15 +64,15 @@ async def list_page(
     reason: str,
     deadline: Deadline,
 ) -> list[Listed]:
-    """Messages in this state from an offset on, by offset. Fewer than `limit` are the last ones."""
+    """List the messages in this state from offset `start` on. A page shorter than `limit` is the last."""
     request = pb.ListWorkRequest(
-        **_queue(connection, group, key),
+        **_queue_request_fields(connection, group, key),
         state=_STATES[state],
         after=start - 1 if start else None,
         limit=limit,
         reason=reason,
     )
-    answers = await _ask(connection, "List", {key: request}, deadline)
+    answers = await _ask_leaders(connection, "List", {key: request}, deadline)
     return [
         Listed(each.offset, each.failures, each.reason, each.due_ms, each.worker_id)
         for each in answers[key].messages
@@ -86,7 +87,7 @@ async def change(
     *,
     reopen: bool,
 ) -> int:
-    """Settle messages, or open settled ones again. Returns how many."""
+    """Settle the messages in these offset ranges, or with `reopen` redrive them. Returns their number."""
     changed = 0
     waiting = {key: list(parts) for key, parts in ranges.items() if parts}
     while waiting:
@@ -94,8 +95,8 @@ async def change(
         for key, parts in waiting.items():
             some = [pb.OffsetRange(start=start, end=end) for start, end in parts[:RANGES_MAX]]
             named: dict[str, Any] = {"reopen" if reopen else "settle": some}
-            requests[key] = pb.ChangeWorkRequest(**_queue(connection, group, key), **named)
-        answers = await _ask(connection, "Change", requests, deadline)
+            requests[key] = pb.ChangeWorkRequest(**_queue_request_fields(connection, group, key), **named)
+        answers = await _ask_leaders(connection, "Change", requests, deadline)
         changed += sum(answer.reopened if reopen else answer.settled for answer in answers.values())
         waiting = {key: parts[RANGES_MAX:] for key, parts in waiting.items() if parts[RANGES_MAX:]}
     return changed
@@ -106,19 +107,19 @@ async def begin(
 ) -> None:
     """Store a group's start offsets in the partitions that it has never read."""
     requests = {
-        key: pb.SettleRequest(**_queue(connection, group, key), begin=offset)
+        key: pb.SettleRequest(**_queue_request_fields(connection, group, key), begin=offset)
         for key, offset in offsets.items()
         if offset
     }
-    await _ask(connection, "Settle", requests, deadline)
+    await _ask_leaders(connection, "Settle", requests, deadline)
 
 
-def _queue(connection: Connection, group: str, key: TopicPartition) -> dict[str, Any]:
+def _queue_request_fields(connection: Connection, group: str, key: TopicPartition) -> dict[str, Any]:
     topic_id = connection.view.topics[key.topic].topic_id
     return {"group": group, "topic_id": topic_id, "partition": key.partition}
 
 
-async def _ask(
+async def _ask_leaders(
     connection: Connection, method: str, requests: Mapping[TopicPartition, Any], deadline: Deadline
 ) -> dict[TopicPartition, Any]:
     """Send each request to the leader of its partition, waiting for failovers until the deadline."""

@@ -1,3 +1,1 @@
-"""Calls of backups: `records` reads whole batches, `calls` everything else, and `restoring` is the way
-back.
-"""
+"""Broker calls for backups: `records` reads batches, `calls` reads the rest, and `restoring` restores."""

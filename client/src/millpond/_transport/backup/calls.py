@@ -27,7 +27,7 @@ BACKUP: Final = pb.DESCRIPTOR.services_by_name["BackupService"]
 
 
 def topic_of(connection: Connection, name: str) -> TopicView:
-    """What is known of a topic. Raises UnknownTopic if it was deleted."""
+    """Return a topic from the client's view. Raises UnknownTopic if it was deleted."""
     topic = connection.view.topics.get(name)
     if topic is None:
         raise UnknownTopic(topic=name)
@@ -55,14 +55,14 @@ async def ask_leader(
 
 
 class StoredTopic(NamedTuple):
-    """A topic, and the request that would make it again."""
+    """A topic's id, and the request that recreates the topic."""
 
     id: bytes
     request: Mapping[str, Any]
 
 
 class Stored(NamedTuple):
-    """The metadata of one instant. `requests` are those that would make everything but the topics again."""
+    """The cluster's metadata at one instant. `requests` recreate everything except the topics."""
 
     cluster: bytes
     topics: Mapping[str, StoredTopic]
@@ -137,8 +137,8 @@ async def read_positions(connection: Connection, outage: Outage) -> dict[str, tu
 async def read_progress(
     connection: Connection, key: TopicPartition, group: str, deadline: Deadline
 ) -> tuple[QueueProgress, int]:
-    """How far a queue group is in a partition, and from which offset on nobody has taken anything. Raises
-    UnknownTopic.
+    """Return a queue group's progress in a partition, and the offset from which no message was delivered yet.
+    Raises UnknownTopic.
     """
     topic_id = topic_of(connection, key.topic).topic_id
     request = pb.ReadProgressRequest(group=group, topic_id=topic_id, partition=key.partition)
@@ -150,8 +150,8 @@ async def read_progress(
 async def read_scheduled(
     connection: Connection, partition: int, offset: int | None, topic_ids: Container[bytes]
 ) -> tuple[bytes, int, int | None]:
-    """Some of the messages that wait for these topics in a partition of `__scheduled`, their number, and
-    where to go on.
+    """Read a page of these topics' messages from a partition of `__scheduled`. Returns the serialized page,
+    its message count, and the offset of the next page or None.
     """
     request = pb.ReadScheduledRequest(partition=partition, offset=offset)
     key = TopicPartition(SCHEDULED_TOPIC, partition)

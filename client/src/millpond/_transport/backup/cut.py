@@ -16,10 +16,12 @@ from millpond.wire.record import TopicPartition
 
 
 class Cut:
-    """Made by `find_cut`. Call `scan` for each partition, and then ask `late`."""
+    """The offsets at which a snapshot ends. Made by `find_cut`. Call `scan` for each partition; `late` then
+    knows the transactions to leave out.
+    """
 
     def __init__(self, connection: Connection, before: Logs, ends: Logs, after: Logs) -> None:
-        """`before`, `after`: all that was written when the search for the `ends` began, and when it ended."""
+        """`before`, `after`: the log offsets from before and after the search for `ends`."""
         self.ends = ends
         self.late = LateTransactions()
         self.is_spoilt = False
@@ -29,7 +31,7 @@ class Cut:
         self._after = after
 
     async def scan(self, key: TopicPartition) -> None:
-        """Look at the transactions that have written to a partition around the cut. Raises as reading."""
+        """Pass a partition's batches around the cut to `late`. Raises the errors of reading them."""
         cut = min(self._before[key].high_watermark, self.ends[key].high_watermark)
         start, end = self._before[key].stable_end, self._after[key].high_watermark
         if start >= end:
@@ -57,12 +59,12 @@ class Cut:
             self.check(key, reader)
 
     def check(self, key: TopicPartition, reader: RecordReader) -> None:
-        """Note whether compaction replaced records to be copied with newer ones that the snapshot lacks."""
+        """Set `is_spoilt` if compaction replaced records to copy with newer ones that the snapshot lacks."""
         self.is_spoilt |= reader.compacted_to > self._before[key].stable_end
 
 
 async def find_cut(connection: Connection, questions: Sequence[OffsetQuestion]) -> Cut:
-    """Raises as `find_ends`."""
+    """Find the offsets at which a snapshot of these partitions ends. Raises the errors of `find_ends`."""
     everything = [question._replace(uncommitted=True) for question in questions]
     before = await list_offsets(connection, everything, connection.deadline(None))
     ends = await find_ends(connection, questions, connection.deadline(None))

@@ -17,8 +17,10 @@ SHORT_SECONDS: Final = 3.0
 
 
 class Outage:
-    """A partition counts as down if it has no leader when a call has failed at its deadline. It stays so for
-    the rest of the backup, which therefore waits once, and not for each partition.
+    """Tracks the partitions that are down during a backup.
+
+    A partition counts as down if it has no leader when a call has failed at its deadline. It stays so for the
+    rest of the backup, which therefore waits once, and not for each partition.
     """
 
     def __init__(self, connection: Connection) -> None:
@@ -26,7 +28,7 @@ class Outage:
         self._connection = connection
 
     def look(self, error: MillpondError) -> None:
-        """Note what is down, if that could be the cause of this error."""
+        """After a transient error, mark all partitions without a live leader as down."""
         if not is_transient(error):
             return
         view = self._connection.view
@@ -47,7 +49,7 @@ class Outage:
 
     @contextmanager
     def tolerated(self, *needed: TopicPartition | str) -> Iterator[None]:
-        """Leave the block without an error if it fails while a partition or topic that it needs is down."""
+        """Suppress a transient error of the block if a partition or topic that it needs is down."""
         try:
             yield
         except MillpondError as error:

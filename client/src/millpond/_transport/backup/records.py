@@ -6,7 +6,7 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Any, Final, NamedTuple, Self
 
-from millpond._core.backup.batches import rest_of
+from millpond._core.backup.batches import batch_from_offset
 from millpond._core.cluster_view import TopicView
 from millpond._transport.channel import WRITE_ERRORS, Link
 from millpond._transport.connection import Connection
@@ -26,7 +26,7 @@ SILENT_SECONDS: Final = 10.0
 
 
 class StoredBatches(NamedTuple):
-    """Whole batches from `start` up to `end`, whose checksums are right."""
+    """Whole batches from offset `start` up to `end`, with verified checksums."""
 
     data: bytes
     start: int
@@ -42,7 +42,7 @@ class Diverged(Exception):
 
 
 class RecordReader:
-    """Reads from an offset up to `end`, which is at most the high watermark. A context manager."""
+    """Reads a partition's batches up to `end`, which is at most the high watermark. Use `async with`."""
 
     def __init__(
         self,
@@ -59,7 +59,7 @@ class RecordReader:
         self.offset = start
         self.last_epoch = last_epoch
         self.compacted_to = 0
-        """Records that were left out may have successors up to here (rule 24)."""
+        """The newer records that replaced compacted ones may lie up to this offset (rule 24)."""
         self._is_uncommitted = is_uncommitted
         self._end = end
         self._topic = topic
@@ -85,7 +85,7 @@ class RecordReader:
         retry = Retry(self._connection, self._connection.deadline(None), topics=[self._topic])
         while self.offset < self._end or not self._has_begun:
             try:
-                if (taken := await self._take()) is not None:
+                if (taken := await self._read_response()) is not None:
                     return taken
             except (OffsetOutOfRange, Diverged):
                 raise
@@ -95,7 +95,7 @@ class RecordReader:
                 await retry.pause(error if isinstance(error, MillpondError) else silent)
         return None
 
-    async def _take(self) -> StoredBatches | None:
+    async def _read_response(self) -> StoredBatches | None:
         call, link = self._call or await self._open()
         response = await read_response(call, link, "Fetch", SILENT_SECONDS)
         for part in response.fetched:  # there is one subscription
@@ -108,14 +108,14 @@ class RecordReader:
             if part.batches:
                 with suppress(*WRITE_ERRORS):  # the next read says why
                     await call.write(pb.FetchRequest(credit_bytes=len(part.batches)))
-                return self._checked(part.batches)
+                return self._verify_and_advance(part.batches)
         return None
 
-    def _checked(self, data: bytes) -> StoredBatches | None:
-        """Leave out what is past the end. Raises CorruptBatch."""
+    def _verify_and_advance(self, data: bytes) -> StoredBatches | None:
+        """Verify the batches, drop those past the end, and advance the offset. Raises CorruptBatch."""
         first = parse_header(data, 0)
         if self.last_epoch is not None and first.base_offset < self.offset:
-            rest = rest_of(parse_batch(data[: first.size_bytes]), self.offset)
+            rest = batch_from_offset(parse_batch(data[: first.size_bytes]), self.offset)
             data = b"".join((rest, data[first.size_bytes :]))
         at, start, view = 0, None, memoryview(data)
         while at < len(data) and self.offset < self._end:

@@ -1,4 +1,4 @@
-"""Calls that restore what a backup has."""
+"""Broker calls that restore the contents of a backup."""
 
 from __future__ import annotations
 
@@ -42,18 +42,16 @@ class Bounds(NamedTuple):
 
 
 async def append(connection: Connection, key: TopicPartition, log_end: int, batches: bytes) -> Bounds:
-    """Append batches where the log ends, and return where it ends then. If it does not end at `log_end`,
-    it stays as it is.
-    """
-    return await _restore(connection, key, log_end=log_end, batches=batches)
+    """Append batches to a log and return its new bounds. If it does not end at `log_end`, nothing changes."""
+    return await _restore_records(connection, key, log_end=log_end, batches=batches)
 
 
 async def begin(connection: Connection, key: TopicPartition, offset: int) -> Bounds:
-    """Let a log without records begin at an offset."""
-    return await _restore(connection, key, begin_at=offset)
+    """Set the start offset of an empty log."""
+    return await _restore_records(connection, key, begin_at=offset)
 
 
-async def _restore(connection: Connection, key: TopicPartition, **fields: Any) -> Bounds:
+async def _restore_records(connection: Connection, key: TopicPartition, **fields: Any) -> Bounds:
     topic_id = connection.view.topics[key.topic].topic_id
     request = pb.RestoreRecordsRequest(topic_id=topic_id, partition=key.partition, **fields)
     found: pb.RestoreRecordsResponse = await ask_leader(
@@ -102,9 +100,9 @@ async def set_progress(connection: Connection, stored: QueueProgress) -> None:
 def waiting(
     pages: Iterable[tuple[int, bytes]], topic_ids: Mapping[bytes, bytes], names: Mapping[bytes, str]
 ) -> dict[int, list[schedules_pb2.MessageToSchedule]]:
-    """Read stored messages, with the partitions of `__scheduled` that they were in, and return them by the
-    partition that they go to. `topic_ids` and `names` say what became of their topics; others are left
-    out.
+    """Parse backed-up pages of scheduled messages, each with its partition of `__scheduled`, and group the
+    messages by target partition. `topic_ids` and `names` map old topic ids to the new ids and names; messages
+    of other topics are left out.
     """
     found: dict[tuple[int, int], schedules_pb2.MessageToSchedule] = {}
     for partition, data in pages:
@@ -133,7 +131,7 @@ async def schedule(
     Return a reason for each one that was refused.
     """
     refusals = list[str]()
-    for number, some in enumerate(_requests(messages)):
+    for number, some in enumerate(_split_into_requests(messages)):
         # Each request has a producer id of its own, so that it is known again whatever became of the others.
         key = partition.to_bytes(4) + number.to_bytes(4)
         producer_id = int.from_bytes(hashlib.blake2b(name, digest_size=8, salt=key).digest()) >> 2
@@ -142,7 +140,7 @@ async def schedule(
                 partition=partition, producer_id=producer_id, messages=some
             )
             try:
-                answer = await _ask(connection, partition, request)
+                answer = await _send_schedule_request(connection, partition, request)
             except OutOfOrderSequence as error:  # an earlier call has stored only as many as are expected
                 refusals += ["an earlier run could not restore it"] * max(0, len(some) - error.expected)
                 break
@@ -153,7 +151,7 @@ async def schedule(
     return refusals
 
 
-def _requests(
+def _split_into_requests(
     messages: Sequence[schedules_pb2.MessageToSchedule],
 ) -> Iterator[list[schedules_pb2.MessageToSchedule]]:
     some: list[schedules_pb2.MessageToSchedule] = []
@@ -168,7 +166,9 @@ def _requests(
         yield some
 
 
-async def _ask(connection: Connection, partition: int, request: schedules_pb2.ScheduleRequest) -> Any:
+async def _send_schedule_request(
+    connection: Connection, partition: int, request: schedules_pb2.ScheduleRequest
+) -> Any:
     retry = Retry(connection, connection.deadline(None), timeout_of="scheduling")
     return await retry.call_routed(
         lambda _: coordinator_of(connection, partition), SCHEDULES, "Schedule", request
@@ -186,15 +186,13 @@ _KINDS: Final[Mapping[str, tuple[Any, str, type[Message], str]]] = {
     "users": (ACCESS, "SetUser", access_pb2.SetUserRequest, ""),
     "tokens": (ACCESS, "CreateToken", access_pb2.CreateTokenRequest, ""),
 }
-"""By the name of the field that a backup has them in: the call, and the field of its request, if it is a
-part.
+"""For each kind of request in a backup: service, method, request class, and the request's field that holds
+the stored value ("" if that is the whole request).
 """
 
 
 async def repeat(connection: Connection, kind: str, stored: Mapping[str, Any], now_ms: int) -> str:
-    """Send a request that a backup has. Return why it was refused, because the cluster has something else
-    there.
-    """
+    """Replay a request from a backup. Returns "", or why it was refused, as for a conflict in the cluster."""
     service, method, message, field = _KINDS[kind]
     if kind == "tokens":
         expires_ms = stored.get("expires_ms")

@@ -7,7 +7,7 @@ gateway that was out of touch overwrites nothing. If there are two delegates in 
 each has a part of the partitions, and none is read twice.
 
 Newer clients of Kafka let the coordinator assign. Each of them has a delegate of its own, with an id that its
-client knows. By that id another gateway goes on for it, as long as its session lasts.
+client knows. With that id another gateway can take over the membership, as long as its session lasts.
 
 Programs that only want to read use `client.consumer(…, group=…)`.
 """
@@ -45,7 +45,7 @@ from millpond.wire.record import TopicPartition
 NO_TOPIC: Final = "(?!)"
 """A pattern that matches nothing: a delegate can be a member before it knows what its clients want."""
 LEAVE_SECONDS: Final = 2.0
-"""What leaving may take. Otherwise the group waits until the session ends."""
+"""The timeout for leaving the group. After it, the group waits until the session expires."""
 
 
 class GroupOffset(NamedTuple):
@@ -87,9 +87,9 @@ class GroupDelegate(Openable):
         self._held: set[Partition] = set()
         self._revoked: set[Partition] = set()
         self._topic_names: dict[bytes, str] = {}
-        """By topic id, as they were when one of them was not known."""
+        """Topic names by id: a cache that is rebuilt when an id is missing or stale."""
         self._first_ids: dict[TopicPartition, bytes] = {}
-        """The id of the topic that clients may mean by the name of a partition."""
+        """The topic id that clients may still mean by each partition's name, even if it was recreated."""
         kind = partial(KnownMember, member_id=member_id, is_returning=is_returning) if member_id else Member
         self._member: Final = kind(
             group,
@@ -103,7 +103,7 @@ class GroupDelegate(Openable):
             self._member,
             assignor=assignor,
             session_s=session_timeout,
-            progress=self._take_events,
+            progress=self._apply_member_events,
         )
 
     async def _open(self) -> None:
@@ -120,7 +120,7 @@ class GroupDelegate(Openable):
             await self._membership.close()
 
     async def abandon(self) -> None:
-        """End without leaving the group: its partitions wait for a delegate that returns with its id."""
+        """Close without leaving the group: its partitions wait for a delegate that returns with its id."""
         self._connection.release(self)
         await self._membership.close()
 
@@ -138,7 +138,7 @@ class GroupDelegate(Openable):
 
     @property
     def epoch(self) -> int:
-        """Grows whenever partitions come or are taken back."""
+        """The member epoch, which grows whenever partitions are assigned or revoked."""
         return self._member.epoch
 
     @property
@@ -148,23 +148,23 @@ class GroupDelegate(Openable):
 
     @property
     def is_in_touch(self) -> bool:
-        """Whether the group certainly has this delegate. Otherwise others may read what it held."""
+        """Whether the delegate's session is certainly still alive. If not, others may read its partitions."""
         return self._connection.loop.time() < self._member.alive_until
 
     @property
     def held(self) -> frozenset[TopicPartition]:
         """Partitions that clients may read."""
-        return self._names(self._held)
+        return self._with_topic_names(self._held)
 
     @property
     def revoked(self) -> frozenset[TopicPartition]:
-        """Partitions that others are waiting for. Offsets can be committed until they are released, for which
-        there is a minute.
+        """Revoked partitions that other members wait for. Their offsets can be committed until they are
+        released, which must happen within a minute.
         """
-        return self._names(self._revoked)
+        return self._with_topic_names(self._revoked)
 
     def is_whole(self, topics: Iterable[str]) -> bool:
-        """Whether it holds all partitions of these topics, as far as they exist."""
+        """Whether the delegate holds every partition of those of these topics that exist."""
         view = self._connection.view
         return all(
             (topic.topic_id, number) in self._held
@@ -174,24 +174,25 @@ class GroupDelegate(Openable):
         )
 
     def subscribe(self, topics: Iterable[str]) -> None:
-        """Ask for the partitions of these topics, instead of those before."""
+        """Replace the subscription with these topics."""
         self._member.subscribe(_subscription_to(topics))
         self._membership.wake()
 
     def release(self, partitions: Iterable[TopicPartition]) -> None:
-        """No client reads these revoked partitions any more."""
-        given_up = self._ids(partitions).keys() & self._revoked
+        """Hand revoked partitions back to the group, once no client reads them any more."""
+        given_up = self._with_topic_ids(partitions).keys() & self._revoked
         self._revoked -= given_up
         self._member.release(given_up)
         self._membership.wake()
 
-    def _take_events(self) -> None:
+    def _apply_member_events(self) -> None:
         while self._member.events:
             match self._member.events.popleft():
                 case StartReading(offsets=offsets):
                     self._held |= offsets.keys()
                     self._first_ids = {
-                        key: each[0] for each, key in self._ids(self._names(offsets)).items()
+                        key: each[0]
+                        for each, key in self._with_topic_ids(self._with_topic_names(offsets)).items()
                     } | self._first_ids
                     self._revoked -= offsets.keys()
                 case Revoke(partitions=partitions):
@@ -208,8 +209,8 @@ class GroupDelegate(Openable):
     async def commit(
         self, offsets: Mapping[TopicPartition, GroupOffset], *, timeout: float | None = None
     ) -> frozenset[TopicPartition]:
-        """Commit these, and return those that were refused because the delegate does not hold the partition,
-        or because they are of a former topic with its name.
+        """Commit offsets, and return the partitions that were refused: the delegate does not hold them, or
+        their offsets belong to a deleted topic of the same name.
 
         Raises OperationTimeout, after which some may have been committed.
         """
@@ -238,12 +239,12 @@ class GroupDelegate(Openable):
         deadline = self._connection.deadline(timeout)
         answer: asyncio.Future[Mapping[Partition, Position]] = self._connection.loop.create_future()
 
-        def told(found: Mapping[Partition, Position]) -> None:
+        def on_offsets(found: Mapping[Partition, Position]) -> None:
             if not answer.done():
                 answer.set_result(found)
 
-        keys = self._ids(partitions)
-        self._member.ask(tuple(keys), told)
+        keys = self._with_topic_ids(partitions)
+        self._member.ask(tuple(keys), on_offsets)
         self._membership.wake()
         try:
             async with asyncio.timeout_at(deadline.at):
@@ -261,9 +262,9 @@ class GroupDelegate(Openable):
         *,
         timeout: float | None = None,
     ) -> bool:
-        """Make these part of a transaction, which has to name the group when it ends.
+        """Add offsets to a transaction, which has to name the group when it ends.
 
-        Returns whether they are. If not, the delegate does not hold all of these partitions.
+        Returns False if the delegate does not hold all of these partitions.
         """
         deadline = self._connection.deadline(timeout)
         ids = await self._resolve_partitions(offsets, deadline)
@@ -293,7 +294,7 @@ class GroupDelegate(Openable):
         Clients send no topic ids. So if a topic was recreated, an offset past the end of the new log is
         taken to belong to the old topic. Only that check waits for the cluster.
         """
-        ids = {key: each for each, key in self._ids(offsets).items()}
+        ids = {key: each for each, key in self._with_topic_ids(offsets).items()}
         anew = {
             key: offsets[key].offset for key, (new, _) in ids.items() if self._first_ids.get(key, new) != new
         }
@@ -304,7 +305,7 @@ class GroupDelegate(Openable):
 
     # --- names ------------------------------------------------------------------------------------------
 
-    def _names(self, partitions: Collection[Partition]) -> frozenset[TopicPartition]:
+    def _with_topic_names(self, partitions: Collection[Partition]) -> frozenset[TopicPartition]:
         topics, names = self._connection.view.topics, self._topic_names
         for each in {topic_id for topic_id, _ in partitions}:
             if each not in names or names[each] not in topics or topics[names[each]].topic_id != each:
@@ -312,8 +313,8 @@ class GroupDelegate(Openable):
                 break
         return frozenset(TopicPartition(names[each], number) for each, number in partitions if each in names)
 
-    def _ids(self, partitions: Iterable[TopicPartition]) -> dict[Partition, TopicPartition]:
-        return _ids(self._connection, partitions)
+    def _with_topic_ids(self, partitions: Iterable[TopicPartition]) -> dict[Partition, TopicPartition]:
+        return _with_topic_ids(self._connection, partitions)
 
 
 def _subscription_to(topics: Iterable[str]) -> Subscribed:
@@ -324,9 +325,7 @@ def _subscription_to(topics: Iterable[str]) -> Subscribed:
 async def committed_offsets(
     connection: Connection, group: str, *, timeout: float | None = None
 ) -> dict[TopicPartition, GroupOffset] | None:
-    """Return all committed offsets of a group. None if there is no such
-    group.
-    """
+    """Return all committed offsets of a group, or None if there is no such group."""
     check_group_name(group)
     request = calls.group_request("Describe", group)
     try:
@@ -358,11 +357,13 @@ async def set_offsets(
     deadline: Deadline = connection.deadline(timeout)
     for topic in {key.topic for key in offsets}:
         await connection.topic(topic, deadline)
-    positions = {each: Position(*offsets[key]) for each, key in _ids(connection, offsets).items()}
+    positions = {each: Position(*offsets[key]) for each, key in _with_topic_ids(connection, offsets).items()}
     request = groups_pb2.ResetOffsetsRequest(group=group, offsets=group_offsets(positions), may_create=True)
     await calls.ask_coordinator(connection, "ResetOffsets", group, request, deadline)
 
 
-def _ids(connection: Connection, partitions: Iterable[TopicPartition]) -> dict[Partition, TopicPartition]:
+def _with_topic_ids(
+    connection: Connection, partitions: Iterable[TopicPartition]
+) -> dict[Partition, TopicPartition]:
     topics = connection.view.topics
     return {(topics[key.topic].topic_id, key.partition): key for key in partitions if key.topic in topics}

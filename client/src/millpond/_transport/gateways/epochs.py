@@ -25,7 +25,7 @@ _BEYOND: Final = 1 << 62
 
 
 class EpochQuestion(NamedTuple):
-    """Asks where the records of this leader epoch end, or of the latest one before it."""
+    """A query for the end offset of this leader epoch, or of the latest one before it."""
 
     topic: TopicView
     partition: int
@@ -35,7 +35,7 @@ class EpochQuestion(NamedTuple):
 async def epoch_ends(
     connection: Connection, questions: Sequence[EpochQuestion], timeout: float
 ) -> dict[TopicPartition, int | MillpondError]:
-    """For each partition the offset after the last such record, or why that is not known."""
+    """Return the end offset of the requested leader epoch for each partition, or an error."""
     by_leader: dict[int, list[EpochQuestion]] = {}
     answers: dict[TopicPartition, int | MillpondError] = {}
     for each in questions:
@@ -46,14 +46,14 @@ async def epoch_ends(
         else:
             by_leader.setdefault(leader.id, []).append(each)
     results = await asyncio.gather(
-        *(_ask(connection, broker, some, timeout) for broker, some in by_leader.items())
+        *(_ask_leader(connection, broker, some, timeout) for broker, some in by_leader.items())
     )
     for result in results:
         answers |= result
     return answers
 
 
-async def _ask(
+async def _ask_leader(
     connection: Connection, broker: int, questions: Sequence[EpochQuestion], timeout: float
 ) -> Mapping[TopicPartition, int | MillpondError]:
     waiting = {
@@ -67,8 +67,8 @@ async def _ask(
         try:
             async with asyncio.timeout(timeout):
                 with contextlib.suppress(*WRITE_ERRORS):  # the next read says why
-                    await call.write(_request(questions))
-                await _read(call, link, waiting, answers)
+                    await call.write(_build_fetch_request(questions))
+                await _read_answers(call, link, waiting, answers)
         finally:
             await half_close(call)
     except MillpondError as error:
@@ -78,7 +78,7 @@ async def _ask(
     return answers | dict.fromkeys(waiting.values(), reason)
 
 
-def _request(questions: Sequence[EpochQuestion]) -> pb.FetchRequest:
+def _build_fetch_request(questions: Sequence[EpochQuestion]) -> pb.FetchRequest:
     return pb.FetchRequest(
         credit_bytes=1,  # a log without any epoch is read, and ends before that offset
         start=[
@@ -94,7 +94,7 @@ def _request(questions: Sequence[EpochQuestion]) -> pb.FetchRequest:
     )
 
 
-async def _read(
+async def _read_answers(
     call: Any,
     link: Link,
     waiting: dict[int, TopicPartition],

@@ -34,7 +34,7 @@ class TransactionName(NamedTuple):
 
 
 class TransactionDelegate:
-    """A transactional id, and the transaction that is open or comes next."""
+    """Holds a transactional id for a gateway's client, and ends that client's transactions."""
 
     def __init__(
         self, connection: Connection, transactional_id: str, timeout_ms: int, before: TransactionName | None
@@ -50,7 +50,7 @@ class TransactionDelegate:
         """The ids of the open transaction's topics, as they were when the topics were added."""
 
     def add_topics(self, topics: Iterable[str]) -> None:
-        """The transaction is going to write to these. It is aborted if one is deleted before it ends."""
+        """Register topics that the transaction will write to. Deleting one before its end aborts it."""
         known = self._connection.view.topics
         for name in known.keys() & topics:
             self._topic_ids.setdefault(name, known[name].topic_id)
@@ -63,17 +63,17 @@ class TransactionDelegate:
         the id since.
         """
         if self._has_taken:
-            return await self._take(timeout)
-        name = await self._take(timeout)
+            return await self._take_once(timeout)
+        name = await self._take_once(timeout)
         while True:
             # The instance can be derived from the name that comes next. Epochs start over now and then.
             expected = TransactionName(name.producer_id, name.epoch + 1)
             self._instance, self._has_taken = _instance_of(expected), False
-            name = await self._take(timeout)
+            name = await self._take_once(timeout)
             if name == expected:
                 return name
 
-    async def _take(self, timeout: float | None) -> TransactionName:
+    async def _take_once(self, timeout: float | None) -> TransactionName:
         self.name, self._topic_ids = None, {}
         request = pb.TakeTransactionalIdRequest(
             transactional_id=self.id,
@@ -81,7 +81,7 @@ class TransactionDelegate:
             timeout_ms=self._timeout_ms,
             is_again=self._has_taken,
         )
-        answer = await self._call("Take", request, timeout)
+        answer = await self._call_coordinator("Take", request, timeout)
         self._has_taken = True
         self.name = TransactionName(answer.next.producer_id, answer.next.producer_epoch)
         return self.name
@@ -97,7 +97,8 @@ class TransactionDelegate:
         """End the transaction. `partitions` are all that a batch of it was sent to, acknowledged or not.
 
         May be called again if the outcome is unknown. Raises TransactionAborted if it took too long, and
-        ProducerFenced if another producer has taken the id. Without a `name` afterwards, the same is true.
+        ProducerFenced if another producer has taken the id. If `name` is None after a successful call, the id
+        has been taken over too.
         """
         name, view = self.name, self._connection.view
         assert name is not None, "it was taken"
@@ -116,7 +117,7 @@ class TransactionDelegate:
             groups=groups,
         )
         try:
-            answer = await self._call("End", request, timeout)
+            answer = await self._call_coordinator("End", request, timeout)
         except (TransactionAborted, ProducerFenced):
             self.name = None
             raise
@@ -127,7 +128,7 @@ class TransactionDelegate:
             else None
         )
 
-    async def _call(self, method: str, request: Any, timeout: float | None) -> Any:
+    async def _call_coordinator(self, method: str, request: Any, timeout: float | None) -> Any:
         """Return the coordinator's answer, waiting for its failover."""
         deadline, what = self._connection.deadline(timeout), "the coordinator of a transaction"
         retry = Retry(self._connection, deadline, attempt_s=ATTEMPT_SECONDS, timeout_of=what)

@@ -32,7 +32,7 @@ class Read(NamedTuple):
 
 
 class BatchReader:
-    """Fetches for one client of a gateway, which asks again and again. It closes with its connection."""
+    """Serves the repeated fetch requests of one gateway client. It closes with its connection."""
 
     def __init__(self, connection: Connection, *, buffer_bytes: int, is_uncommitted: bool) -> None:
         self._connection = connection
@@ -40,13 +40,17 @@ class BatchReader:
         self._fetcher = PartitionFetcher(buffer_bytes=buffer_bytes, jitter=random.random)
         self._ready = asyncio.Event()
         self._fetching = FetchStreams(
-            connection, self._fetcher, self._follow, self._ready.set, is_uncommitted=is_uncommitted
+            connection,
+            self._fetcher,
+            self._forget_deleted_topics,
+            self._ready.set,
+            is_uncommitted=is_uncommitted,
         )
         self._fetching.start()
         self._is_closed = False
         connection.adopt(self)
 
-    def _follow(self, view: ClusterView) -> None:
+    def _forget_deleted_topics(self, view: ClusterView) -> None:
         """Forget topics that were deleted."""
         for key, cursor in list(self._fetcher.cursors.items()):
             topic = view.topics.get(key.topic)
@@ -61,8 +65,8 @@ class BatchReader:
         bytes_max: int,
         wait_s: float,
     ) -> dict[TopicPartition, Read]:
-        """Read partitions, each from an offset on and up to this many bytes; the first batch comes whatever
-        its size is. Waits up to `wait_s` until there are `bytes_min` of all together, or an error.
+        """Read partitions; `wanted` maps each to its offset and byte limit. The first batch is returned
+        whatever its size. Waits up to `wait_s` for `bytes_min` in total, or for an error.
         """
         found: dict[TopicPartition, Read] = {}
         now = self._loop.time()
@@ -72,15 +76,15 @@ class BatchReader:
                 is_new |= self._fetcher.want(key, self._topic_id(key), offset, now)
             except MillpondError as error:
                 found[key] = Read([], -1, -1, error)
-        self._fetcher.keep(wanted, now - UNWANTED_SECONDS)
+        self._fetcher.drop_unwanted(wanted, now - UNWANTED_SECONDS)
         if self._fetcher.buffer.bytes < buffered:
             self._fetching.handed_out()  # leaders may have waited for that room
         if is_new:
             self._fetching.moved()
         keys = [key for key in wanted if key not in found]
-        await self._wait(keys, bytes_min, now + (0.0 if found else wait_s))
+        await self._wait_for_data(keys, bytes_min, now + (0.0 if found else wait_s))
         for key in keys:
-            found[key] = read = self._take(key, min(wanted[key][1], bytes_max))
+            found[key] = read = self._take_batches(key, min(wanted[key][1], bytes_max))
             bytes_max -= sum(len(batch.data) for batch in read.batches)
             if bytes_max <= 0:
                 break
@@ -91,7 +95,7 @@ class BatchReader:
             self._fetching.handed_out()
         for key in keys:
             if key not in found:
-                found[key] = self._bounds(key, [])
+                found[key] = self._result_with_bounds(key, [])
         return found
 
     def _topic_id(self, key: TopicPartition) -> bytes:
@@ -102,8 +106,8 @@ class BatchReader:
             raise UnknownPartition(topic=key.topic, partition=key.partition, partitions=len(topic.partitions))
         return topic.topic_id
 
-    async def _wait(self, keys: Collection[TopicPartition], bytes_min: int, until: float) -> None:
-        """Wait until there is enough, or an error. The ends of logs have a moment more to become known."""
+    async def _wait_for_data(self, keys: Collection[TopicPartition], bytes_min: int, until: float) -> None:
+        """Wait for `bytes_min`, an error, or the time `until`; a little longer while log ends are unknown."""
         bounds_until = max(until, self._loop.time() + BOUNDS_SECONDS)
         while not self._is_closed and self._fetcher.buffer.failed is None:
             self._ready.clear()
@@ -111,7 +115,7 @@ class BatchReader:
             if None in sizes or sum(size or 0 for size in sizes) >= max(bytes_min, 1):
                 return
             now = self._loop.time()
-            is_known = all(self._is_known(key) for key in keys)
+            is_known = all(self._is_log_end_known(key) for key in keys)
             deadline = until if is_known else bounds_until
             if now >= deadline:
                 return
@@ -119,11 +123,11 @@ class BatchReader:
                 async with asyncio.timeout_at(deadline):
                     await self._ready.wait()
 
-    def _is_known(self, key: TopicPartition) -> bool:
+    def _is_log_end_known(self, key: TopicPartition) -> bool:
         cursor = self._fetcher.cursors.get(key)
         return cursor is None or cursor.high_watermark >= 0
 
-    def _take(self, key: TopicPartition, bytes_max: int) -> Read:
+    def _take_batches(self, key: TopicPartition, bytes_max: int) -> Read:
         if self._is_closed:
             raise ClientClosed(what="reader")
         if (failed := self._fetcher.buffer.failed) is not None:
@@ -131,11 +135,13 @@ class BatchReader:
         if key not in self._fetcher.cursors:
             return Read([], -1, -1, UnknownTopic(topic=key.topic))
         try:
-            return self._bounds(key, self._fetcher.take(key, bytes_max))
+            return self._result_with_bounds(key, self._fetcher.take(key, bytes_max))
         except MillpondError as error:
-            return self._bounds(key, [], error)
+            return self._result_with_bounds(key, [], error)
 
-    def _bounds(self, key: TopicPartition, batches: list[Batch], error: MillpondError | None = None) -> Read:
+    def _result_with_bounds(
+        self, key: TopicPartition, batches: list[Batch], error: MillpondError | None = None
+    ) -> Read:
         cursor = self._fetcher.cursors.get(key)
         if cursor is None:
             return Read(batches, -1, -1, error)
@@ -144,7 +150,7 @@ class BatchReader:
         return Read(batches, cursor.log_start, cursor.high_watermark, error)
 
     async def close(self, timeout: float | None = None) -> None:
-        """End its streams."""
+        """Close the fetch streams and drop the buffered batches."""
         if self._is_closed:
             return
         self._is_closed = True

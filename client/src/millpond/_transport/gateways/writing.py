@@ -35,19 +35,19 @@ Acks = Literal["all", "leader", "none"]
 MESSAGE_BYTES: Final = 2 << 20
 """With this many bytes, a message gets no further batches."""
 WAITING_BYTES_MAX: Final = 256 << 20
-"""For one broker. Callers give up waiting while it hangs, and would send more for ever."""
+"""The most bytes queued for one broker. While it hangs, callers time out and would queue more for ever."""
 
 
 class Written(NamedTuple):
     """Where a batch is in the log."""
 
     offset: int
-    """Of its first record; -1 for acks="none"."""
+    """The offset of the batch's first record; -1 for acks="none"."""
     append_time: int | None = None
-    """The time that its records have got, in ms, if that is not their own."""
+    """The append time in ms, if the broker has replaced the records' own timestamps with it."""
 
 
-class _Sent(NamedTuple):
+class _PendingWrite(NamedTuple):
     batch: pb.ProduceBatch
     acks: Acks
     answer: asyncio.Future[Written]
@@ -57,14 +57,14 @@ class _Stream:
     """The batches on their way to one broker."""
 
     def __init__(self) -> None:
-        self.waiting: deque[_Sent] = deque()
+        self.waiting: deque[_PendingWrite] = deque()
         self.waiting_bytes = 0
-        self.unanswered: dict[int, _Sent] = {}
+        self.unanswered: dict[int, _PendingWrite] = {}
         self.is_closing = False
-        self.outbox = Outbox(_requests(self))
+        self.outbox = Outbox(_serialized_requests(self))
 
     def fail(self, error: MillpondError) -> None:
-        """What was not written yet has the same error: it may not overtake what came before it."""
+        """Fail all batches, including the unsent ones, which must not overtake those before them."""
         for sent in (*self.unanswered.values(), *self.waiting):
             if not sent.answer.done():
                 sent.answer.set_exception(error)
@@ -73,7 +73,7 @@ class _Stream:
 
 
 class BatchWriter:
-    """One stream to each leader, shared by all who write. It closes with its connection."""
+    """Writes encoded batches over one shared stream per leader. It closes with its connection."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
@@ -110,7 +110,7 @@ class BatchWriter:
         self._last_id += 1
         request = pb.ProduceBatch(id=self._last_id, topic_id=topic.topic_id, partition=partition, batch=batch)
         answer: asyncio.Future[Written] = self._loop.create_future()
-        stream.waiting.append(_Sent(request, acks, answer))
+        stream.waiting.append(_PendingWrite(request, acks, answer))
         stream.outbox.wake()
         return answer
 
@@ -127,7 +127,7 @@ class BatchWriter:
     async def _run(self, broker: int, link: Link, stream: _Stream) -> None:
         error: MillpondError = BrokerNotReady(reason="the stream has ended", outcome=Outcome.UNKNOWN)
         try:
-            error = await self._stream(link, stream) or error
+            error = await self._pump_stream(link, stream) or error
         except MillpondError as failed:
             error = failed
         finally:
@@ -135,19 +135,19 @@ class BatchWriter:
             stream.fail(error)
             self._ended.set()
 
-    async def _stream(self, link: Link, stream: _Stream) -> MillpondError | None:
-        async with StreamPump(self._tasks, link, PRODUCE, "Produce", partial(_receive, stream)) as pump:
+    async def _pump_stream(self, link: Link, stream: _Stream) -> MillpondError | None:
+        async with StreamPump(self._tasks, link, PRODUCE, "Produce", partial(_on_response, stream)) as pump:
             pump.start_writer(stream.outbox)
             await pump.wait()
             return await pump.result(timeout=HALF_CLOSE_SECONDS)
 
 
-def _requests(stream: _Stream) -> Messages:
+def _serialized_requests(stream: _Stream) -> Messages:
     while stream.waiting or not stream.is_closing:
         if not stream.waiting:
             yield None
             continue
-        sent = _message(stream.waiting)
+        sent = _take_next_batches(stream.waiting)
         stream.waiting_bytes -= sum(len(each.batch.batch) for each in sent)
         acks = sent[0].acks
         stream.unanswered |= {each.batch.id: each for each in sent}
@@ -159,8 +159,8 @@ def _requests(stream: _Stream) -> Messages:
                     each.answer.set_result(Written(-1))
 
 
-def _message(waiting: deque[_Sent]) -> list[_Sent]:
-    """The batches of the next message. They all ask for the same acknowledgement."""
+def _take_next_batches(waiting: deque[_PendingWrite]) -> list[_PendingWrite]:
+    """Remove and return the batches for the next request. They all have the same `acks`."""
     sent = [waiting.popleft()]
     size = len(sent[0].batch.batch)
     while (
@@ -174,7 +174,7 @@ def _message(waiting: deque[_Sent]) -> list[_Sent]:
     return sent
 
 
-def _receive(stream: _Stream, response: pb.ProduceResponse) -> None:
+def _on_response(stream: _Stream, response: pb.ProduceResponse) -> None:
     for result in response.results:
         sent = stream.unanswered.pop(result.id, None)
         if sent is None or sent.answer.done():

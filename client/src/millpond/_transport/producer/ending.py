@@ -35,7 +35,7 @@ class EndStream:
         self._not_before = 0.0
 
     async def tell(self, broker: int, request: Any, seconds: float) -> bool:
-        """Send a request to this broker, within this many seconds. Return whether that may have worked."""
+        """Send a request to a broker, within `seconds`. Return whether it may have arrived."""
         now = self._connection.loop.time()
         if self._call is None or self._broker != broker or self._call.done():
             self.close()
@@ -50,9 +50,9 @@ class EndStream:
             async with asyncio.timeout(seconds):  # the first one waits for the connection
                 await self._call.write(request)
         except TimeoutError:
-            self._failed()
+            self._close_after_failure()
         except WRITE_ERRORS as error:
-            self._failed()
+            self._close_after_failure()
             # gRPC raises InvalidStateError before it sends anything. Any other write may have arrived.
             return not isinstance(error, asyncio.InvalidStateError)
         except BaseException:  # cancelled in the middle: the stream cannot be used any more
@@ -72,7 +72,7 @@ class EndStream:
             pass
         finally:
             if answer is None:
-                self._failed()
+                self._close_after_failure()
         self._has_answered = answer is not None
         return answer
 
@@ -87,7 +87,7 @@ class EndStream:
             return None
         return None if answer is grpc.aio.EOF else answer
 
-    def _failed(self) -> None:
+    def _close_after_failure(self) -> None:
         if not self._has_answered:
             self._not_before = self._connection.loop.time() + AGAIN_SECONDS
         self.close()

@@ -21,12 +21,12 @@ def expiring(headers: Any, ttl: Duration) -> Headers:
 
 
 def expiring_at(headers: Any, expires: int) -> Headers:
-    """The same for a time, in ms since 1970."""
+    """Return the headers of a message that expires at `expires`, in ms since 1970."""
     return Headers([*headers_of(headers).multi_items(), (EXPIRES, str(expires).encode())])
 
 
 def expiring_column(headers: Iterable[Any] | None, ttl: Duration, count: int) -> list[Headers]:
-    """The same for a column of headers; None: `count` messages without any."""
+    """Apply `expiring` to a column of headers. None stands for `count` messages without headers."""
     if headers is None:
         return [expiring(None, ttl)] * count
     return [expiring(each, ttl) for each in headers]

@@ -38,7 +38,7 @@ leave before they are full.
 WARN_AFTER_SECONDS: Final = 3.0
 """How long `flush` and `close` wait before they log what they wait for."""
 PRODUCER_ID_BITS: Final = 62
-"""The header has room for 63."""
+"""The size of a random producer id. The batch header has room for 63 bits."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -68,12 +68,12 @@ class Pipeline:
         self.connection = connection
         self.delivery_timeout: Final = collecting.delivery_timeout
         self.accumulator = Accumulator(collecting, begin_tick=self._begin_tick, choose=random.randrange)
-        self.accumulator.on_settled = self._settled
+        self.accumulator.on_settled = self._on_batch_settled
         self.accumulator.check_waiter = connection.check_place
         self.sender = Sender(sending, self.accumulator, jitter=random.random, new_producer_id=new_producer_id)
         self.lock: AbstractContextManager[Any] = threading.RLock()
         """Reentrant, since a signal handler may send while the thread that it interrupted holds it."""
-        self.follow: Callable[[ClusterView], None] = _nothing
+        self.follow: Callable[[ClusterView], None] = _ignore_view
         """Called with each new view before the sender gets it. Set before `start`."""
         self.transactional_id = ""
         self.closed = False
@@ -106,8 +106,8 @@ class Pipeline:
 
     def check_writable(self, begun_in: TransactionWrites | None = None) -> TransactionWrites | None:
         """Raise as `check`, and InvalidRequest if the producer writes in transactions and the caller is not
-        inside the open one. Return that. A call that has waited says in which one it began: it must not be in
-        another.
+        inside the open one. Return the open transaction. A call that has waited passes `begun_in`, and is
+        refused if another transaction is open by now.
         """
         self.check()
         if not self.sender.options.is_transactional:
@@ -152,8 +152,8 @@ class Pipeline:
     # --- waiting ----------------------------------------------------------------------------------------
 
     async def wait_for_room(self, size_bytes: int | None, deadline: Deadline) -> bool:
-        """Wait for that many bytes, and take them. None: wait until the last refused record fits, and take
-        none.
+        """Wait for `size_bytes` of buffer space, and take them. With None, wait until the last refused record
+        fits, and take nothing.
 
         Returns whether there was room before the deadline.
         """
@@ -161,7 +161,7 @@ class Pipeline:
         loop = asyncio.get_running_loop()
         future = loop.create_future()
         with self.lock:
-            waiter = self.accumulator.wait_for_room(size_bytes, partial(self._resolve, future))
+            waiter = self.accumulator.wait_for_room(size_bytes, partial(self._resolve_threadsafe, future))
         try:
             async with asyncio.timeout_at(deadline.at):
                 await future
@@ -177,21 +177,21 @@ class Pipeline:
         with self.lock:
             self.accumulator.use(waiter)
         if size_bytes is None:
-            loop.call_soon(self._grant)  # the next waiters, once this caller has sent its record
+            loop.call_soon(self._grant_room)  # the next waiters, once this caller has sent its record
         return True
 
-    def _grant(self) -> None:
+    def _grant_room(self) -> None:
         with self.lock:
             self.accumulator.grant()
 
-    def _resolve(self, future: asyncio.Future[None]) -> None:
+    def _resolve_threadsafe(self, future: asyncio.Future[None]) -> None:
         """Complete a future from any thread that returns room."""
         if threading.get_ident() == self._thread:
             resolve(future)
         elif self._loop is not None:
             self._loop.call_soon_threadsafe(resolve, future)
 
-    def hurry(self) -> list[PendingBatch]:
+    def send_without_linger(self) -> list[PendingBatch]:
         """Send everything without lingering. Return the batches that are not settled yet."""
         with self.lock:
             self.accumulator.end_tick()
@@ -215,20 +215,20 @@ class Pipeline:
             self._flushing[wake] = number
         assert self._producing is not None, "only an open producer has batches"
         self._producing.wake()
-        telling = loop.call_later(WARN_AFTER_SECONDS, self._tell)
+        telling = loop.call_later(WARN_AFTER_SECONDS, self._warn_of_slow_flush)
         try:
             async with asyncio.timeout(timeout):
                 await done
         except TimeoutError:
             assert timeout is not None, "only a wait with a timeout can time out"
-            late = OperationTimeout(what="flush", timeout=timeout, reason=self.sender.awaited())
+            late = OperationTimeout(what="flush", timeout=timeout, reason=self.sender.awaited_broker())
             raise caused(late, self.sender.trouble())  # noqa: B904 - `caused` chains it
         finally:
             telling.cancel()
             with self.lock:
                 self._flushing.pop(wake, None)
 
-    def _tell(self) -> None:
+    def _warn_of_slow_flush(self) -> None:
         """Log the error that delays a flush, if there is one, so that a closing program does not seem to
         hang.
         """
@@ -243,7 +243,7 @@ class Pipeline:
         """The number of records that are neither acknowledged nor failed."""
         return sum(map(len, self.accumulator.unsettled.values()))
 
-    def _settled(self, batch: PendingBatch) -> None:
+    def _on_batch_settled(self, batch: PendingBatch) -> None:
         self.connection.telemetry.counters.settled(batch, self._now())
         if self.sender.transaction is not None:
             self.sender.transaction.settled(batch)
@@ -290,5 +290,5 @@ class Pipeline:
         raise failed
 
 
-def _nothing(_: ClusterView) -> None:
+def _ignore_view(_: ClusterView) -> None:
     return

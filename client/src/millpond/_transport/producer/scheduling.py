@@ -1,7 +1,7 @@
 """Sends messages to the brokers that keep them until they are due (rule S1).
 
-Calls at the same time share requests. Each partition of `__scheduled` has one request under way, which is
-repeated with the same sequence until it is answered, so that its messages are scheduled once.
+Concurrent calls share requests. Each partition of `__scheduled` has one request under way, which is repeated
+with the same sequence until it is answered, so that its messages are scheduled once.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def message_of(
     priority: str | None,
     when: When,
 ) -> pb.MessageToSchedule:
-    """A message in the form in which it is sent."""
+    """Build the protobuf message that schedules a record."""
     times = pb.CronTimes(expression=when.cron, timezone=when.timezone) if when.cron else None
     return pb.MessageToSchedule(
         topic_id=topic_id,
@@ -82,8 +82,8 @@ def cancellation_of(topic_id: bytes, message_id: str) -> pb.MessageToSchedule:
     return pb.MessageToSchedule(topic_id=topic_id, id=message_id, cancel=True)
 
 
-class _Call:
-    """One message, and who waits for it. `error`: why the last attempt failed."""
+class _ScheduleCall:
+    """A message to schedule, and its caller's future. `error`: why the last attempt failed."""
 
     __slots__ = ("done", "error", "message", "outcome", "topic")
 
@@ -102,7 +102,7 @@ class _Call:
 
 
 class Scheduler:
-    """The messages that one producer schedules outside of transactions, or in one of them."""
+    """Sends the scheduled messages of one producer outside transactions, or those of one transaction."""
 
     def __init__(self, connection: Connection, transaction: Identity | None = None) -> None:
         self._connection = connection
@@ -111,12 +111,13 @@ class Scheduler:
         self._turn = random.randrange(PARTITIONS)  # noqa: S311 - spreads messages, guards nothing
 
     async def schedule(self, topic: str, message: pb.MessageToSchedule, deadline: Deadline) -> pb.ScheduledId:
-        """Returns once the message is durable. Raises what it was refused with, and OperationTimeout."""
+        """Schedule a message and wait until it is durable. Raises a refusal, or OperationTimeout."""
         return await self.schedule_in(self.partition_for(topic, message), topic, message, deadline)
 
     def partition_for(self, topic: str, message: pb.MessageToSchedule) -> int:
-        """Where the next message is kept. Those that may have an order stay together, because partitions post
-        without regard to each other (rule Q7). The others of a transaction do, too: each costs it a marker.
+        """Choose the partition of `__scheduled` for a message. Messages that may be ordered share one,
+        because partitions deliver independently (rule Q7). So do a transaction's other messages, since each
+        partition costs it a marker.
         """
         view = self._connection.view
         name = view.full_name(topic)
@@ -132,14 +133,14 @@ class Scheduler:
     async def schedule_in(
         self, partition: int, topic: str, message: pb.MessageToSchedule, deadline: Deadline
     ) -> pb.ScheduledId:
-        """As `schedule`, with the answer of `partition_for`."""
+        """Like `schedule`, in the partition that `partition_for` has chosen."""
         self._connection.check()
         lane = self._lanes.get(partition)
         if lane is None:
             lane = self._lanes[partition] = _PartitionScheduler(
                 self._connection, partition, self._transaction
             )
-        call = _Call(topic, message, asyncio.get_running_loop().create_future())
+        call = _ScheduleCall(topic, message, asyncio.get_running_loop().create_future())
         lane.add(call)
         try:
             async with asyncio.timeout_at(deadline.at):
@@ -161,26 +162,26 @@ class _PartitionScheduler:
         self._producer_id = pipeline.new_producer_id() if transaction is None else transaction.producer_id
         self._sequence = 0
         # Bounded by the callers, who wait.
-        self._waiting: deque[_Call] = deque()
+        self._waiting: deque[_ScheduleCall] = deque()
         self._task: asyncio.Task[None] | None = None
 
-    def add(self, call: _Call) -> None:
+    def add(self, call: _ScheduleCall) -> None:
         self._waiting.append(call)
         if self._task is None or self._task.done():
             self._task = self._connection.start(self._run(), f"scheduling {self._partition}")
 
     async def _run(self) -> None:
-        calls: list[_Call] = []
+        calls: list[_ScheduleCall] = []
         try:
             while calls or self._waiting:
-                calls = await self._ask(calls or self._next())
+                calls = await self._send_until_answered(calls or self._take_next_calls())
         finally:  # the connection has closed, unless there are none
             for call in (*calls, *self._waiting):
                 call.fail(ClientClosed(what="client", outcome=call.outcome))
             self._waiting.clear()
 
-    def _next(self) -> list[_Call]:
-        calls: list[_Call] = []
+    def _take_next_calls(self) -> list[_ScheduleCall]:
+        calls: list[_ScheduleCall] = []
         size = 0
         while self._waiting and len(calls) < MESSAGES_MAX and size < BYTES_MAX:
             if calls and (calls[0].message.cancel or self._waiting[0].message.cancel):
@@ -191,7 +192,7 @@ class _PartitionScheduler:
                 size += call.message.ByteSize()
         return calls
 
-    async def _ask(self, calls: list[_Call]) -> list[_Call]:
+    async def _send_until_answered(self, calls: list[_ScheduleCall]) -> list[_ScheduleCall]:
         """Repeat a request until it is answered or nobody waits for it. Return the calls that are to be sent
         again, because another one was refused.
         """
@@ -222,7 +223,7 @@ class _PartitionScheduler:
                     return []
                 refused = calls[answer.refused]
                 refused.error = error_of(answer.error)
-                if not self._may_help(refused):
+                if not self._should_retry(refused):
                     refused.fail(refused.error)
                     return [call for call in calls if call is not refused]
             failures += 1
@@ -233,7 +234,7 @@ class _PartitionScheduler:
             self._producer_id, self._sequence = pipeline.new_producer_id(), 0
         return []
 
-    async def _attempt(self, calls: list[_Call], request: pb.ScheduleRequest) -> Any:
+    async def _attempt(self, calls: list[_ScheduleCall], request: pb.ScheduleRequest) -> Any:
         broker = coordinator_of(self._connection, self._partition)
         link = self._connection.link(broker)
         for call in calls:
@@ -241,7 +242,7 @@ class _PartitionScheduler:
         method = "Schedule" if self._transaction is None else "ScheduleInTransaction"
         return await link.call(SCHEDULES, method, request, ATTEMPT_SECONDS)
 
-    def _may_help(self, refused: _Call) -> bool:
+    def _should_retry(self, refused: _ScheduleCall) -> bool:
         """Whether to repeat a request in which this message was refused. The broker may not have heard of a
         new topic yet.
         """
@@ -270,7 +271,7 @@ async def cancel(
 async def list_scheduled(
     connection: Connection, topic_id: bytes, limit: int, deadline: Deadline
 ) -> list[pb.ScheduledMessage]:
-    """The messages that are due first, from all coordinators. Their fail-over is waited for."""
+    """List the messages that are due first, from all coordinators, waiting for failovers."""
     request = pb.ListScheduledRequest(topic_id=topic_id, limit=limit)
     retry = Retry(connection, deadline)
     while SCHEDULED_TOPIC in connection.view.topics:

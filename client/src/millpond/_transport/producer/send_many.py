@@ -79,7 +79,7 @@ class _Chunk(NamedTuple):
 
 
 class SendMany:
-    """One call of `send_many`."""
+    """Carries out one `send_many` call: `send` queues its batches, and `result` waits for them."""
 
     def __init__(
         self,
@@ -100,11 +100,11 @@ class SendMany:
         self._writes = writes
         self._chunks: list[_Chunk] = []
         self._failed: dict[int, MillpondError] = {}
-        self._sizes = self._measured()
+        self._sizes = self._record_sizes()
         if key is not None:
-            self._check_keyed()
+            self._check_fits_one_batch()
 
-    def _measured(self) -> list[int]:
+    def _record_sizes(self) -> list[int]:
         """The size of each record, without ROW_OVERHEAD_BYTES. Raises RecordTooLarge."""
         values, keys, headers, _ = self._columns
         sizes = _lengths(values)
@@ -128,10 +128,10 @@ class SendMany:
         return sizes
 
     def _size_of(self, indexes: range | list[int]) -> int:
-        """What these records take of the buffer."""
-        return sum(_take(self._sizes, indexes)) + ROW_OVERHEAD_BYTES * len(indexes)
+        """The bytes of buffer space that these records take."""
+        return sum(_items_at(self._sizes, indexes)) + ROW_OVERHEAD_BYTES * len(indexes)
 
-    def _check_keyed(self) -> None:
+    def _check_fits_one_batch(self) -> None:
         """Raises RecordTooLarge if the records of a partition do not fit into one batch."""
         limit = self._topic.keyed_bytes_max
         for indexes in self._by_partition().values():
@@ -155,9 +155,9 @@ class SendMany:
     async def _send(self, deadline: Deadline) -> None:
         accumulator = self._topic.accumulator
         sent = 0
-        for number, indexes in self._interleaved():
+        for number, indexes in self._interleave_batches():
             size = self._size_of(indexes)
-            if not await self._room(size, deadline):
+            if not await self._acquire_room(size, deadline):
                 self._failed.update(dict.fromkeys(indexes, accumulator.no_room(deadline.timeout)))
                 continue
             with self._pipeline.lock:
@@ -173,7 +173,7 @@ class SendMany:
                         self._failed.update(dict.fromkeys(indexes, error))
                         continue
                 accumulator.tick()
-                columns = self._cut(indexes)
+                columns = self._select_columns(indexes)
                 if number is None:
                     queue = self._topic.sticky()
                 elif self._key is None:
@@ -187,15 +187,17 @@ class SendMany:
             if sent % YIELD_BATCHES == 0:
                 await asyncio.sleep(0)
 
-    async def _room(self, size: int, deadline: Deadline) -> bool:
+    async def _acquire_room(self, size: int, deadline: Deadline) -> bool:
         with self._pipeline.lock:
             if not self._topic.accumulator.crowded and self._topic.accumulator.take_room(size):
                 return True
         return await self._pipeline.wait_for_room(size, deadline)
 
-    def _interleaved(self) -> Iterator[tuple[int | None, range | list[int]]]:
+    def _interleave_batches(self) -> Iterator[tuple[int | None, range | list[int]]]:
         """Yield (partition, indexes) of each batch, alternating between partitions. None: any partition."""
-        groups = [(number, self._batches(indexes)) for number, indexes in self._by_partition().items()]
+        groups = [
+            (number, self._split_into_batches(indexes)) for number, indexes in self._by_partition().items()
+        ]
         while groups:
             for group in list(groups):
                 number, batches = group
@@ -233,13 +235,13 @@ class SendMany:
                 group.append(index)
         return dict(groups)
 
-    def _batches(self, indexes: range | list[int]) -> Iterator[range | list[int]]:
+    def _split_into_batches(self, indexes: range | list[int]) -> Iterator[range | list[int]]:
         """Split indexes into groups that fit into one batch each."""
         if self._key is not None:
             yield indexes
             return
         limit = min(self._topic.batch_bytes, self._topic.accumulator.options.buffer_bytes)
-        ends: list[int] = list(accumulate(_take(self._sizes, indexes)))
+        ends: list[int] = list(accumulate(_items_at(self._sizes, indexes)))
 
         def end_of(index: int) -> int:
             return ends[index] + ROW_OVERHEAD_BYTES * (index + 1)
@@ -252,15 +254,15 @@ class SendMany:
             yield indexes[start:end]
             start = end
 
-    def _cut(self, indexes: range | list[int]) -> Columns:
+    def _select_columns(self, indexes: range | list[int]) -> Columns:
         values, keys, headers, timestamps = self._columns
         if isinstance(timestamps, int) and timestamps < 0:
             timestamps = self._topic.accumulator.now_ms
         return Columns(
-            _take(values, indexes),
-            None if keys is None else _take(keys, indexes),
-            None if headers is None else _take(headers, indexes),
-            timestamps if isinstance(timestamps, int) else _take(timestamps, indexes),
+            _items_at(values, indexes),
+            None if keys is None else _items_at(keys, indexes),
+            None if headers is None else _items_at(headers, indexes),
+            timestamps if isinstance(timestamps, int) else _items_at(timestamps, indexes),
         )
 
     async def result(self, deadline: Deadline | None) -> SendResult:
@@ -278,15 +280,15 @@ class SendMany:
             raise
         for chunk in self._chunks:
             if chunk.batch.parts is None:
-                self._gather(chunk, result, deadline)
+                self._collect_results(chunk, result, deadline)
             for part in chunk.batch.parts or ():
                 at = [chunk.indexes[index] for index in part.indexes]
-                self._gather(_Chunk(part, at), result, deadline)
+                self._collect_results(_Chunk(part, at), result, deadline)
         if self._failed:
             raise PartialDelivery(result=result, failed=dict(sorted(self._failed.items())))
         return result
 
-    def _gather(self, chunk: _Chunk, result: SendResult, deadline: Deadline | None) -> None:
+    def _collect_results(self, chunk: _Chunk, result: SendResult, deadline: Deadline | None) -> None:
         batch, indexes = chunk
         if not batch.settled or batch.error is not None:
             if batch.error is not None:
@@ -299,9 +301,9 @@ class SendMany:
         base = batch.acked_base_offset
         offsets: Sequence[int] = range(base, base + batch.count) if base >= 0 else [-1] * batch.count
         times = batch.timestamps()
-        _put(result.partitions, indexes, [batch.queue.partition] * batch.count)
-        _put(result.offsets, indexes, offsets)
-        _put(result.timestamps, indexes, times)
+        _set_items_at(result.partitions, indexes, [batch.queue.partition] * batch.count)
+        _set_items_at(result.offsets, indexes, offsets)
+        _set_items_at(result.timestamps, indexes, times)
 
 
 def _lengths(column: Sequence[bytes | None]) -> list[int]:
@@ -311,13 +313,13 @@ def _lengths(column: Sequence[bytes | None]) -> list[int]:
         return [0 if item is None else len(item) for item in column]
 
 
-def _take(column: Sequence[Any], indexes: range | list[int]) -> Sequence[Any]:
+def _items_at(column: Sequence[Any], indexes: range | list[int]) -> Sequence[Any]:
     if isinstance(indexes, range):
         return column[indexes.start : indexes.stop]
     return list(map(column.__getitem__, indexes))
 
 
-def _put(column: list[int], indexes: range | list[int], items: Sequence[int]) -> None:
+def _set_items_at(column: list[int], indexes: range | list[int], items: Sequence[int]) -> None:
     if isinstance(indexes, range):
         column[indexes.start : indexes.stop] = items
     else:

@@ -1,4 +1,4 @@
-"""What one transaction schedules and cancels. Brokers keep it, without effect, until it commits (rule S4)."""
+"""A transaction's scheduled messages and cancellations. They take effect at the commit (rule S4)."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class Staging:
 
     @contextmanager
     def call(self) -> Iterator[None]:
-        """Enclose a whole call of the program, so that a commit waits for it."""
+        """Mark a `schedule` or `cancel` call as in flight, so that a commit waits for it."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._calls.add(done)
         try:
@@ -57,7 +57,7 @@ class Staging:
         """As `Scheduler.schedule`. After any error the transaction cannot be committed: the message may be
         part of it or not.
         """
-        self._check()
+        self._check_not_aborted()
         writes = self._writes
         writes.scheduled[message.topic_id] = None
         partition = self._scheduler.partition_for(topic, message)
@@ -66,21 +66,21 @@ class Staging:
             # The commit names the version of the metadata, which has to have this topic.
             kept_in = await self._connection.topic(SCHEDULED_TOPIC, deadline)
         except BaseException as error:  # of any kind, also a cancellation; re-raised
-            cancelled = self._aborted("a call that schedules was cancelled")
+            cancelled = self._aborted_error("a call that schedules was cancelled")
             writes.failed(error if isinstance(error, MillpondError) else cancelled)
             raise
-        self._check()
+        self._check_not_aborted()
         writes.partitions[kept_in.topic_id, partition] = None
         name = message.topic_id, found.id
         found.replaced = self._is_there.get(name, found.replaced)
         self._is_there[name] = not message.cancel
         return found
 
-    def _check(self) -> None:
+    def _check_not_aborted(self) -> None:
         if self._has_ended:
-            raise self._aborted("the program has aborted it")
+            raise self._aborted_error("the program has aborted it")
         if self._writes.error is not None:
-            raise self._aborted(f"part of it has failed: {self._writes.error}")
+            raise self._aborted_error(f"part of it has failed: {self._writes.error}")
 
-    def _aborted(self, reason: str) -> TransactionAborted:
+    def _aborted_error(self, reason: str) -> TransactionAborted:
         return TransactionAborted(transactional_id=self._transactional_id, reason=reason)

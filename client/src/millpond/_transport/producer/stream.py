@@ -82,7 +82,7 @@ class ProduceStreams:
         self._wake_at = 0.0
         """When the supervisor runs next if it is not woken."""
         self._look_seconds = min(REPAIR_SECONDS, sender.options.stall_s)
-        """No deadline of a batch that is sent now comes sooner than this."""
+        """The longest sleep of the supervisor while batches are unsettled. No new batch is due sooner."""
         self._defect: InternalError | None = None
         """The error that ended the supervisor, if any."""
         self._closing = False
@@ -162,25 +162,27 @@ class ProduceStreams:
                 if self._sender.accumulator.unsettled:
                     self._wake_at = min(self._wake_at, repair_at, now + self._look_seconds)
             for session in sessions:
-                self._streams[session.number] = _Stream(session, self._requests(session), self._loop)
+                self._streams[session.number] = _Stream(
+                    session, self._serialized_requests(session), self._loop
+                )
                 running = self._tasks.start(self._run(session), f"produce-{session.broker}")
-                running.add_done_callback(partial(self._lost, session))
+                running.add_done_callback(partial(self._on_stream_ended, session))
             for stream in self._streams.values():
                 if stream.session.failed is not None and not stream.stalled.done():
                     stream.stalled.set_result(None)
                 stream.outbox.flush()
-            await _until(self._wake, self._wake_at, self._loop)
+            await _wait_for_event(self._wake, self._wake_at, self._loop)
 
     # --- one stream -------------------------------------------------------------------------------------
 
     async def _run(self, session: Session) -> MillpondError | None:
         try:
             link = self._connection.link(session.broker)
-            return await self._stream(link, self._streams[session.number])
+            return await self._pump_stream(link, self._streams[session.number])
         except MillpondError as failed:
             return failed
 
-    def _lost(self, session: Session, task: asyncio.Task[MillpondError | None]) -> None:
+    def _on_stream_ended(self, session: Session, task: asyncio.Task[MillpondError | None]) -> None:
         # A callback, because the `finally` of a task does not run if the task is cancelled before it starts.
         error = None if task.cancelled() or task.exception() is not None else task.result()
         del self._streams[session.number]
@@ -188,20 +190,22 @@ class ProduceStreams:
             self._sender.lost(session, session.failed or error, self._now())
             if isinstance(error, Unauthenticated):
                 self._sender.refused(error)
-            unreached = self._sender.unreached(self._now())
+            unreached = self._sender.take_unreachable_warning(self._now())
         if unreached is not None:
             _log.warning("%s; trying again", unreached)
         self._ended.set()
         self._wake.set()
 
-    async def _stream(self, link: Link, stream: _Stream) -> MillpondError | None:
-        async with StreamPump(self._tasks, link, PRODUCE, "Produce", partial(self._receive, stream)) as pump:
-            if await self._connects(pump.call, stream):
+    async def _pump_stream(self, link: Link, stream: _Stream) -> MillpondError | None:
+        async with StreamPump(
+            self._tasks, link, PRODUCE, "Produce", partial(self._on_response, stream)
+        ) as pump:
+            if await self._wait_for_connection(pump.call, stream):
                 pump.start_writer(stream.outbox)
                 await pump.wait(stream.stalled)
             return await pump.result(stream.stalled, timeout=HALF_CLOSE_SECONDS)
 
-    def _receive(self, stream: _Stream, response: produce_pb2.ProduceResponse) -> None:
+    def _on_response(self, stream: _Stream, response: produce_pb2.ProduceResponse) -> None:
         answers = [
             (result.id, result.base_offset, error_of(result.error) if result.HasField("error") else None)
             for result in response.results
@@ -212,7 +216,7 @@ class ProduceStreams:
         if self._sender.accumulator.active:
             stream.outbox.flush()  # before tasks that waited for room go on
 
-    def _requests(self, session: Session) -> Messages:
+    def _serialized_requests(self, session: Session) -> Messages:
         """Yield the sender's messages until the producer closes."""
         while not self._closing:
             with self._lock:
@@ -220,12 +224,12 @@ class ProduceStreams:
             if not attempts:
                 yield session.wake_at
                 continue
-            yield self._request(attempts).SerializeToString()
+            yield self._build_request(attempts).SerializeToString()
             if self._acks == produce_pb2.ACKS_NONE:
                 with self._lock:
                     self._sender.written(session, attempts)
 
-    async def _connects(self, call: Any, stream: _Stream) -> bool:
+    async def _wait_for_connection(self, call: Any, stream: _Stream) -> bool:
         """Wait for the stream's connection, and give the stream up if there is none in time.
 
         No batch is taken before, because one that was taken may have been written (rule 8).
@@ -245,7 +249,7 @@ class ProduceStreams:
             return False
         return True
 
-    def _request(self, attempts: Sequence[Attempt]) -> produce_pb2.ProduceRequest:
+    def _build_request(self, attempts: Sequence[Attempt]) -> produce_pb2.ProduceRequest:
         return produce_pb2.ProduceRequest(
             acks=self._acks,
             batches=[
@@ -260,7 +264,7 @@ class ProduceStreams:
         )
 
 
-async def _until(event: asyncio.Event, at: float, loop: asyncio.AbstractEventLoop) -> None:
+async def _wait_for_event(event: asyncio.Event, at: float, loop: asyncio.AbstractEventLoop) -> None:
     """Wait for the event, at most until the time `at` of the loop's clock."""
     timer = None if math.isinf(at) else loop.call_at(at, event.set)
     try:

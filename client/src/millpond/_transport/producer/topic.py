@@ -64,9 +64,9 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         self._value_context = SerdeContext(name, "value")
         self._seen: ClusterView | None = None
         self.companion_of: str | None = None
-        """The topic that this one belongs to. It is created when it is first needed."""
+        """The main topic, if this is a priority topic, which is created when it is first needed."""
         self._checked_id = _UNKNOWN_ID
-        """The id with which it was last found to belong to that one."""
+        """The topic id that was last verified to belong to the main topic."""
         self._creating = asyncio.Lock()
         self.catch_up()
 
@@ -91,7 +91,7 @@ class BoundTopic(TopicIntake, Generic[K, V]):
             self.follow_view(view)
 
     def belong_to(self, owner: str) -> None:
-        """It is for a priority of this topic. Raises InvalidRequest if another topic has taken its name."""
+        """Mark this as a priority topic of `owner`. Raises InvalidRequest if another topic has its name."""
         self.companion_of = owner
         known = self.pipeline.connection.view.topics
         if (topic := known.get(self.name)) is not None and topic.topic_id != self._checked_id:
@@ -146,7 +146,7 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         return Delivery(*self.put(value, key, headers, partition, timestamp))
 
     def put_plain(self, value: V | None) -> Delivery | None:
-        """Append a record that has only a value to the hot batch. None if it has to go the long way."""
+        """Append a record that has only a value to the hot batch. Returns None if it needs `put`."""
         batch = self.hot
         if batch is None or type(value) is not bytes:
             return None
@@ -286,10 +286,10 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         records.
 
         idempotency_key: a name for this call, such as a UUID. If a call with this key and these records was
-            made before, by any client, only what is missing is written. The result tells where the rest is,
-            with timestamps of this call. Partitions remember a key for a day, unless 20,000 newer ones have
-            come. If the topic got more partitions in between, records may be written twice. Those for one
-            partition must fit into one batch.
+            made before, by any client, only what is missing is written. The result also has the offsets of
+            the records written before, with timestamps of this call. Partitions remember a key for a day,
+            unless 20,000 newer ones have come. If the topic got more partitions in between, records may be
+            written twice. Those for one partition must fit into one batch.
 
         Arguments are checked before anything is sent. After that the call is not atomic: if only some records
         fail, it raises PartialDelivery, whose `result` describes the delivered records and whose `failed`
@@ -303,7 +303,7 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         if not self.view.topic_id:
             await self.learn(deadline)
         columns = columns_of(
-            values, keys, headers, timestamps, column_of=self.column, milliseconds=_milliseconds
+            values, keys, headers, timestamps, column_of=self.column, milliseconds=_checked_timestamp_ms
         )
         key = None if idempotency_key is None else IdempotencyKey(idempotency_key)
         if key is not None and not pipeline.sender.options.answered:
@@ -331,7 +331,7 @@ class BoundTopic(TopicIntake, Generic[K, V]):
             value if is_value_ready else self._bytes_of(value, "value", had),
             key if is_key_ready else self._bytes_of(key, "key", had),
             had,
-            None if timestamp is None else _milliseconds(timestamp),
+            None if timestamp is None else _checked_timestamp_ms(timestamp),
         )
 
     def column(
@@ -368,7 +368,7 @@ class BoundTopic(TopicIntake, Generic[K, V]):
         )
 
 
-def _milliseconds(timestamp: int | datetime) -> int:
+def _checked_timestamp_ms(timestamp: int | datetime) -> int:
     at = milliseconds(timestamp)
     if at < 0:
         raise InvalidRecord(reason=f"timestamp {at} ms is before 1970")

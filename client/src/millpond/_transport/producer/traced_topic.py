@@ -63,10 +63,10 @@ class TracedTopic(BoundTopic[K, V]):
     ) -> tuple[PendingBatch, int]:
         batch, index = super().add(value, key, headers, partition, timestamp, granted_bytes=granted_bytes)
         if (span := self._tracer.begun(headers)) is not None:
-            batch.waiters[partial(self._settled, span, batch, index)] = None
+            batch.waiters[partial(self._end_span, span, batch, index)] = None
         return batch, index
 
-    def _settled(self, span: OpenSpan, batch: PendingBatch, index: int) -> None:
+    def _end_span(self, span: OpenSpan, batch: PendingBatch, index: int) -> None:
         try:
             ack = batch.ack(index)
         except MillpondError as error:

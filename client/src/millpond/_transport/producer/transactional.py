@@ -53,7 +53,7 @@ ATTEMPT_SECONDS: Final = 6.0
 ABORT_SECONDS: Final = 5.0
 """The time limit for reporting an abort. An unreported transaction is aborted after its timeout."""
 IDLE_SECONDS: Final = 3600.0
-"""A producer without a transaction for this long takes its id again, which the cluster may have forgotten."""
+"""After this long without a transaction, a producer takes its id again: the cluster may have forgotten it."""
 
 _log: Final = logging.getLogger("millpond")
 
@@ -82,7 +82,9 @@ class Transactional:
         self._has_taken = False
         self._named_at = 0.0
         self._turns = Turns()
-        """A turn lasts from before a transaction gets its name until the coordinator has heard of its end."""
+        """Serializes transactions: held from before one gets its identity until the coordinator knows its
+        end.
+        """
         self._fenced: MillpondError | None = None
         self._ends = EndStream(connection)
         self._staging: Staging | None = None
@@ -108,8 +110,8 @@ class Transactional:
         return self._staging
 
     def current(self) -> TransactionWrites | None:
-        """The open transaction that the caller is inside, if any. Raises InvalidRequest if the caller is in
-        one that takes nothing now.
+        """Return the open transaction that the caller is inside, if any. Raises InvalidRequest if the
+        caller's transaction no longer accepts writes.
         """
         return None if current_draft(self) is None else self._pipeline.check_writable()
 
@@ -127,9 +129,9 @@ class Transactional:
             timeout_ms=self._timeout_ms,
             is_again=self._has_taken,
         )
-        answer = await self._call("Take", request, deadline)
+        answer = await self._call_coordinator("Take", request, deadline)
         self._has_taken = True
-        self._follow(answer)
+        self._adopt_next_identity(answer)
 
     async def begin(self, draft: Draft, timeout: float | None) -> TransactionWrites:
         """Begin a transaction, once those of other tasks have ended. Without a `timeout`, each of them may
@@ -171,7 +173,7 @@ class Transactional:
         """Make offsets of a group part of the transaction. Raises CommitFenced if the member does not read
         all of these partitions any more, after which the transaction cannot be committed.
         """
-        self._check(writes)
+        self._check_accepts_writes(writes)
         assert self._next is not None, "it has a name"
         request = groups_pb2.CommitInTransactionRequest(
             group=group,
@@ -196,16 +198,16 @@ class Transactional:
             raise error
 
     async def commit(self, writes: TransactionWrites, deadline: Deadline) -> None:
-        """Deliver everything, and commit it. Raises TransactionAborted, ProducerFenced, and OperationTimeout,
-        whose `outcome` says whether it may have been committed nevertheless.
+        """Flush all records and commit. Raises TransactionAborted, ProducerFenced, and OperationTimeout,
+        whose `outcome` says whether the transaction may have been committed nevertheless.
         """
-        self._check(writes)
+        self._check_accepts_writes(writes)
         writes.is_ending = True
         is_told = False
         try:
             if self._staging is not None:
                 await self._staging.settled(deadline)
-            is_told = await self._tell_early(writes, deadline)
+            is_told = await self._request_commit_early(writes, deadline)
             await self._pipeline.flush(self._connection.left_s(deadline))
         except OperationTimeout as late:
             await self.abort(writes)
@@ -221,7 +223,7 @@ class Transactional:
             raise self.why_aborted(writes, writes.error, deadline) from writes.error
         try:
             self._check_open(writes)  # another task may abort at any time
-            await self._join(writes, deadline)
+            await self._acknowledge_messages(writes, deadline)
             self._check_open(writes)
         except BaseException:  # nothing of it may count
             await self.abort(writes)
@@ -232,7 +234,9 @@ class Transactional:
                 self._next = identity
                 return
             writes.is_in_doubt = True
-            await self._end(self._request(identity, writes, commit=True), deadline, is_told=is_told)
+            await self._send_end_request(
+                self._build_end_request(identity, writes, commit=True), deadline, is_told=is_told
+            )
             writes.is_in_doubt = False
         except MillpondError as error:
             is_cut_off = isinstance(error, ClientClosed | Unauthenticated)  # says nothing of earlier attempts
@@ -244,7 +248,9 @@ class Transactional:
     def why_aborted(
         self, writes: TransactionWrites, error: MillpondError, deadline: Deadline
     ) -> MillpondError:
-        """What to raise for a transaction that was aborted after part of it had failed with this error."""
+        """Return the error to raise for a transaction that was aborted because part of it failed with
+        `error`.
+        """
         reason = writes.reason or f"part of it has failed: {error}"
         if isinstance(error, ProducerFenced):
             # Partitions say so of every transaction that has ended. Only the coordinator knows whether
@@ -253,14 +259,16 @@ class Transactional:
                 return self._fenced
             reason = writes.reason or "the cluster had already ended it, for instance after its timeout"
         if writes.is_in_doubt:
-            return OperationTimeout(what=self._what(commit=True), timeout=deadline.timeout, reason=reason)
+            return OperationTimeout(
+                what=self._describe_operation(commit=True), timeout=deadline.timeout, reason=reason
+            )
         return TransactionAborted(transactional_id=self.id, reason=reason)
 
-    async def _tell_early(self, writes: TransactionWrites, deadline: Deadline) -> bool:
+    async def _request_commit_early(self, writes: TransactionWrites, deadline: Deadline) -> bool:
         """Ask the coordinator to commit as soon as everything is acknowledged, if its broker leads all of the
-        partitions that matter. Return whether it may have heard it.
+        partitions with unacknowledged batches. Return whether the request may have arrived.
         """
-        unsettled = self._pipeline.hurry()
+        unsettled = self._pipeline.send_without_linger()
         if not unsettled or writes.messages or writes.error is not None:
             return False
         view = self._connection.view
@@ -268,19 +276,19 @@ class Transactional:
             broker = coordinator_of(view, self.id)
         except BrokerNotReady:
             return False
-        awaited = writes.awaited(unsettled)
+        awaited = writes.expected_record_counts(unsettled)
         leaders = {view.leader(batch.queue.topic, batch.queue.partition) for batch in unsettled}
         if {None if leader is None else leader.id for leader in leaders} != {broker}:
             return False
         assert self._next is not None, "it has a name"
         writes.partitions |= dict.fromkeys(awaited)
-        request = self._request(self._next, writes, commit=True)
+        request = self._build_end_request(self._next, writes, commit=True)
         for topic in request.written:
             topic.records.extend(awaited.get((topic.topic_id, number), 0) for number in topic.partitions)
         writes.is_in_doubt = True
         return await self._ends.tell(broker, request, self._attempt_s(deadline))
 
-    async def _join(self, writes: TransactionWrites, deadline: Deadline) -> None:
+    async def _acknowledge_messages(self, writes: TransactionWrites, deadline: Deadline) -> None:
         """Move the leases of acknowledged messages from their workers to the transaction, until it ends."""
         queues = writes.queues()
         if not queues:
@@ -291,7 +299,7 @@ class Transactional:
             *(
                 acknowledge_in_transaction(
                     self._connection,
-                    _stored_in(self._connection, receipts[0], writes.messages[receipts[0]]),
+                    _partition_storing(self._connection, receipts[0], writes.messages[receipts[0]]),
                     receipts,
                     self._next,
                     deadline,
@@ -319,8 +327,9 @@ class Transactional:
                 return
             if writes.is_in_doubt:
                 self._ends.close()  # it may wait for what never comes
-            await self._end(
-                self._request(identity, writes, commit=False), self._connection.deadline(ABORT_SECONDS)
+            await self._send_end_request(
+                self._build_end_request(identity, writes, commit=False),
+                self._connection.deadline(ABORT_SECONDS),
             )
             writes.is_in_doubt = False
         except TransactionAborted as before:
@@ -331,7 +340,7 @@ class Transactional:
             self._turns.pass_on()
 
     async def abandon(self) -> None:
-        """Abort what is open, because the producer closes. A commit that has begun goes on."""
+        """Abort the open transaction, because the producer is closing. A commit in progress continues."""
         try:
             if (writes := self._pipeline.sender.transaction) is not None and not writes.is_ending:
                 writes.reason = "its producer was closed"
@@ -339,7 +348,7 @@ class Transactional:
         finally:
             self._ends.close()
 
-    def _check(self, writes: TransactionWrites) -> None:
+    def _check_accepts_writes(self, writes: TransactionWrites) -> None:
         self._connection.check_place()
         self._check_open(writes)
         if writes.is_ending:
@@ -351,7 +360,9 @@ class Transactional:
             raise TransactionAborted(transactional_id=self.id, reason=reason)
 
     def _close(self, writes: TransactionWrites) -> Identity:
-        """Close the transaction to new records and return its identity. The next waits for its end."""
+        """Close the transaction to new records and return its identity. The next one waits until it has
+        ended.
+        """
         sender = self._pipeline.sender
         assert sender.transaction is writes, "it was open"
         identity = self._next
@@ -362,18 +373,18 @@ class Transactional:
             self._staging = None
         return identity
 
-    async def _end(self, request: Any, deadline: Deadline, *, is_told: bool = False) -> None:
-        """Tell the coordinator how a transaction ends, unless it may have heard it, and follow its answer."""
+    async def _send_end_request(self, request: Any, deadline: Deadline, *, is_told: bool = False) -> None:
+        """Send the commit or abort to the coordinator, unless `is_told`, and apply its answer."""
         if not is_told:
             with suppress(BrokerNotReady):
                 broker = coordinator_of(self._connection.view, self.id)
                 is_told = await self._ends.tell(broker, request, self._attempt_s(deadline))
         answer = await self._ends.answer(self._attempt_s(deadline)) if is_told else None
         if answer is None:
-            answer = await self._call("End", request, deadline, may_have_arrived=is_told)
-        self._follow(answer)
+            answer = await self._call_coordinator("End", request, deadline, may_have_arrived=is_told)
+        self._adopt_next_identity(answer)
 
-    def _request(self, identity: Identity, writes: TransactionWrites, *, commit: bool) -> Any:
+    def _build_end_request(self, identity: Identity, writes: TransactionWrites, *, commit: bool) -> Any:
         return pb.EndTransactionRequest(
             transactional_id=self.id,
             instance=self._instance,
@@ -394,7 +405,7 @@ class Transactional:
     def _attempt_s(self, deadline: Deadline) -> float:
         return min(ATTEMPT_SECONDS, self._connection.left_s(deadline))
 
-    def _follow(self, answer: Any) -> None:
+    def _adopt_next_identity(self, answer: Any) -> None:
         if answer.HasField("next"):
             self._next = Identity(answer.next.producer_id, answer.next.producer_epoch)
             self._named_at = self._connection.loop.time()
@@ -408,14 +419,14 @@ class Transactional:
         self._fenced.outcome = Outcome.NOT_WRITTEN  # of the transactions after this one
         return error
 
-    def _what(self, *, commit: bool) -> str:
+    def _describe_operation(self, *, commit: bool) -> str:
         return f"{'committing' if commit else 'asking for'} a transaction of {self.id!r}"
 
-    async def _call(
+    async def _call_coordinator(
         self, method: str, request: Any, deadline: Deadline, *, may_have_arrived: bool = False
     ) -> Any:
         """Return the coordinator's answer, waiting for its failover until the deadline."""
-        what = self._what(commit=getattr(request, "commit", False))
+        what = self._describe_operation(commit=getattr(request, "commit", False))
         retry = Retry(
             self._connection,
             deadline,
@@ -431,8 +442,8 @@ class Transactional:
             raise self._fence(error) from None
 
 
-def _stored_in(connection: Connection, receipt: Receipt, topic: str) -> TopicPartition:
-    """The partition of a receipt. A redriven message names its topic, but is among the dead letters."""
+def _partition_storing(connection: Connection, receipt: Receipt, topic: str) -> TopicPartition:
+    """Return the partition that stores a receipt's message: a dead-letter topic's, if it was redriven."""
     letters = connection.view.topics.get(topic + DEAD_LETTERS)
     is_letter = letters is not None and letters.topic_id == receipt.topic_id
     return TopicPartition(topic + DEAD_LETTERS if is_letter else topic, receipt.partition)

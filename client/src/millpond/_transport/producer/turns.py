@@ -7,7 +7,7 @@ from collections import deque
 
 
 class Turns:
-    """A lock whose waiters can stay as long as the line moves."""
+    """A first-come, first-served lock whose timeout can restart each time the lock changes hands."""
 
     def __init__(self) -> None:
         self._is_taken = False
@@ -16,7 +16,7 @@ class Turns:
         self._waiting: deque[asyncio.Future[None]] = deque()
 
     async def take(self, seconds: float, *, for_each: bool) -> bool:
-        """Wait this long for the turn, in all or `for_each` turn before it. Return whether it has come."""
+        """Wait for the lock for `seconds`, in total or `for_each` earlier holder. False on timeout."""
         if not self._is_taken:
             self._is_taken = True
             return True
@@ -37,7 +37,7 @@ class Turns:
         return turn.done()
 
     def pass_on(self) -> None:
-        """End a turn."""
+        """Release the lock to the next waiter."""
         self._passed += 1
         if self._waiting:
             self._waiting.popleft().set_result(None)
