@@ -25,7 +25,7 @@ from millpond_broker.core.access.credentials import Token
 from millpond_broker.core.metadata.access import AccessImage
 from millpond_broker.core.metadata.apply import EMPTY
 from millpond_broker.core.metadata.commands import ACCESS_LEVEL
-from millpond_broker.rpc.entrance import guarded
+from millpond_broker.rpc.entrance import require_identity
 from millpond_broker.system import SystemClock
 
 ROUNDS = 5
@@ -54,7 +54,7 @@ async def _entrance() -> list[Row]:
         return request
 
     handler = grpc.unary_unary_rpc_method_handler(answer)
-    serve = guarded("Bench/Call", handler, broker).unary_unary
+    serve = require_identity("Bench/Call", handler, broker).unary_unary
     rows = []
     for name, shown in (("no credential", ()), ("a token", (("authorization", f"Bearer {TOKEN}"),))):
         context = SimpleNamespace(

@@ -18,7 +18,7 @@ from millpond.wire.batch import encode_batch, parse_batch
 from millpond.wire.record import TopicPartition
 from millpond_broker.access.authorizer import AccessControl
 from millpond_broker.access.context import RequestContext
-from millpond_broker.access.quotas import Held, Quotas
+from millpond_broker.access.quotas import LocalResources, Quotas
 from millpond_broker.core.access.principal import Principal
 from millpond_broker.core.access.rules import Kind, Operation, Rights, Rule
 from millpond_broker.core.metadata.access import AccessImage
@@ -54,7 +54,7 @@ def gate() -> Gate:
     topic = TopicImage(TOPIC_ID, "t", 1, 1, TopicConfig(), (), ())
     image = MetadataImage(topics=frozen({TOPIC_ID: topic}), access=AccessImage(rights=rights))
     clock = SystemClock()
-    access = AccessControl(clock, Quotas(clock, Held(tuple, tuple)), is_required=True)
+    access = AccessControl(clock, Quotas(clock, LocalResources(tuple, tuple)), is_required=True)
     caller = RequestContext(Principal("producer", "token"), method="ProduceService/Produce")
     return Gate(Broker(access, image), caller)
 

@@ -28,8 +28,8 @@ from millpond_broker.schemas.checker.messages import (
     Stored,
     ValidateBatch,
     Verdict,
-    answer_in,
-    answer_line,
+    decode_answer,
+    encode_answer,
 )
 
 ROUNDS = 7
@@ -109,7 +109,7 @@ def schemas() -> Iterator[Row]:
         rates = []
         for _ in range(ROUNDS + 1):
             began = time.process_time()
-            answer = answer_in(answer_line(kinds.answer(from_line(to_line(question), Question))))
+            answer = decode_answer(encode_answer(kinds.answer(from_line(to_line(question), Question))))
             rates.append(RECORDS / (time.process_time() - began))
             assert answer == Verdict((), checked=RECORDS), "all of them match"
         yield row(

@@ -136,7 +136,7 @@ class JournalMachine(RuleBasedStateMachine):
     @rule(data=st.data())
     def commit_and_compact(self, data: st.DataObject) -> None:
         index = data.draw(st.integers(self.journal.first_index, self.journal.last_index))
-        self.journal.note_commit(index)
+        self.journal.set_commit_index(index)
         self.committed = max(self.committed, index)
         self.change(self.state, lambda: self.journal.delete_to(index), durable=True)
 

@@ -213,7 +213,7 @@ async def serve(config: Config, *, parent: int | None = None, alone: Alone | Non
                 if config.broker.advertise is not None:
                     watching = watch_own_address(*Address.parse(address), broker.troubles)
                     helpers.append(tasks.create_task(watching, name="own address"))
-                _announce(config.broker.id, address, broker.peer_address, http_address)
+                _announce_ready(config.broker.id, address, broker.peer_address, http_address)
 
             await broker.run(address, ready, stopping)
             for task in helpers:
@@ -238,7 +238,7 @@ def assemble(
 
 
 def _tls_setup(config: Config) -> TlsSetup | None:
-    """Return the encryption of the ports, or None without a certificate. Raises InvalidConfig."""
+    """Return the TLS setup of the broker's ports, or None without a certificate. Raises InvalidConfig."""
     if config.tls.certificate is None:
         return None
     from millpond_broker.tls_setup import TlsSetup  # noqa: PLC0415 - loads a library that others do not need
@@ -400,7 +400,7 @@ async def _stop_with_parent(parent: int, stopping: asyncio.Event) -> None:
     stopping.set()
 
 
-def _announce(broker_id: int, client: str, peer: str, http: str) -> None:
+def _announce_ready(broker_id: int, client: str, peer: str, http: str) -> None:
     """Write the line on stdout that tells the parent process that the broker is ready."""
     line = {"event": "ready", "broker": broker_id, "client": client, "peer": peer, "http": http}
     sys.stdout.write(json.dumps(line) + "\n")

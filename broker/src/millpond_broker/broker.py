@@ -20,9 +20,9 @@ from millpond.wire.errors import BrokerNotReady, MillpondError
 from millpond_broker.access.admin_token import AdminToken
 from millpond_broker.access.authorizer import AccessControl
 from millpond_broker.access.credentials import Credentials
-from millpond_broker.access.expiring_tokens import tell_of_expiring_tokens
+from millpond_broker.access.expiring_tokens import log_expiring_tokens
 from millpond_broker.access.identity import Identity
-from millpond_broker.access.quotas import Held, Quotas
+from millpond_broker.access.quotas import LocalResources, Quotas
 from millpond_broker.cluster.controller import Controller, ControllerHost
 from millpond_broker.cluster.heartbeats import Heartbeats, Lease
 from millpond_broker.cluster.image_digest import Digests
@@ -83,7 +83,7 @@ with one voter less, but clients must not wait for long."""
 
 
 class Phase(enum.Enum):
-    """The state of the broker process."""
+    """The lifecycle phase of a broker."""
 
     STARTING = "starting"
     RUNNING = "running"
@@ -101,8 +101,8 @@ S = TypeVar("S", bound=Stream)
 
 
 class Broker:
-    """One broker, with all its parts. Must be created on the event loop on which it runs; `run` can be called
-    once.
+    """Builds and runs a broker's components, and gives the gRPC services access to them. Must be created on
+    the event loop on which it runs; `run` can be called once.
     """
 
     def __init__(
@@ -141,7 +141,7 @@ class Broker:
         self._admin_token = AdminToken(options.broker_id, options.data_dir, administrators, clock)
         self._clients = Clients()
         self.quotas: Final = Quotas(
-            clock, Held(lambda: self._partitions or (), lambda: self.groups().names())
+            clock, LocalResources(lambda: self._partitions or (), lambda: self.groups().names())
         )
         self.access: Final = AccessControl(
             clock,
@@ -155,7 +155,7 @@ class Broker:
         self._cleaning = cleaning
         self._new_id = new_id
         self._peers = streams
-        self._open_metadata = open_metadata or self._open_solo
+        self._open_metadata = open_metadata or self._open_single_voter_log
         self._answer_bootstrap = answer_bootstrap
         self._voter_role = voter_role
         self._streams: dict[Stream, None] = {}  # in the order in which they were opened, and are ended
@@ -188,11 +188,11 @@ class Broker:
             lambda: DataDirectory.open(self._files, options.data_dir, role=ROLE, new_id=self._new_id().hex())
         )
         try:
-            await self._run_in(directory, address, ready, stopping)
+            await self._run_in_directory(directory, address, ready, stopping)
         finally:
             directory.close()
 
-    async def _run_in(
+    async def _run_in_directory(
         self, directory: DataDirectory, address: str, ready: Callable[[], None], stopping: asyncio.Event
     ) -> None:
         options, streams = self.options, self._peers
@@ -211,7 +211,7 @@ class Broker:
             self._metadata = metadata = Metadata(log, options.broker_id, incarnation, streams)
             metadata.subscribe(self.access.follow)
             try:
-                parts = self._make(directory, group_commit, metadata, incarnation, peer_requests)
+                parts = self._make_parts(directory, group_commit, metadata, incarnation, peer_requests)
                 registration = RegisterBroker(
                     broker_id=options.broker_id,
                     incarnation=incarnation,
@@ -252,7 +252,7 @@ class Broker:
                 tasks.create_task(self._check_for_trouble(partitions), name="troubles"),
                 tasks.create_task(member.metadata.log.failed(), name="metadata"),
                 tasks.create_task(
-                    tell_of_expiring_tokens(member.metadata, self._clock, parts.controller), name="tokens"
+                    log_expiring_tokens(member.metadata, self._clock, parts.controller), name="tokens"
                 ),
             ]
             await until_stopped(stopping, member.join(registration))
@@ -277,7 +277,7 @@ class Broker:
         parts.end_following()
         await partitions.close(recovered.previous_epoch if registered is None else registered.epoch)
 
-    def _make(
+    def _make_parts(
         self,
         directory: DataDirectory,
         group_commit: GroupCommit,
@@ -354,7 +354,7 @@ class Broker:
             new_producer_id=self.new_producer_id,
         )
 
-    async def _open_solo(self, directory: DataDirectory) -> MetadataLog:
+    async def _open_single_voter_log(self, directory: DataDirectory) -> MetadataLog:
         return await SoloMetadataLog.open(
             self._files,
             directory.path,
@@ -370,7 +370,7 @@ class Broker:
             assert self._features is not None, "it runs beside them"
             await partitions.upkeep(self._features.queues.backlogs.is_needed)
             if self.access.is_required and self.phase is Phase.RUNNING:
-                self.quotas.look(self.metadata())
+                self.quotas.warn_near_limits(self.metadata())
 
     async def _check_for_trouble(self, partitions: ReplicaManager) -> None:
         while True:
@@ -384,7 +384,7 @@ class Broker:
     async def _drain(self) -> None:
         """Refuse new requests, answer those in progress, and end the streams."""
         self.phase = Phase.STOPPING
-        error = self._not_running()
+        error = self._not_running_error()
         assert self._feed is not None, "the broker is running"
         self._feed.fail(error)
         for stream in list(self._streams):
@@ -397,20 +397,20 @@ class Broker:
         except TimeoutError:
             event(_log, logging.WARNING, "streams_left", streams=len(self._streams))
 
-    def _not_running(self) -> BrokerNotReady:
+    def _not_running_error(self) -> BrokerNotReady:
         return BrokerNotReady(reason=f"broker {self.options.broker_id} is {self.phase.value}")
 
     def check_running(self) -> None:
         """Raise BrokerNotReady unless the broker is running."""
         if self.phase is not Phase.RUNNING:
-            raise self._not_running()
+            raise self._not_running_error()
 
     # --- streams --------------------------------------------------------------------------------------
 
     @asynccontextmanager
     async def produce_stream(self) -> AsyncIterator[ProduceSession]:
         """Open the session of a new produce stream. Raises BrokerNotReady."""
-        self._check_streams()
+        self._check_can_open_stream()
         partitions = self._running_replicas()
         check_room = self.queues().backlogs.check_room
         session = ProduceSession(partitions, self._backlog, self._clock, self.metrics, check_room)
@@ -420,12 +420,12 @@ class Broker:
             yield session
         finally:
             self.metrics.produce_streams -= 1
-            self._end(session)
+            self._unregister_stream(session)
 
     @asynccontextmanager
     async def fetch_stream(self) -> AsyncIterator[FetchSession]:
         """Open the session of a new fetch stream. Raises BrokerNotReady."""
-        self._check_streams()
+        self._check_can_open_stream()
         partitions = self._running_replicas()
         session = FetchSession(partitions, self.options.fetch, self.metrics)
         self.metrics.fetch_streams += 1
@@ -434,7 +434,7 @@ class Broker:
             yield session
         finally:
             self.metrics.fetch_streams -= 1
-            self._end(session)
+            self._unregister_stream(session)
 
     def member_stream(self) -> AbstractAsyncContextManager[MemberStream]:
         """Open a new stream for a member of a consumer group. Raises BrokerNotReady."""
@@ -447,15 +447,15 @@ class Broker:
     @asynccontextmanager
     async def stream(self, make: Callable[[], S]) -> AsyncIterator[S]:
         """Open a new stream, which ends with the broker. Raises BrokerNotReady."""
-        self._check_streams()
+        self._check_can_open_stream()
         stream = make()
         self._streams[stream] = None
         try:
             yield stream
         finally:
-            self._end(stream)
+            self._unregister_stream(stream)
 
-    def _check_streams(self) -> None:
+    def _check_can_open_stream(self) -> None:
         self.check_running()
         if len(self._streams) + self._watching >= self.options.streams_max:
             raise BrokerNotReady(reason=f"the limit of {self.options.streams_max} open streams is reached")
@@ -463,7 +463,7 @@ class Broker:
     def _running_replicas(self) -> ReplicaManager:
         return self._require_running(self._partitions)
 
-    def _end(self, stream: Stream) -> None:
+    def _unregister_stream(self, stream: Stream) -> None:
         self._streams.pop(stream, None)
         self._stream_ended.set()
 
@@ -471,8 +471,8 @@ class Broker:
 
     @asynccontextmanager
     async def watch_stream(self, client_id: str = "", address: str = "") -> AsyncIterator[Feed]:
-        """Let a client follow the metadata. Raises BrokerNotReady."""
-        self._check_streams()
+        """Open a client's metadata watch, and yield the feed of images. Raises BrokerNotReady."""
+        self._check_can_open_stream()
         assert self._feed is not None, "the broker is running"
         self._watching += 1
         try:
@@ -510,15 +510,15 @@ class Broker:
         return metadata.image.version
 
     def topics(self) -> Topics:
-        """Return the administration of topics. Raises BrokerNotReady."""
+        """Return the service that administers topics. Raises BrokerNotReady."""
         return self._require_running(self._topics)
 
     def groups(self) -> Groups:
-        """Return the consumer groups. Raises BrokerNotReady."""
+        """Return the service for consumer groups. Raises BrokerNotReady."""
         return self._require_running(self._features).groups
 
     def schedules(self) -> Schedules:
-        """Return the scheduled messages. Raises BrokerNotReady."""
+        """Return the service for scheduled messages. Raises BrokerNotReady."""
         return self._require_running(self._features).schedules
 
     def schemas(self) -> SchemaRegistry:
@@ -526,23 +526,23 @@ class Broker:
         return self._require_running(self._features).schemas
 
     def record_checks(self) -> RecordChecks:
-        """Return the checker of records against schemas. Raises BrokerNotReady."""
+        """Return the service that validates records against schemas. Raises BrokerNotReady."""
         return self._require_running(self._features).record_checks
 
     def transactions(self) -> Transactions:
-        """Return the transactions. Raises BrokerNotReady."""
+        """Return the service for transactions. Raises BrokerNotReady."""
         return self._require_running(self._features).transactions
 
     def queues(self) -> WorkQueues:
-        """Return the work queues. Raises BrokerNotReady."""
+        """Return the service for work queues. Raises BrokerNotReady."""
         return self._require_running(self._features).queues
 
     def voters(self) -> Voters:
-        """Return the administration of voters. Raises BrokerNotReady."""
+        """Return the service that adds and removes metadata voters. Raises BrokerNotReady."""
         return self._require_running(self._voters)
 
     def credentials(self) -> Credentials:
-        """Return the administration of tokens and users. Raises BrokerNotReady."""
+        """Return the service that administers tokens and users. Raises BrokerNotReady."""
         return self._require_running(self._credentials)
 
     def _require_running(self, part: T | None) -> T:
@@ -553,7 +553,9 @@ class Broker:
     def offsets(
         self, topic_id: bytes, number: int, timestamp: int | None, *, is_committed: bool = False
     ) -> tuple[Bounds, int | None]:
-        """See `Partition.offsets`. Raises as `ReplicaManager.find` and `Log.find_time`."""
+        """Return a partition's bounds, and the offset for `timestamp` (see `Partition.offsets`). Raises as
+        `ReplicaManager.find` and `Log.find_time`.
+        """
         return self._running_replicas().find(topic_id, number).offsets(timestamp, is_committed=is_committed)
 
     def counter(self, topic_id: bytes, number: int) -> Counter:
@@ -594,7 +596,7 @@ class Broker:
 
 @dataclass(frozen=True, slots=True)
 class _Parts:
-    """The parts of a running broker."""
+    """The components that `_make_parts` builds and `_join_and_serve` runs."""
 
     partitions: ReplicaManager
     controller: Controller

@@ -47,7 +47,7 @@ class ClusterSetup:
         encryption: Encryption | None = None,
         alone: Alone | None = None,
     ) -> None:
-        """Raises InvalidConfig if the secret cannot be read."""
+        """Create the peer port and the bootstrap. Raises InvalidConfig if the secret cannot be read."""
         cluster, broker_id = config.cluster, config.broker.id
         address = cluster.peer_address(broker_id)
         # With port 0, the address is known only once the port is bound, which then advertises it.
@@ -78,7 +78,9 @@ class ClusterSetup:
         self._log: MemberLog | None = None
 
     async def open_metadata(self, directory: DataDirectory) -> MetadataLog:
-        """Implements `OpenMetadata`. Waits without limit until there is a cluster."""
+        """Create, join or take over a cluster if needed, and open its metadata log. Waits without limit until
+        there is a cluster.
+        """
         files, disk, loop = self._files, self._disk, asyncio.get_running_loop()
         if self._alone is None:
             await on_disk(disk, directory, lambda: end_takeover(files, directory))
@@ -115,21 +117,21 @@ class ClusterSetup:
         return log
 
     def answer_bootstrap(self, peer: Peer, question: BootstrapQuery) -> Reply:
-        """Implements `AnswerBootstrap`."""
+        """Answer a broker that asks how the cluster was created."""
         return self._bootstrap.answer(peer, question)
 
     async def make_ready(self) -> Reply:
-        """Implements `VoterRole`."""
+        """Prepare this broker to be added as a voter. See `MemberLog.make_ready`."""
         return Failed("the broker is starting") if self._log is None else await self._log.make_ready()
 
     def hand_over(self) -> None:
-        """Implements `VoterRole`."""
+        """Try to transfer Raft leadership to another voter, if this one leads."""
         if self._log is not None:
             self._log.hand_over()
 
 
 class _Admission:
-    """Implements `PeerEvents` for a voter, and adds what the broker knows beyond the voter's own log."""
+    """Wraps a voter's `PeerEvents`, and also uses the observed metadata to decide which peers to admit."""
 
     def __init__(
         self, voter: PeerEvents, log: Callable[[], MemberLog | None], loop: asyncio.AbstractEventLoop

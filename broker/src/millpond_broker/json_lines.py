@@ -18,7 +18,7 @@ from typing import Any, Final, get_args, get_origin, get_type_hints
 _SCALARS: Final = frozenset({int, float, bool, str, NoneType})
 
 
-def _plain(value: Any) -> object:
+def _to_json_value(value: Any) -> object:
     """Convert a value that JSON has no form for."""
     if isinstance(value, bytes | bytearray | memoryview):
         return b2a_base64(value, newline=False).decode()
@@ -27,7 +27,7 @@ def _plain(value: Any) -> object:
     return [getattr(value, field.name) for field in fields(value)] if is_dataclass(value) else list(value)
 
 
-_ENCODER: Final = json.JSONEncoder(default=_plain, check_circular=False)
+_ENCODER: Final = json.JSONEncoder(default=_to_json_value, check_circular=False)
 
 
 def to_line(message: object) -> bytes:

@@ -29,12 +29,12 @@ def bind(listen: str, key: str, add_port: Callable[[str], int]) -> int:
     `add_port` is the server's `add_insecure_port`. Raises InvalidConfig for the setting `key` if an address
     is not available.
     """
-    host, port = _parse(listen)
+    host, port = _split_host_and_port(listen)
     if _is_wildcard(host):
         # For either wildcard, gRPC binds IPv4 and IPv6 with one socket, but accepts that one of them fails.
         addresses = [host]
         if port:
-            _available(_EVERYWHERE, port, listen, key)
+            _available_addresses(_EVERYWHERE, port, listen, key)
     else:
         addresses, port = free_addresses(listen, key)
     for address in addresses:
@@ -52,7 +52,7 @@ def free_addresses(listen: str, key: str) -> tuple[list[str], int]:
     Port 0 is returned unchanged if there is only one address: the system then picks a port when the listener
     is bound. Raises InvalidConfig for the setting `key`, with the address that is not available.
     """
-    host, port = _parse(listen)
+    host, port = _split_host_and_port(listen)
     try:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except OSError as error:
@@ -60,10 +60,10 @@ def free_addresses(listen: str, key: str) -> tuple[list[str], int]:
     addresses = list(dict.fromkeys(str(address[0]) for *_, address in found))
     if not port and len(addresses) == 1:
         return addresses, port
-    return _available(addresses, port, listen, key)
+    return _available_addresses(addresses, port, listen, key)
 
 
-def _available(addresses: Sequence[str], port: int, listen: str, key: str) -> tuple[list[str], int]:
+def _available_addresses(addresses: Sequence[str], port: int, listen: str, key: str) -> tuple[list[str], int]:
     """Return the addresses that this machine has, and the port; for port 0, one that is free on all of
     them.
     """
@@ -71,7 +71,7 @@ def _available(addresses: Sequence[str], port: int, listen: str, key: str) -> tu
     while True:
         tries_left -= 1
         try:
-            return _bound_together(addresses, port)
+            return _try_bind_all(addresses, port)
         except OSError as error:
             if tries_left and error.errno == errno.EADDRINUSE:
                 continue
@@ -80,8 +80,10 @@ def _available(addresses: Sequence[str], port: int, listen: str, key: str) -> tu
             raise InvalidConfig(key=key, reason=reason) from None
 
 
-def _bound_together(addresses: Sequence[str], port: int) -> tuple[list[str], int]:
-    """Try `_available` once. Raises OSError with the failed host:port as its file name."""
+def _try_bind_all(addresses: Sequence[str], port: int) -> tuple[list[str], int]:
+    """Test-bind all addresses to one port; return those that this machine has, and the port. Raises OSError
+    with the failed host:port as its file name.
+    """
     present = []
     absent: OSError | None = None
     with ExitStack() as held:
@@ -116,7 +118,7 @@ def _bind_socket(address: str, port: int) -> socket.socket:
     return probe
 
 
-def _parse(listen: str) -> tuple[str, int]:
+def _split_host_and_port(listen: str) -> tuple[str, int]:
     host, _, port = listen.rpartition(":")
     return host.strip("[]"), int(port)
 

@@ -38,20 +38,20 @@ def _lower_priority() -> None:
         ctypes.CDLL(None).syscall(ctypes.c_long(number), 0, attributes, 0)
 
 
-def _end_with_broker() -> None:
+def _exit_with_broker() -> None:
     while os.read(sys.stdin.fileno(), 1):
         pass
     os._exit(1)
 
 
 def main() -> None:
-    """Do one job."""
+    """Read one compaction job from standard input, run it at low priority, and write its results."""
     _lower_priority()
     # Importing takes a tenth of a second of CPU time, so it too runs at the low priority.
     from millpond_broker.storage.gentle_cleaning import clean_gently  # noqa: PLC0415 - see above
 
     job = sys.stdin.buffer.readline()
-    threading.Thread(target=_end_with_broker, daemon=True).start()
+    threading.Thread(target=_exit_with_broker, daemon=True).start()
     for line in clean_gently(job):
         sys.stdout.buffer.write(line)
         sys.stdout.buffer.flush()

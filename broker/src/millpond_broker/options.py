@@ -28,7 +28,9 @@ class BrokerOptions:
     streams_max: int
     """The limit of open streams of all kinds. Each takes memory and one or two tasks."""
     partitions_max: int
-    """The limit for all topics together. Each partition takes open files, memory, and startup time."""
+    """The maximum number of partitions of all topics together. Each partition takes open files, memory, and
+    startup time.
+    """
     upkeep_seconds: float
     """How often retention is applied and failed logs are retried."""
     group_retention_ms: int
@@ -40,7 +42,7 @@ class BrokerOptions:
     security_required: bool = False
     """Whether callers have to authenticate."""
     administrators: tuple[str, ...] = ()
-    """The principals who may always do everything."""
+    """The principals that always have all permissions."""
     webhook_networks: tuple[Network, ...] = ()
     """The networks that webhooks of queues may be in, besides public addresses."""
     original: MetadataImage | None = None

@@ -51,7 +51,7 @@ from millpond_broker.system import DiskThread, IdleClock
 
 HOST: Final = "127.0.0.1"
 SPARE_BYTES: Final = 64 << 20
-"""Room for what the broker writes to the copy."""
+"""Free disk space required beyond the size of the copied data directory."""
 POLL_SECONDS: Final = 0.05
 STOP_SECONDS_MAX: Final = 30.0
 _LEFT_OUT: Final = OF_FILE_SYSTEMS | {LOCK, admin_token.FILE}
@@ -59,7 +59,7 @@ _LEFT_OUT: Final = OF_FILE_SYSTEMS | {LOCK, admin_token.FILE}
 
 @dataclass(frozen=True, kw_only=True)
 class ServedCopy:
-    """How to reach the broker, and what the directory lacks."""
+    """The address and token of the broker that serves the copy, and the data that the copy lacks."""
 
     address: str
     token: str
@@ -71,7 +71,7 @@ class ServedCopy:
 
 @contextmanager
 def _silence_log() -> Iterator[None]:
-    """Silence the broker's log meanwhile: its events are about the copy, and would mislead."""
+    """Silence the broker's log until the block ends: its events are about the copy, and would mislead."""
     logger = logging.getLogger(__package__)
     level = logger.level
     logger.setLevel(logging.CRITICAL)
@@ -95,7 +95,7 @@ async def served_copy(
     if not is_formatted(OsFiles(), path):
         reason = "it has no metadata: only the directory of a single broker or of a voter can be read"
         raise NotADataDirectory(path=str(path), reason=reason)
-    if _holds_temporary_files(path):
+    if _contains_temp_dir(path):
         raise InvalidRequest(reason="TMPDIR cannot be inside the data directory")
     with (
         _silence_log(),
@@ -104,7 +104,7 @@ async def served_copy(
     ):
         copy = Path(home)
         with _keep_brokers_out(path):
-            await _copy(path, copy, disk, say)
+            await _copy_directory(path, copy, disk, say)
         try:
             original, me, logs, directory = await disk.run(partial(_take_over, path, copy))
         except (JournalDamaged, JournalFailed) as error:
@@ -125,13 +125,15 @@ async def served_copy(
 # --- the copy ---------------------------------------------------------------------------------------------
 
 
-def _holds_temporary_files(path: Path) -> bool:
+def _contains_temp_dir(path: Path) -> bool:
     return Path(tempfile.gettempdir()).resolve().is_relative_to(path.resolve())
 
 
 @contextmanager
 def _keep_brokers_out(path: Path) -> Iterator[None]:
-    """Keep brokers out of the directory, without writing to it. Raises DirectoryInUse."""
+    """Lock the data directory so that no broker can start in it, without writing to it. Raises
+    DirectoryInUse.
+    """
     if not (path / LOCK).exists():  # a broker would have made it
         yield
         return
@@ -144,9 +146,9 @@ def _keep_brokers_out(path: Path) -> Iterator[None]:
         yield
 
 
-async def _copy(path: Path, copy: Path, disk: DiskThread, say: Callable[[str], None]) -> None:
+async def _copy_directory(path: Path, copy: Path, disk: DiskThread, say: Callable[[str], None]) -> None:
     """Copy one file after another, so that an interrupt need not wait for all of them."""
-    found = await disk.run(lambda: dict(_contents(path, Path())))
+    found = await disk.run(lambda: dict(_walk_directory(path, Path())))
     size_bytes, free_bytes = sum(size or 0 for size in found.values()), shutil.disk_usage(copy).free
     if size_bytes + SPARE_BYTES > free_bytes:
         raise InvalidRequest(
@@ -161,7 +163,7 @@ async def _copy(path: Path, copy: Path, disk: DiskThread, say: Callable[[str], N
             await disk.run(partial(shutil.copyfile, path / name, copy / name))
 
 
-def _contents(root: Path, below: Path) -> Iterator[tuple[Path, int | None]]:
+def _walk_directory(root: Path, below: Path) -> Iterator[tuple[Path, int | None]]:
     """Yield files with their sizes, and directories with None. Links are followed, so that the copy has none
     that lead back.
     """
@@ -170,7 +172,7 @@ def _contents(root: Path, below: Path) -> Iterator[tuple[Path, int | None]]:
             continue
         if entry.is_dir():
             yield below / entry.name, None
-            yield from _contents(root, below / entry.name)
+            yield from _walk_directory(root, below / entry.name)
         else:
             yield below / entry.name, entry.stat().st_size
 
@@ -198,7 +200,7 @@ def _take_over(path: Path, copy: Path) -> tuple[MetadataImage, int, Logs, DataDi
 def _absent_and_doubtful(
     image: MetadataImage, me: int, logs: Logs, losses: list[Gap]
 ) -> tuple[list[TopicPartition], list[tuple[str, str]]]:
-    """Return `absent` and `doubts` of a `ServedCopy`."""
+    """Return the user partitions that the copy lacks, and warnings about other data that may be missing."""
     absent, doubts = [], []
     for gap in (*gaps(image, me, logs), *losses):
         topic_id, number = gap.place
@@ -222,7 +224,7 @@ def _absent_and_doubtful(
 async def _run_broker(
     copy: Path, me: int, original: MetadataImage, seconds_max: float
 ) -> AsyncIterator[tuple[Broker, str]]:
-    """Run the broker for as long as the block does, which gets it with its address."""
+    """Run a broker on the copy until the block ends. Yield the broker and its address."""
     settings = {
         "broker.id": str(me),
         "broker.data_dir": str(copy),

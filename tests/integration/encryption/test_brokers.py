@@ -84,7 +84,7 @@ def test_a_cluster_can_change_over_from_each_setting_to_the_next(settings, opene
 
 
 def test_the_log_says_who_still_connects_without_encryption(settings, monkeypatch, caplog) -> None:
-    monkeypatch.setattr(mixed_port, "TELL_SECONDS", 0.05)
+    monkeypatch.setattr(mixed_port, "LOG_SECONDS", 0.05)
     caplog.set_level("INFO")
     with serving(settings["optional"]()) as port:
         options = (("grpc.use_local_subchannel_pool", 1), ("grpc.enable_http_proxy", 0))

@@ -23,14 +23,14 @@ class Start:
     def __init__(self, directory, monkeypatch):
         self.proposed, self.commit, self.ready, self.stopping = (asyncio.Event() for _ in range(4))
         self.file = directory / admin_token.FILE
-        propose = admin_token._propose
+        propose = admin_token._propose_with_retries
 
         async def held(metadata, command):
             self.proposed.set()
             await self.commit.wait()
             await propose(metadata, command)
 
-        monkeypatch.setattr(admin_token, "_propose", held)
+        monkeypatch.setattr(admin_token, "_propose_with_retries", held)
         monkeypatch.setattr(admin_token, "READY_SECONDS_MAX", 1000.0)
         self.broker = Broker(
             replace(OPTIONS, data_dir=directory, security_required=True, administrators=("root",)),

@@ -34,7 +34,7 @@ from millpond.v1 import (
     schemas_pb2,
     transactions_pb2,
 )
-from millpond_broker.rpc.rights import ROWS, Row
+from millpond_broker.rpc.rights import ROWS, MethodRights
 from tests.integration.security.secured import ADMINISTRATOR, Secured, secured
 from tests.support.raw_client import batch, code_of, detail_of
 
@@ -284,7 +284,7 @@ def _service(name: str) -> Any:
     raise AssertionError(f"{name} is in none of these")
 
 
-def shown(code: str, row: Row, title: str) -> str:
+def shown(code: str, row: MethodRights, title: str) -> str:
     """The cell for such an answer."""
     if code in REFUSED:
         return "no"

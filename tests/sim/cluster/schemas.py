@@ -52,7 +52,7 @@ GOOD, BAD = b"good", b"bad"
 
 
 class SetChecking:
-    """Judges the schemas of this simulation: implements `Checking`."""
+    """Judges the schemas of this simulation: implements `SchemaChecker`."""
 
     def __init__(self) -> None:
         self._judging = Validator()
@@ -66,13 +66,13 @@ class SetChecking:
         await asyncio.sleep(CHECK_SECONDS)
         return [] if _reads(reader.text, writer.text) else [f"{reader.text} lacks something"]
 
-    async def learn(self, question: LoadSchema) -> None:
+    async def load_schema(self, question: LoadSchema) -> None:
         await asyncio.sleep(CHECK_SECONDS)
-        self._judging.learn(question, lambda value, start: "" if value[start:] == GOOD else "it is bad")
+        self._judging.load_schema(question, lambda value, start: "" if value[start:] == GOOD else "it is bad")
 
-    async def judge(self, question: ValidateBatch) -> Verdict:
+    async def validate_batch(self, question: ValidateBatch) -> Verdict:
         await asyncio.sleep(CHECK_SECONDS)
-        return self._judging.judge(question)
+        return self._judging.validate_batch(question)
 
     async def close(self) -> None:
         pass
@@ -235,14 +235,14 @@ def _judge_all(world: World, promises: Promises) -> None:
 def _without_processes() -> Iterator[None]:
     """While it lasts, brokers judge schemas by `SetChecking`."""
     modules = (coordinators, record_checks)
-    before = [module.ProcessChecking for module in modules]
+    before = [module.ProcessChecker for module in modules]
     for module in modules:
-        setattr(module, "ProcessChecking", SetChecking)  # noqa: B010 - mypy knows it as a class
+        setattr(module, "ProcessChecker", SetChecking)  # noqa: B010 - mypy knows it as a class
     try:
         yield
     finally:
         for module, checking in zip(modules, before, strict=True):
-            setattr(module, "ProcessChecking", checking)  # noqa: B010 - put back
+            setattr(module, "ProcessChecker", checking)  # noqa: B010 - put back
 
 
 def _committed_values(simulated: Run, name: str) -> Counter[bytes]:

@@ -41,14 +41,14 @@ class NoSyncBeforeCommit(Guards):
 
 
 class Repeated(Guards):
-    def unrepeated(
+    def without_known_entries(
         self, term_at: Callable[[int], int | None], begins_after: int, ends_at: int, message: AppendEntries
     ) -> tuple[AppendEntries, int | None]:
         return message, None
 
 
 class CommitUnknown(Guards):
-    def known_commit(self, message: AppendEntries, agrees_up_to: int) -> int:
+    def safe_commit_index(self, message: AppendEntries, agrees_up_to: int) -> int:
         return message.commit_index
 
 
@@ -81,7 +81,7 @@ class VotesByMessage(Guards):
 
 
 class StandsUnasked(Guards):
-    def may_stand(self, granted: Collection[int], voters: Collection[int]) -> bool:
+    def may_start_election(self, granted: Collection[int], voters: Collection[int]) -> bool:
         return True
 
 
@@ -101,7 +101,7 @@ class VotersFromAnyLog(Guards):
 
 
 class NewerTermUntold(Guards):
-    def tells_newer_term(self, term: int, current_term: int) -> bool:
+    def should_send_newer_term(self, term: int, current_term: int) -> bool:
         return False
 
 
@@ -168,8 +168,8 @@ MUTANTS: Final = (
         story=scenarios.forgotten_acknowledgement,
     ),
     Mutant("sync_before_commit", 0, "lost-acknowledged", NoSyncBeforeCommit, ("power",), nodes=1),
-    Mutant("unrepeated", 0, "assertion", Repeated, _LOGS),
-    Mutant("known_commit", 0, "assertion", CommitUnknown, story=scenarios.tail_of_deposed),
+    Mutant("without_known_entries", 0, "assertion", Repeated, _LOGS),
+    Mutant("safe_commit_index", 0, "assertion", CommitUnknown, story=scenarios.tail_of_deposed),
     Mutant("resend_from", 0, "stuck", ResendStepByStep, story=scenarios.long_tail, heal_seconds=10.0),
     Mutant(
         "is_answer_of_term", 0, "lost-acknowledged", AnswerOfAnyTerm, nodes=5, story=scenarios.late_answers
@@ -185,11 +185,11 @@ MUTANTS: Final = (
         duplicates=1.0,
         story=scenarios.vote_that_came_twice,
     ),
-    Mutant("may_stand", 0, "leader-flaps", StandsUnasked, story=scenarios.deaf_voter),
+    Mutant("may_start_election", 0, "leader-flaps", StandsUnasked, story=scenarios.deaf_voter),
     Mutant("grants_pre_vote", 0, "leader-flaps", PreVotesForAll, story=scenarios.unheard_leader),
     Mutant("is_member", 0, "too-few-votes", AnybodyStands, ("wipe", "replace"), besides=StandsUnasked),
     Mutant("knows_voters", 0, "too-few-votes", VotersFromAnyLog, ("wipe", "replace")),
-    Mutant("tells_newer_term", 1, "stuck", NewerTermUntold, story=scenarios.one_ahead_in_term),
+    Mutant("should_send_newer_term", 1, "stuck", NewerTermUntold, story=scenarios.one_ahead_in_term),
     Mutant("may_change_voters", 0, "assertion", VotersChangeAtOnce, story=scenarios.two_at_once),
     Mutant(
         "Voter.admit", 0, "lost-acknowledged", Guards, admits_all=True, story=scenarios.wiped_under_its_id

@@ -90,8 +90,8 @@ def _lose(group: Group, source: int, target: int) -> None:
 
 
 def tail_of_deposed(group: Group) -> None:
-    """`known_commit`: a deposed leader hears again what it has, and how far the leader's log is committed,
-    before it hears what takes the place of its own tail.
+    """`safe_commit_index`: a deposed leader hears again what it has, and how far the leader's log is
+    committed, before it hears what takes the place of its own tail.
     """
     old = _leader(group)
     others = [host_id for host_id in group.founders if host_id != old]
@@ -178,7 +178,7 @@ def late_refusals(group: Group) -> None:
 
 
 def deaf_voter(group: Group) -> None:
-    """`may_stand`: one voter can be heard, and hears nobody."""
+    """`may_start_election`: one voter can be heard, and hears nobody."""
     leader = _leader(group)
     deaf = next(host_id for host_id in group.founders if host_id != leader)
     before = group.judge.elected.changes
@@ -204,7 +204,7 @@ def unheard_leader(group: Group) -> None:
 
 
 def one_ahead_in_term(group: Group) -> None:
-    """`tells_newer_term`: a voter has entered a term that nobody else has heard of."""
+    """`should_send_newer_term`: a voter has entered a term that nobody else has heard of."""
     leader = _leader(group)
     others = [host_id for host_id in group.founders if host_id != leader]
     term = _process(group, leader).voter.term

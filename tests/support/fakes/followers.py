@@ -99,7 +99,7 @@ class Following(Cluster):
 
     def followed(self, broker_id: int) -> int | None:
         """The voter that it follows now."""
-        stream = self.opened[broker_id]._subscriber._stream
+        stream = self.opened[broker_id]._observer._stream
         return None if stream is None else stream.peer.broker_id
 
 

@@ -10,7 +10,7 @@ import pytest
 from millpond.wire.companions import companion_id
 from millpond.wire.errors import Forbidden, MillpondError
 from millpond_broker.access.authorizer import REFUSAL_SECONDS, REFUSALS_MAX, AccessControl
-from millpond_broker.access.quotas import Held, Quotas
+from millpond_broker.access.quotas import LocalResources, Quotas
 from millpond_broker.core.access.changes import sorted_read_only
 from millpond_broker.core.access.principal import ANONYMOUS, Principal
 from millpond_broker.core.access.rules import CLUSTER, Kind, Operation, Resource, Rights, Rule
@@ -49,7 +49,7 @@ def topic(name: str, topic_id: bytes = b"") -> TopicImage:
 @pytest.fixture
 def access(clock: FakeClock) -> AccessControl:
     return AccessControl(
-        clock, Quotas(clock, Held(tuple, tuple)), is_required=True, administrators=("admin",)
+        clock, Quotas(clock, LocalResources(tuple, tuple)), is_required=True, administrators=("admin",)
     )
 
 

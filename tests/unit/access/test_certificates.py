@@ -84,10 +84,10 @@ def test_an_authority_that_cannot_be_read_is_refused_by_its_own_setting(tmp_path
 def test_a_renewed_certificate_is_used(authority, issued):
     files = files_of(issued)
     before = files.current
-    files.look(time.time())
+    files.reload_if_changed(time.time())
     assert files.current is before, "nothing has changed"
     authority.broker(["b1", "b2"])
-    files.look(time.time())
+    files.reload_if_changed(time.time())
     assert files.current.chain == issued.certificate.read_bytes() != before.chain
 
 
@@ -95,10 +95,10 @@ def test_a_pair_that_is_replaced_one_after_the_other_is_no_problem(tmp_path, aut
     files = files_of(issued)
     other = authority.broker(["b2"])
     shutil.copy(other.certificate, issued.certificate)
-    files.look(time.time())
+    files.reload_if_changed(time.time())
     assert files.problem(time.time()) is None, "half of a change"
     shutil.copy(other.key, issued.key)
-    files.look(time.time())
+    files.reload_if_changed(time.time())
     assert files.current.key == other.key.read_bytes()
     assert files.problem(time.time()) is None
 
@@ -107,8 +107,8 @@ def test_what_cannot_be_used_later_is_reported_and_the_old_certificate_stays(iss
     files = files_of(issued)
     before = files.current
     issued.certificate.write_text("x")
-    files.look(time.time())
-    files.look(time.time())
+    files.reload_if_changed(time.time())
+    files.reload_if_changed(time.time())
     assert "a new one cannot be used: tls.certificate" in files.problem(time.time())
     assert files.current is before
 
@@ -123,11 +123,11 @@ def test_one_that_nobody_would_accept_does_not_replace_a_good_one(tmp_path, auth
     ):
         shutil.copy(bad.certificate, issued.certificate)
         shutil.copy(bad.key, issued.key)
-        files.look(time.time())
-        files.look(time.time())
+        files.reload_if_changed(time.time())
+        files.reload_if_changed(time.time())
         assert told in files.problem(time.time())
         assert files.current is before
-    files.look(before.expires_at + 1)
+    files.reload_if_changed(before.expires_at + 1)
     assert files.current.key == foreign.key.read_bytes(), "the good one is none any more"
 
 
@@ -140,8 +140,8 @@ def test_a_broker_survives_whatever_a_file_has_in_it(issued, monkeypatch):
 
     monkeypatch.setattr(certificates, "read", fail)
     issued.certificate.touch()
-    files.look(time.time())
-    files.look(time.time())
+    files.reload_if_changed(time.time())
+    files.reload_if_changed(time.time())
     assert "RuntimeError: a bug of the library" in files.problem(time.time())
     assert files.current is before
 
@@ -215,8 +215,8 @@ def test_a_renewed_certificate_is_adopted_only_if_grpc_can_use_it(
     files = files_of(issued, store(tmp_path / "root.crt", root), is_own_authority=is_for_brokers)
     before = files.current
     install(issued, own(root, key=new_key()))
-    files.look(time.time())
-    files.look(time.time())
+    files.reload_if_changed(time.time())
+    files.reload_if_changed(time.time())
     assert (files.current is not before) == is_usable
     problem = files.problem(time.time())
     assert problem is None if is_usable else "gRPC" in problem

@@ -13,7 +13,7 @@ import pytest
 from millpond.wire.credentials import SECRET_BYTES, hash_of, make_token, verifier_of
 from millpond.wire.errors import BrokerNotReady, Unauthenticated
 from millpond_broker.access import identity as module
-from millpond_broker.access.identity import Identity, Shown, open_call, place_of
+from millpond_broker.access.identity import Identity, PresentedCredentials, address_key, open_call
 from millpond_broker.core.access.credentials import Token, User
 from millpond_broker.core.access.principal import ANONYMOUS, Principal
 from millpond_broker.core.metadata.access import AccessImage
@@ -39,12 +39,12 @@ class Broker:
         return replace(EMPTY, access=access, feature_level=self.level)
 
 
-def bearer(token: str) -> Shown:
-    return Shown(f"Bearer {token}")
+def bearer(token: str) -> PresentedCredentials:
+    return PresentedCredentials(f"Bearer {token}")
 
 
-def basic(name: str, password: str) -> Shown:
-    return Shown(f"Basic {base64.b64encode(f'{name}:{password}'.encode()).decode()}")
+def basic(name: str, password: str) -> PresentedCredentials:
+    return PresentedCredentials(f"Basic {base64.b64encode(f'{name}:{password}'.encode()).decode()}")
 
 
 @pytest.fixture
@@ -57,7 +57,7 @@ def identity(broker: Broker, clock: FakeClock) -> Identity:
     return Identity(broker, clock, is_required=True)
 
 
-async def refusal(identity: Identity, shown: Shown) -> str:
+async def refusal(identity: Identity, shown: PresentedCredentials) -> str:
     with pytest.raises(Unauthenticated) as caught:
         await identity.caller(shown)
     return caught.value.reason
@@ -66,12 +66,18 @@ async def refusal(identity: Identity, shown: Shown) -> str:
 async def test_each_credential_names_its_principal(identity: Identity) -> None:
     assert (await identity.caller(bearer(TOKEN))).principal == Principal("billing", "token")
     assert (await identity.caller(basic("anna", "pencil"))).principal == Principal("anna", "password")
-    assert (await identity.caller(Shown("", "broker-7"))).principal == Principal("broker-7", "certificate")
+    assert (await identity.caller(PresentedCredentials("", "broker-7"))).principal == Principal(
+        "broker-7", "certificate"
+    )
 
 
 async def test_without_a_credential_one_is_anonymous_or_refused(broker: Broker, clock: FakeClock) -> None:
-    assert (await Identity(broker, clock, is_required=False).caller(Shown())).principal is ANONYMOUS
-    assert "requires a token" in await refusal(Identity(broker, clock, is_required=True), Shown())
+    assert (
+        await Identity(broker, clock, is_required=False).caller(PresentedCredentials())
+    ).principal is ANONYMOUS
+    assert "requires a token" in await refusal(
+        Identity(broker, clock, is_required=True), PresentedCredentials()
+    )
 
 
 FOREIGN = ["Bearer", "Bearer eyJ.x.y", "Basic", "Basic ====", "Digest x", "\x00"]
@@ -83,11 +89,13 @@ async def test_what_is_meant_for_others_counts_for_nothing(
     broker: Broker, clock: FakeClock, authorization: str
 ) -> None:
     open_to_all = Identity(broker, clock, is_required=False)
-    assert (await open_to_all.caller(Shown(authorization))).principal is ANONYMOUS
+    assert (await open_to_all.caller(PresentedCredentials(authorization))).principal is ANONYMOUS
     assert (await open_to_all.caller(basic("somebody", "else"))).principal is ANONYMOUS
     required = Identity(broker, clock, is_required=True)
-    assert "the " in await refusal(required, Shown(authorization))
-    assert (await required.caller(Shown(authorization, "broker-7"))).principal.name == "broker-7"
+    assert "the " in await refusal(required, PresentedCredentials(authorization))
+    assert (
+        await required.caller(PresentedCredentials(authorization, "broker-7"))
+    ).principal.name == "broker-7"
 
 
 async def test_a_token_that_is_wrong_is_refused_also_where_none_is_required(
@@ -102,7 +110,7 @@ async def test_before_there_can_be_tokens_callers_are_told_to_wait(
     broker: Broker, identity: Identity
 ) -> None:
     broker.level = ACCESS_LEVEL - 1
-    for shown in (Shown(), bearer(TOKEN)):
+    for shown in (PresentedCredentials(), bearer(TOKEN)):
         with pytest.raises(BrokerNotReady, match="upgraded"):
             await identity.caller(shown)
 
@@ -165,7 +173,7 @@ async def test_a_password_is_checked_once_and_again_after_it_was_changed(
 async def test_who_guesses_passwords_keeps_nobody_else_out(
     identity: Identity, broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "WRONG_SECONDS", 0.2)
+    monkeypatch.setattr(module, "WRONG_PASSWORD_SECONDS", 0.2)
     broker.users["berta"] = broker.users["anna"]
     here, there = "ipv4:10.0.0.1:1", "ipv4:10.0.0.2:1"
     guesses = [basic("anna", str(number))._replace(address=here) for number in range(100)]
@@ -179,9 +187,9 @@ async def test_who_guesses_passwords_keeps_nobody_else_out(
 
 
 def test_a_machine_with_many_addresses_is_one_place() -> None:
-    assert place_of("ipv6:%5B2001:db8::1%5D:4711") == place_of("ipv6:%5B2001:db8::2%5D:4712")
-    assert place_of("ipv6:%5B2001:db8::1%5D:4711") != place_of("ipv6:%5B2001:db8:1::1%5D:4711")
-    assert place_of("ipv4:10.0.0.1:1") == place_of("ipv4:10.0.0.1:2") != place_of("ipv4:10.0.0.2:1")
+    assert address_key("ipv6:%5B2001:db8::1%5D:4711") == address_key("ipv6:%5B2001:db8::2%5D:4712")
+    assert address_key("ipv6:%5B2001:db8::1%5D:4711") != address_key("ipv6:%5B2001:db8:1::1%5D:4711")
+    assert address_key("ipv4:10.0.0.1:1") == address_key("ipv4:10.0.0.1:2") != address_key("ipv4:10.0.0.2:1")
 
 
 @pytest.mark.parametrize("how", ["revoked", "expired"])
@@ -192,7 +200,7 @@ async def test_an_open_call_ends_when_its_token_does(
     credential = (await identity.caller(bearer(TOKEN))).credential
     assert credential is not None
     ended, failed = asyncio.Event(), []
-    with identity.staying(credential, ended.set):
+    with identity.watch_call(credential, ended.set):
         call = open_call.get()
         assert call is not None
         call.fail = failed.append

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 import pytest
 
 from millpond.wire.errors import QuotaExceeded
-from millpond_broker.access.quotas import Held, Hold, Meter, Quotas
+from millpond_broker.access.quotas import Hold, LocalResources, Meter, Quotas
 from millpond_broker.core.access.changes import sorted_read_only
 from millpond_broker.core.access.pace import BURST_SECONDS, DEBT_SECONDS_MAX
 from millpond_broker.core.access.rules import NO_RIGHTS, Rights
@@ -41,7 +41,7 @@ def image(rights: Rights, **partitions: int) -> MetadataImage:
 
 @pytest.fixture
 def quotas(clock: FakeClock) -> Quotas:
-    return Quotas(clock, Held(tuple, lambda: GROUPS))
+    return Quotas(clock, LocalResources(tuple, lambda: GROUPS))
 
 
 def meter(quotas: Quotas, rights: Rights, name: str = "alice", tenant: str = "") -> Meter:
@@ -105,13 +105,15 @@ def test_administrators_are_warned_once_before_a_limit_is_reached(
 ) -> None:
     known = image(with_quotas(tenant_acme={"topics": 5, "partitions": 100}), acme_a=1, acme_b=1, acme_c=1)
     with caplog.at_level(logging.WARNING):
-        quotas.look(known)
+        quotas.warn_near_limits(known)
         assert not caplog.records
         known = image(known.access.rights, acme_a=1, acme_b=1, acme_c=1, acme_d=1)
-        quotas.look(known)
-        quotas.look(known)
+        quotas.warn_near_limits(known)
+        quotas.warn_near_limits(known)
         assert [vars(each)["millpond_fields"]["limit"] for each in caplog.records] == ["topics"]
-        quotas.look(image(with_quotas(tenant_acme={"topics": 4}), acme_a=1, acme_b=1, acme_c=1, acme_d=1))
+        quotas.warn_near_limits(
+            image(with_quotas(tenant_acme={"topics": 4}), acme_a=1, acme_b=1, acme_c=1, acme_d=1)
+        )
     assert [each.getMessage() for each in caplog.records] == ["quota_nearly_used", "quota_used_up"]
     assert ("quota_used", {"subject": "tenant:acme", "limit": "topics"}, 4) in list(quotas.gauges(known))
 

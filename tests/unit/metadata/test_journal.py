@@ -102,11 +102,11 @@ def test_an_unsynced_taking_back_and_what_follows_it_are_lost_together_or_not(fi
 def test_committed_entries_cannot_be_truncated(files: SimFiles) -> None:
     journal = made(files)
     journal.append(entries(1, 5))
-    journal.note_commit(3)
+    journal.set_commit_index(3)
     with pytest.raises(AssertionError, match="committed entries are never deleted"):
         journal.delete_from(3)
     journal.delete_from(4)
-    journal.note_commit(2)
+    journal.set_commit_index(2)
     assert journal.commit_index == 3, "it does not go back"
 
 
@@ -114,7 +114,7 @@ def test_the_commit_index_is_written_with_the_next_append(files: SimFiles) -> No
     """Unsynced by itself: it may be forgotten, never be ahead."""
     journal = made(files)
     journal.append(entries(1, 5))
-    journal.note_commit(3)
+    journal.set_commit_index(3)
     journal.sync()
     assert reopened(files).commit_index == 0
     journal.append([entry(5)])
@@ -220,7 +220,7 @@ def test_appends_and_syncs_survive_a_crash_at_any_step(files: SimFiles) -> None:
             journal.append(entries(start, start + 3, size=200))
             journal.sync()
             confirmed[id(machine)] = start + 2
-            journal.note_commit(start + 2)
+            journal.set_commit_index(start + 2)
         journal.close()
 
     for machine in every_crash(files, work):

@@ -10,9 +10,9 @@ import pytest
 from millpond_broker.metadata.journal_records import (
     SECTOR_BYTES,
     UNIT_BYTES,
-    Draft,
     JournalDamaged,
     Kind,
+    UnplacedRecord,
     pack,
     scan,
 )
@@ -23,7 +23,7 @@ def written(*payloads: bytes, durable: int | None = None) -> bytes:
     data = b""
     for index, payload in enumerate(payloads):
         seen = len(data) if durable is None else durable
-        data += pack(Draft(Kind.ENTRY, index, payload, flags=1), len(data), seen)
+        data += pack(UnplacedRecord(Kind.ENTRY, index, payload, flags=1), len(data), seen)
     return data
 
 
@@ -45,13 +45,13 @@ def test_records_come_back_as_they_were_written() -> None:
 @pytest.mark.parametrize("size", range(0, 800, 7))
 def test_a_file_cut_short_in_the_last_write_is_cut_back_to_it(size: int) -> None:
     synced = written(b"a" * 40)
-    data = synced + pack(Draft(Kind.ENTRY, 1, b"b" * 700), len(synced), len(synced))
+    data = synced + pack(UnplacedRecord(Kind.ENTRY, 1, b"b" * 700), len(synced), len(synced))
     assert payloads(data[: len(synced) + size]) == [b"a" * 40] + ([b"b" * 700] if size >= 736 else [])
 
 
 def test_a_file_cut_short_in_what_was_durable_is_refused() -> None:
     """A file that replaced another says of itself that it is durable as a whole."""
-    whole = pack(Draft(Kind.BASE), 0, 128) + pack(Draft(Kind.ENTRY, 1, b"a" * 60), 32, 128)
+    whole = pack(UnplacedRecord(Kind.BASE), 0, 128) + pack(UnplacedRecord(Kind.ENTRY, 1, b"a" * 60), 32, 128)
     assert payloads(whole) == [b"", b"a" * 60]
     with pytest.raises(JournalDamaged, match="was durable"):
         scan(whole[:-UNIT_BYTES])
@@ -63,7 +63,7 @@ def test_sectors_that_were_never_written_are_cut_wherever_they_lie(length: int) 
     synced = written(b"s" * 300)
     data = synced
     for index in range(4):
-        data += pack(Draft(Kind.ENTRY, index, bytes([65 + index]) * length), len(data), len(synced))
+        data += pack(UnplacedRecord(Kind.ENTRY, index, bytes([65 + index]) * length), len(data), len(synced))
     for lost in range(len(synced) // SECTOR_BYTES, len(data) // SECTOR_BYTES + 1):
         holed = bytearray(data)
         start = max(len(synced), lost * SECTOR_BYTES)  # what the sector held before is not lost
@@ -105,7 +105,7 @@ def test_a_value_that_quotes_a_journal_is_no_evidence() -> None:
     quoted = written(*[b"q" * 20] * 9)
     synced = written(b"a")
     assert scan(quoted).records[5].durable_end > len(synced)
-    torn = pack(Draft(Kind.ENTRY, 1, quoted), len(synced), len(synced))[:-UNIT_BYTES]
+    torn = pack(UnplacedRecord(Kind.ENTRY, 1, quoted), len(synced), len(synced))[:-UNIT_BYTES]
     assert payloads(synced + torn) == [b"a"]
 
 

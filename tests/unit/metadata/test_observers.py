@@ -193,9 +193,9 @@ def test_a_broker_with_another_image_than_the_controllers_must_not_go_on() -> No
     async def story(cluster: Following) -> None:
         node = await cluster.follow(4)
         await cluster.running()
-        subscriber = cluster.opened[4]._subscriber
+        subscriber = cluster.opened[4]._observer
         subscriber.image = replace(subscriber.image, next_producer_id=77)
-        subscriber._on_news()
+        subscriber._on_update()
         await until(lambda: node.failure is not None, seconds=2.0)
         assert isinstance(node.failure, MetadataLogFailed)
 
@@ -225,11 +225,11 @@ def test_a_voter_takes_no_other_clusters_metadata_either() -> None:
         await cluster.open(4)
         image, directory = cluster.voters.logs[1].image, cluster.directories[4]
         streams = cluster.opened[4]._streams
-        subscriber = Observer(streams, directory, 4, {}, cluster_id=None, on_news=lambda: None)
-        subscriber.know(image)
+        subscriber = Observer(streams, directory, 4, {}, cluster_id=None, on_update=lambda: None)
+        subscriber.adopt_if_newer(image)
         other = replace(image, cluster_id=b"x" * 16, version=image.version + 9)
         with pytest.raises(NotADataDirectory, match="the voters to cluster"):
-            subscriber._take(SnapshotMessage(other.version, encode_snapshot(other)))
+            subscriber._apply_message(SnapshotMessage(other.version, encode_snapshot(other)))
         assert subscriber.image is image
 
     play(story)

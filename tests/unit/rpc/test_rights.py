@@ -13,7 +13,7 @@ from millpond import v1
 from millpond.v1 import admin_pb2, groups_pb2, queues_pb2, schedules_pb2
 from millpond_broker.core.access.rules import Kind
 from millpond_broker.rpc import names
-from millpond_broker.rpc.rights import ROWS, needs_of, values
+from millpond_broker.rpc.rights import ROWS, field_values, required_rights
 
 OPEN = {"SignInService"}
 """Those that need no rights: who calls is not known yet."""
@@ -109,22 +109,22 @@ OTHERS = {
 
 def test_names_get_their_tenant_and_lose_it_again() -> None:
     join = groups_pb2.MemberRequest(join=groups_pb2.JoinGroup(group="g", topics=["a", "__groups"]))
-    names.enter(join, "acme.")
+    names.add_prefix(join, "acme.")
     assert (join.join.group, list(join.join.topics)) == ("acme.g", ["acme.a", "__groups"])
     response = admin_pb2.ListQueuesResponse(queues=[admin_pb2.Queue(topic="acme.a", group="acme.acme.g")])
-    names.leave(response, "acme.")
+    names.remove_prefix(response, "acme.")
     assert (response.queues[0].topic, response.queues[0].group) == ("a", "acme.g")
     beat = groups_pb2.MemberRequest(heartbeat=groups_pb2.MemberHeartbeat())
-    names.enter(beat, "acme.")
+    names.add_prefix(beat, "acme.")
     assert beat.WhichOneof("request") == "heartbeat"
 
 
 def test_needs_are_taken_from_the_request() -> None:
     create = admin_pb2.CreateTopicRequest(name="a.low", companion_of="a")
-    (need,) = needs_of(ROWS["AdminService/CreateTopic"], create)
-    assert list(values(create, need.field)) == ["a"]
+    (need,) = required_rights(ROWS["AdminService/CreateTopic"], create)
+    assert list(field_values(create, need.field)) == ["a"]
     several = schedules_pb2.ScheduleRequest(
         messages=[schedules_pb2.MessageToSchedule(topic_id=topic_id) for topic_id in (b"a", b"b")]
     )
-    assert list(values(several, "messages.topic_id")) == [b"a", b"b"]
-    assert list(values(queues_pb2.WorkRequest(credit=1), "worker.group")) == []
+    assert list(field_values(several, "messages.topic_id")) == [b"a", b"b"]
+    assert list(field_values(queues_pb2.WorkRequest(credit=1), "worker.group")) == []

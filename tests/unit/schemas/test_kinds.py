@@ -26,15 +26,15 @@ from millpond_broker.schemas.checker.messages import (
     Stored,
     ValidateBatch,
     Verdict,
-    answer_in,
-    answer_line,
+    decode_answer,
+    encode_answer,
 )
 
 
 def ask(question: Any) -> Any:
     """As a broker does, but in this process."""
     assert from_line(to_line(question), Question) == question
-    return answer_in(answer_line(kinds.answer(question)))
+    return decode_answer(encode_answer(kinds.answer(question)))
 
 
 def whole(kind: str, schema: object, *used: tuple[str, object]) -> ResolvedSchema:
@@ -182,7 +182,7 @@ def test_json_has_no_numbers_without_end_and_no_half_characters() -> None:
 
 
 def judge(values: list[bytes | None], **more: Any) -> Verdict:
-    options = {"latest": 0, "strange": (), "only_ids": False} | more
+    options = {"latest": 0, "unregistered": (), "only_ids": False} | more
     found = ask(ValidateBatch("s", 1, batch=bytes(encode_batch(values, 0).data), **options))
     assert isinstance(found, Verdict)
     return found
@@ -194,11 +194,12 @@ def test_values_are_judged_by_the_schemas_that_they_name() -> None:
     assert judge(values, latest=8).unknown == (8, 9)
     ask(LoadSchema("s", 1, 8, whole("JSON", integers())))
     assert judge(values, latest=8).unknown == (9,)
-    found = judge(values, latest=8, strange=(9,))
+    found = judge(values, latest=8, unregistered=(9,))
     assert found.wrong == (2, 4, 5)
     assert found.reason.startswith("a: ")
-    assert judge(values, strange=(9,)).wrong == (2, 3, 4, 5)  # JSON that names no schema has none to match
-    assert judge(values, strange=(9,), only_ids=True).wrong == (3, 4, 5)
+    # JSON that names no schema has none to match.
+    assert judge(values, unregistered=(9,)).wrong == (2, 3, 4, 5)
+    assert judge(values, unregistered=(9,), only_ids=True).wrong == (3, 4, 5)
 
 
 @pytest.mark.parametrize(

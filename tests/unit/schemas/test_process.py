@@ -10,7 +10,7 @@ import pytest
 
 from millpond.wire.errors import BrokerNotReady, InvalidSchema
 from millpond_broker.schemas.checker.messages import ResolvedSchema, Stored
-from millpond_broker.schemas.checker.process import ProcessChecking
+from millpond_broker.schemas.checker.process import ProcessChecker
 
 ANSWERS = """
 import json, os, signal, sys, time
@@ -32,7 +32,7 @@ for line in sys.stdin:
 
 
 async def test_what_ends_the_process_once_is_no_fault_of_the_question(tmp_path: Path) -> None:
-    checking = ProcessChecking((sys.executable, "-S", "-c", ANSWERS), seconds_max=5)
+    checking = ProcessChecker((sys.executable, "-S", "-c", ANSWERS), seconds_max=5)
     try:
         text = str(tmp_path / "ended")
         assert await checking.read(ResolvedSchema("JSON", text), normalize=False) == Stored(text, "")
@@ -41,7 +41,7 @@ async def test_what_ends_the_process_once_is_no_fault_of_the_question(tmp_path: 
 
 
 async def test_a_caller_who_gives_up_takes_nothing_from_others() -> None:
-    checking = ProcessChecking((sys.executable, "-S", "-c", ANSWERS), seconds_max=5)
+    checking = ProcessChecker((sys.executable, "-S", "-c", ANSWERS), seconds_max=5)
     try:
         await checking.read(ResolvedSchema("JSON", "first"), normalize=False)
         process = checking._process
@@ -55,7 +55,7 @@ async def test_a_caller_who_gives_up_takes_nothing_from_others() -> None:
 
 
 async def test_the_next_question_gets_a_new_process() -> None:
-    checking = ProcessChecking((sys.executable, "-S", "-c", ANSWERS), seconds_max=5)
+    checking = ProcessChecker((sys.executable, "-S", "-c", ANSWERS), seconds_max=5)
     try:
         for text, reason in (("hang", "not checked within"), ("work", "takes too long"), ("die", "memory")):
             assert await checking.read(ResolvedSchema("JSON", "good"), normalize=False) == Stored("good", "")

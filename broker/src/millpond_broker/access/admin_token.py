@@ -24,7 +24,7 @@ from millpond_broker.system import Clock, until_stopped
 _log: Final = logging.getLogger(__name__)
 
 FILE: Final = "admin-token"
-AGAIN_SECONDS: Final = 1.0
+RETRY_SECONDS: Final = 1.0
 READY_SECONDS_MAX: Final = 10.0
 """How long a broker waits for its token before it reports itself ready anyway."""
 
@@ -52,7 +52,7 @@ class AdminToken:
         name = next(filter(is_principal_name, self._administrators), None)
         if name is None:
             return []
-        renewal = _renew(name, self._token_id, self._path, metadata, self._clock)
+        renewal = _ensure_token(name, self._token_id, self._path, metadata, self._clock)
         writing = tasks.create_task(renewal, name="admin token")
         if metadata.image.feature_level < ACCESS_LEVEL and metadata.image.topics:  # not a new cluster
             reason = "brokers of an older version are running"
@@ -66,17 +66,17 @@ class AdminToken:
         return [writing]
 
 
-async def _renew(name: str, token_id: str, path: Path, metadata: Metadata, clock: Clock) -> None:
-    """Unless the file has a valid token, make one, and write it so that only this user can read it."""
+async def _ensure_token(name: str, token_id: str, path: Path, metadata: Metadata, clock: Clock) -> None:
+    """Create a token and write it to the file (mode 0600), unless the file already has a valid one."""
     await metadata.wait(lambda image: image.feature_level >= ACCESS_LEVEL)
     try:
-        if (token := await asyncio.to_thread(_read, path)) is not None:
+        if (token := await asyncio.to_thread(_read_token, path)) is not None:
             known = metadata.image.access.tokens.get(token_id)
             if known is not None and (known.name, known.token_hash) == (name, hash_of(token)):
                 return
         token = make_token(token_id, secrets.token_bytes(SECRET_BYTES))
-        await _propose(metadata, SetToken(token_id, name, hash_of(token), clock.now_ms()))
-        await asyncio.to_thread(_write, path, token)  # last, so the token works once the file appears
+        await _propose_with_retries(metadata, SetToken(token_id, name, hash_of(token), clock.now_ms()))
+        await asyncio.to_thread(_write_token, path, token)  # last, so the token works once the file appears
     except (OSError, MillpondError) as error:
         reason = error.strerror if isinstance(error, OSError) else str(error)
         event(_log, logging.ERROR, "admin_token_not_written", path=str(path), reason=reason)
@@ -84,26 +84,26 @@ async def _renew(name: str, token_id: str, path: Path, metadata: Metadata, clock
         event(_log, logging.INFO, "admin_token_written", path=str(path), principal=name)
 
 
-async def _propose(metadata: Metadata, command: SetToken) -> None:
+async def _propose_with_retries(metadata: Metadata, command: SetToken) -> None:
     while True:
         try:
             await metadata.propose(command)
         except MillpondError as error:
             if not error.retriable:
                 raise
-            await asyncio.sleep(AGAIN_SECONDS)
+            await asyncio.sleep(RETRY_SECONDS)
         else:
             return
 
 
-def _read(path: Path) -> str | None:
+def _read_token(path: Path) -> str | None:
     try:
         return path.read_text(encoding="ascii", errors="replace").strip()
     except FileNotFoundError:
         return None
 
 
-def _write(path: Path, token: str) -> None:
+def _write_token(path: Path, token: str) -> None:
     beside = path.with_name(f"{FILE}.new")
     beside.unlink(missing_ok=True)
     descriptor = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)

@@ -40,9 +40,9 @@ from millpond_broker.system import Clock
 
 _log: Final = logging.getLogger(__name__)
 
-Encoded = tuple[MetadataImage, bytes] | None
-"""An image and its encoded first update, cached because hundreds of clients may connect at once, for example
-after a fail-over.
+EncodedImage = tuple[MetadataImage, bytes] | None
+"""A metadata image and the encoded first update of a watch. It is cached because hundreds of clients may
+connect at once, for example after a fail-over.
 """
 
 CALLERS_MAX: Final = 10_000
@@ -60,7 +60,7 @@ OWNERS_MAX: Final = 2
 """The longest chain of owners: `x.low.dlq` belongs to `x.low`, which belongs to `x`."""
 
 
-class _Refused:
+class _RecentRefusals:
     """The recent refusals of one principal."""
 
     def __init__(self, since: float) -> None:
@@ -69,12 +69,12 @@ class _Refused:
         self.left_out = 0
 
 
-class Refusals:
-    """Logs some of what was refused to each principal, and counts the rest."""
+class RefusalLog:
+    """Counts refused operations, and logs a limited number of them for each principal."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._known: OrderedDict[str, _Refused] = OrderedDict()
+        self._known: OrderedDict[str, _RecentRefusals] = OrderedDict()
         self.total = 0
 
     def add(self, name: str, method: str, operation: Operation, resource: Resource, reason: str) -> None:
@@ -84,7 +84,7 @@ class Refusals:
         its = self._known.get(name)
         if its is None or now - its.since >= REFUSAL_SECONDS:
             left_out = 0 if its is None else its.left_out
-            its = self._known[name] = _Refused(now)
+            its = self._known[name] = _RecentRefusals(now)
             if len(self._known) > CALLERS_MAX:
                 self._known.popitem(last=False)
         if key in its.logged or len(its.logged) >= REFUSALS_MAX:
@@ -105,10 +105,12 @@ class Refusals:
 
 
 class Caller:
-    """What one principal may do. `AccessControl.caller` makes a new one once the rights have changed."""
+    """The permissions of one principal, with cached decisions. `AccessControl.caller` makes a new one once
+    the rights have changed.
+    """
 
     def __init__(
-        self, principal: Principal, rights: Rights, refusals: Refusals, *, is_administrator: bool
+        self, principal: Principal, rights: Rights, refusals: RefusalLog, *, is_administrator: bool
     ) -> None:
         self.name: Final = principal.name
         self.rights: Final = rights
@@ -126,13 +128,13 @@ class Caller:
         """
         self.meter: Meter | None = None
         """None if the principal has no quota."""
-        self.encoded: Encoded = None
+        self.encoded: EncodedImage = None
         """The cached encoding of the principal's view of the metadata."""
         self._view = EMPTY, EMPTY
         """The latest image passed to `view`, and the filtered result."""
         self._seen: dict[bytes, bool] = {}
 
-    def has_all_of(self, before: Caller) -> bool:
+    def keeps_rights_of(self, before: Caller) -> bool:
         """Whether the principal still has every right that it had `before`."""
         if self._permissions is None or before._permissions is None:
             return self._permissions is before._permissions
@@ -170,7 +172,7 @@ class Caller:
         topic = now.topics.get(topic_id)
         if topic is None:
             raise UnknownTopic(topic=topic_id.hex())
-        self.check(*asked_of(now, operation, topic), method)
+        self.check(*permission_for_topic(now, operation, topic), method)
         if len(allowed) >= DECISIONS_MAX:
             allowed.clear()
         allowed.add(topic_id)
@@ -200,37 +202,41 @@ class Caller:
                 self._seen.clear()
             known = (
                 is_internal(topic.topic_id)
-                or self.decide(*asked_of(image, Operation.DESCRIBE, topic)).allowed
+                or self.decide(*permission_for_topic(image, Operation.DESCRIBE, topic)).allowed
             )
             self._seen[topic.topic_id] = known
         return known
 
 
 class Stream(Protocol):
-    """A stream of a caller."""
+    """A client's stream, which is ended if its principal loses rights."""
 
     def fail(self, error: MillpondError) -> None:
         """End the stream with this error, after answering the requests in progress."""
 
 
 class AccessControl:
-    """The callers of one broker, with their open streams. Call `follow` with each new image."""
+    """Caches the permissions of principals, and tracks their open streams. Call `follow` with each new
+    metadata image.
+    """
 
     def __init__(
         self, clock: Clock, quotas: Quotas, *, is_required: bool, administrators: Iterable[str] = ()
     ) -> None:
-        """`administrators` may do everything, so that there is a principal that can grant rights."""
+        """`administrators` names the principals that have all permissions, so that someone can always grant
+        rights.
+        """
         self._quotas = quotas
         self.is_required: Final = is_required
         self._administrators = frozenset(administrators)
-        self._refusals = Refusals(clock)
+        self._refusals = RefusalLog(clock)
         self._rights = NO_RIGHTS
         self._callers: OrderedDict[tuple[str, bool], Caller] = OrderedDict()
         """By name, and by whether the caller has authenticated under that name."""
         self._streams: dict[Stream, Caller] = {}
 
     def caller(self, principal: Principal, rights: Rights) -> Caller:
-        """Return what this principal may do under these rights."""
+        """Return the principal's permissions under `rights`, from the cache if possible."""
         if rights is not self._rights:
             self._rights = rights
             self._callers.clear()
@@ -261,7 +267,7 @@ class AccessControl:
         for stream, before in list(self._streams.items()):
             if before.rights is not rights:
                 now = self._streams[stream] = self.caller(before.principal, rights)
-                if not now.has_all_of(before):
+                if not now.keeps_rights_of(before):
                     stream.fail(BrokerNotReady(reason="the rights of this client have changed"))
 
     def gauges(self) -> Iterable[Gauge]:
@@ -270,13 +276,15 @@ class AccessControl:
             yield "access_refused_total", {}, self._refusals.total
 
 
-def check_length(name: str) -> None:
+def check_name_length(name: str) -> None:
     """Raise InvalidRequest if a name is too long. Call this before using the name."""
     if len(name) > NAME_CHARACTERS_MAX:
         raise InvalidRequest(reason=f"names may have up to {names.NAME_CHARACTERS_MAX} characters")
 
 
-def asked_of(image: MetadataImage, operation: Operation, topic: TopicImage) -> tuple[Operation, Resource]:
+def permission_for_topic(
+    image: MetadataImage, operation: Operation, topic: TopicImage
+) -> tuple[Operation, Resource]:
     """Return the permission that an operation on a topic requires. Internal topics hold everybody's data, so
     only administrators may do more than describe them.
     """
@@ -285,14 +293,14 @@ def asked_of(image: MetadataImage, operation: Operation, topic: TopicImage) -> t
     return operation, Resource(Kind.TOPIC, topic.name, owners_of(image, topic))
 
 
-def asked_by_name(image: MetadataImage, operation: Operation, name: str) -> tuple[Operation, Resource]:
-    """Like `asked_of`, for a topic given by its name, which may not exist yet. Raises InvalidRequest if the
-    name is too long.
+def permission_for_name(image: MetadataImage, operation: Operation, name: str) -> tuple[Operation, Resource]:
+    """Like `permission_for_topic`, for a topic given by its name, which may not exist yet. Raises
+    InvalidRequest if the name is too long.
     """
-    check_length(name)
+    check_name_length(name)
     topic_id = topic_id_of(image, name)
     if topic_id is not None:
-        return asked_of(image, operation, image.topics[topic_id])
+        return permission_for_topic(image, operation, image.topics[topic_id])
     owners = [name]
     for _ in range(OWNERS_MAX):
         ending = next(filter(owners[-1].endswith, ENDINGS), None)

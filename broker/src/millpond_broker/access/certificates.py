@@ -36,7 +36,7 @@ FILE_BYTES_MAX: Final = 4 << 20
 
 @dataclass(frozen=True, kw_only=True)
 class TlsFiles:
-    """The files of one port, in PEM format."""
+    """The paths of one port's TLS certificate, private key and certificate authority, in PEM format."""
 
     certificate: Path
     key: Path
@@ -49,9 +49,7 @@ class TlsFiles:
 
 
 class Validity(NamedTuple):
-    """The validity period of one certificate, in times of time.time(). `what` names the certificate in
-    reports.
-    """
+    """The validity period of one certificate, as Unix timestamps. `what` names the certificate in reports."""
 
     what: str
     valid_from: float
@@ -59,7 +57,7 @@ class Validity(NamedTuple):
 
 
 class Certificate(NamedTuple):
-    """The contents of the files, which belong together."""
+    """A loaded certificate chain, with its matching private key and the certificate authority."""
 
     chain: bytes
     key: bytes
@@ -68,8 +66,8 @@ class Certificate(NamedTuple):
     """One of the host names that the certificate is valid for."""
     path: tuple[Validity, ...]
     """The validity of the certificate, and of each authority above it that is in the files."""
-    of_callers: tuple[Validity, ...]
-    """The authorities of clients, if they need certificates."""
+    client_authorities: tuple[Validity, ...]
+    """The validity of the authorities that sign client certificates; empty if none are required."""
     is_signed: bool
     """Whether the required authority has signed the certificate. True if none is required."""
 
@@ -83,11 +81,12 @@ Handshake = Callable[[Certificate, bool], str | None]
 """Tries a certificate on a server, and returns why the handshake fails, or None. With True, the client
 presents the certificate too. The call blocks, and may raise TimeoutError.
 """
-Signature = tuple[tuple[int, int, int], ...]
+FileStates = tuple[tuple[int, int, int], ...]
 
 
 class CertificateFiles:
-    """The certificate that a port uses now. `current` may be read from any thread.
+    """Loads a port's certificate, and reloads it when its files change. `current` may be read from any
+    thread.
 
     Raises InvalidConfig if the files cannot be used at the start.
     """
@@ -96,19 +95,19 @@ class CertificateFiles:
         self._files = files
         self._handshake = lru_cache(maxsize=2)(handshake)
         """Caches the results for the current certificate and for one candidate to replace it."""
-        self._seen = self._signature()
+        self._seen = self._file_states()
         self.current = read(files)
         self._failure: str | None = None
-        """Why the present files are not used."""
+        """Why the certificate in the files was rejected, or None."""
         self._is_failure_reported = False
 
-    def look(self, now: float) -> None:
+    def reload_if_changed(self, now: float) -> None:
         """Read the files again if they have changed, or could not be used before. This blocks."""
-        seen = self._signature()
+        seen = self._file_states()
         is_changed, self._seen = seen != self._seen, seen
         if not is_changed and self._failure is None:
             return
-        failure = self._replace(now)
+        failure = self._replace_certificate(now)
         if failure is None or is_changed:
             self._failure, self._is_failure_reported = failure, False
         elif not self._is_failure_reported:
@@ -117,7 +116,7 @@ class CertificateFiles:
             self._failure, self._is_failure_reported = failure, True
             event(_log, logging.ERROR, "certificate_not_replaced", reason=failure)
 
-    def _replace(self, now: float) -> str | None:
+    def _replace_certificate(self, now: float) -> str | None:
         """Switch to the certificate in the files, or return why it is unusable or worse than the current
         one.
         """
@@ -136,7 +135,7 @@ class CertificateFiles:
             return f"the trial handshake with {self._files.certificate} took too long"
         if new != self.current:
             self.current = new
-            path, expires = str(self._files.certificate), _date(new.expires_at)
+            path, expires = str(self._files.certificate), _iso_date(new.expires_at)
             event(_log, logging.INFO, "certificate_replaced", certificate=path, expires=expires)
         return None
 
@@ -144,9 +143,9 @@ class CertificateFiles:
         """Return why a certificate would not be accepted, or None. Raises TimeoutError."""
         for what, valid_from, expires_at in certificate.path:
             if now >= expires_at:
-                return f"{what} has expired on {_date(expires_at)}"
+                return f"{what} has expired on {_iso_date(expires_at)}"
             if now < valid_from:
-                return f"{what} is not valid before {_date(valid_from)}"
+                return f"{what} is not valid before {_iso_date(valid_from)}"
         if not certificate.is_signed:
             return f"{self._files.certificate} is not signed by {self._files.authority}"
         refusal = self._handshake(certificate, self._files.is_own_authority)
@@ -160,43 +159,50 @@ class CertificateFiles:
             if (flaw := self._why_not_accepted(self.current, now)) is not None:
                 return f"{flaw}; replace it"
         # An expired client authority beside a valid one is a leftover of a rotation, and is ignored.
-        of_callers = [each for each in self.current.of_callers if now < each.expires_at]
-        watched = (*self.current.path, *(of_callers or self.current.of_callers))
+        client_authorities = [each for each in self.current.client_authorities if now < each.expires_at]
+        watched = (*self.current.path, *(client_authorities or self.current.client_authorities))
         what, _, expires_at = min(watched, key=lambda each: each.expires_at)
         if expires_at - now > WARN_SECONDS:
             return None
-        return f"{what} {'expires' if now < expires_at else 'has expired'} on {_date(expires_at)}; replace it"
+        verb = "expires" if now < expires_at else "has expired"
+        return f"{what} {verb} on {_iso_date(expires_at)}; replace it"
 
-    def _signature(self) -> Signature:
+    def _file_states(self) -> FileStates:
         paths = (self._files.certificate, self._files.key, self._files.authority)
-        return tuple(_state(path) for path in paths if path is not None)
+        return tuple(_file_state(path) for path in paths if path is not None)
 
 
-async def watch_certificates(watched: Sequence[CertificateFiles], tell: Callable[[str | None], None]) -> None:
-    """Reload the certificates of all ports until cancelled. `tell` receives the current problem, or None."""
+async def watch_certificates(
+    watched: Sequence[CertificateFiles], report_problem: Callable[[str | None], None]
+) -> None:
+    """Reload the certificates of all ports until cancelled. `report_problem` receives the current problem, or
+    None.
+    """
 
     def first_problem() -> str | None:
         for files in watched:
-            files.look(time.time())
+            files.reload_if_changed(time.time())
         problems = (files.problem(time.time()) for files in watched)
         return next((problem for problem in problems if problem is not None), None)
 
     while True:
-        tell(await asyncio.to_thread(first_problem))
+        report_problem(await asyncio.to_thread(first_problem))
         await asyncio.sleep(POLL_SECONDS)
 
 
 def read(files: TlsFiles) -> Certificate:
-    """Read and check the files. Raises InvalidConfig, which names the setting and the file."""
-    chain, key = _contents("tls.certificate", files.certificate), _contents("tls.key", files.key)
-    certificates = _certificates("tls.certificate", files.certificate, chain)
-    if _private_key(files.key, key).public_key() != certificates[0].public_key():
+    """Load and validate a port's certificate, key and authority. Raises InvalidConfig, which names the
+    setting and the file.
+    """
+    chain, key = _read_file("tls.certificate", files.certificate), _read_file("tls.key", files.key)
+    certificates = _parse_certificates("tls.certificate", files.certificate, chain)
+    if _parse_private_key(files.key, key).public_key() != certificates[0].public_key():
         raise InvalidConfig(key="tls.key", reason=f"{files.key} does not belong to {files.certificate}")
     authority, authorities = None, []
     if files.authority is not None:
         authority_key = f"tls.{files.authority_key}"
-        authority = _contents(authority_key, files.authority)
-        authorities = _certificates(authority_key, files.authority, authority)
+        authority = _read_file(authority_key, files.authority)
+        authorities = _parse_certificates(authority_key, files.authority, authority)
 
     def validity(each: x509.Certificate) -> Validity:
         what = str(files.authority if each in authorities else files.certificate)
@@ -206,13 +212,13 @@ def read(files: TlsFiles) -> Certificate:
             each.not_valid_after_utc.timestamp(),
         )
 
-    path = _path(certificates[0], (*authorities, *certificates))
+    path = _certification_path(certificates[0], (*authorities, *certificates))
     renewed = {each.subject: each for each in sorted(authorities, key=lambda each: each.not_valid_after_utc)}
     return Certificate(
         chain,
         key,
         authority,
-        _host(certificates[0]),
+        _host_name(certificates[0]),
         tuple(map(validity, path)),
         () if files.is_own_authority else tuple(map(validity, renewed.values())),
         is_signed=not files.is_own_authority
@@ -220,7 +226,7 @@ def read(files: TlsFiles) -> Certificate:
     )
 
 
-def _private_key(path: Path, data: bytes) -> PrivateKeyTypes:
+def _parse_private_key(path: Path, data: bytes) -> PrivateKeyTypes:
     try:
         return load_pem_private_key(data, password=None)
     except TypeError:
@@ -232,7 +238,9 @@ def _private_key(path: Path, data: bytes) -> PrivateKeyTypes:
     raise InvalidConfig(key="tls.key", reason=reason)
 
 
-def _path(certificate: x509.Certificate, known: Sequence[x509.Certificate]) -> list[x509.Certificate]:
+def _certification_path(
+    certificate: x509.Certificate, known: Sequence[x509.Certificate]
+) -> list[x509.Certificate]:
     """Return a certificate and the authorities above it. If an authority was renewed, or signed by several
     others, its certificate that lasts longest counts, or else the first.
     """
@@ -253,8 +261,8 @@ def _has_signed(authority: x509.Certificate, certificate: x509.Certificate) -> b
     return True
 
 
-def _host(certificate: x509.Certificate) -> str:
-    """Return a name by which a client accepts the certificate. Without alternative names, gRPC goes by the
+def _host_name(certificate: x509.Certificate) -> str:
+    """Return a host name that the certificate is valid for. Without subject alternative names, gRPC uses the
     common name.
     """
     names: list[object]
@@ -267,7 +275,7 @@ def _host(certificate: x509.Certificate) -> str:
     return str(names[0]).replace("*", "any") if names else "localhost"
 
 
-def _contents(key: str, path: Path) -> bytes:
+def _read_file(key: str, path: Path) -> bytes:
     try:
         with path.open("rb") as file:
             data = file.read(FILE_BYTES_MAX + 1)
@@ -278,7 +286,7 @@ def _contents(key: str, path: Path) -> bytes:
     return data
 
 
-def _certificates(key: str, path: Path, data: bytes) -> list[x509.Certificate]:
+def _parse_certificates(key: str, path: Path, data: bytes) -> list[x509.Certificate]:
     try:
         certificates = x509.load_pem_x509_certificates(data)
         for certificate in certificates:
@@ -291,7 +299,7 @@ def _certificates(key: str, path: Path, data: bytes) -> list[x509.Certificate]:
     return certificates
 
 
-def _state(path: Path) -> tuple[int, int, int]:
+def _file_state(path: Path) -> tuple[int, int, int]:
     try:
         found = path.stat()
     except OSError:
@@ -299,5 +307,5 @@ def _state(path: Path) -> tuple[int, int, int]:
     return (found.st_ino, found.st_size, found.st_mtime_ns)
 
 
-def _date(at: float) -> str:
+def _iso_date(at: float) -> str:
     return time.strftime("%Y-%m-%d", time.gmtime(at))

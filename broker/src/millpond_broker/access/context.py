@@ -18,7 +18,9 @@ from millpond_broker.core.access.principal import ANONYMOUS, Principal
 
 @dataclass(frozen=True, slots=True)
 class RequestContext:
-    """Facts about one call. A string is empty if the caller did not send it."""
+    """The caller's identity and the request metadata of one gRPC call. A string is empty if the caller did
+    not send it.
+    """
 
     principal: Principal = ANONYMOUS
     client_id: str = ""
@@ -32,8 +34,10 @@ class RequestContext:
     """The called method, as `AdminService/CreateTopic`."""
 
 
-_NOBODY: Final = RequestContext()
-_current: Final[ContextVar[RequestContext]] = ContextVar("millpond_request_context", default=_NOBODY)
+_ANONYMOUS_CONTEXT: Final = RequestContext()
+_current: Final[ContextVar[RequestContext]] = ContextVar(
+    "millpond_request_context", default=_ANONYMOUS_CONTEXT
+)
 
 
 def current() -> RequestContext:
@@ -42,8 +46,8 @@ def current() -> RequestContext:
 
 
 @contextmanager
-def entered(context: RequestContext) -> Iterator[None]:
-    """Serve a call with this context inside the block."""
+def use_context(context: RequestContext) -> Iterator[None]:
+    """Make `context` the value of `current()` until the block ends."""
     token = _current.set(context)
     try:
         yield

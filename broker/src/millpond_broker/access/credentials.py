@@ -39,8 +39,8 @@ class Credentials:
         return self._metadata.image.access
 
     async def create_token(self, token_id: str, name: str, token_hash: bytes, lifetime_ms: int | None) -> int:
-        """Add a token."""
-        self._check_level()
+        """Store the hash of a new token for the principal `name`. Repeating the request changes nothing."""
+        self._check_feature_level()
         if (known := self.access.tokens.get(token_id)) is not None:
             if (known.name, known.token_hash) != (name, token_hash):
                 raise InvalidRequest(reason=f"token {token_id!r} already exists")
@@ -59,7 +59,7 @@ class Credentials:
 
     async def set_user(self, name: str, verifier: Verifier, *, exists: bool) -> int:
         """Add a user, or change the password of one that `exists`."""
-        self._check_level()
+        self._check_feature_level()
         known = self.access.users.get(name)
         if known is not None and known.verifier == verifier:
             return self._metadata.image.version
@@ -74,10 +74,10 @@ class Credentials:
         return await self._propose(DeleteUser(name))
 
     async def _propose(self, command: SetToken | RevokeToken | SetUser | DeleteUser) -> int:
-        self._check_level()
+        self._check_feature_level()
         await self._metadata.propose(command)
         return self._metadata.image.version
 
-    def _check_level(self) -> None:
+    def _check_feature_level(self) -> None:
         if self._metadata.image.feature_level < ACCESS_LEVEL:
             raise BrokerNotReady(reason="tokens and users are available once all brokers have been upgraded")

@@ -19,21 +19,21 @@ from millpond_broker.system import Clock
 _log: Final = logging.getLogger(__name__)
 
 SOON_MS: Final = 7 * 24 * 3_600_000
-AGAIN_SECONDS: Final = 24 * 3600.0
+REPEAT_SECONDS: Final = 24 * 3600.0
 POLL_SECONDS: Final = 600.0
 
 
-async def tell_of_expiring_tokens(metadata: Metadata, clock: Clock, controller: Controller) -> None:
+async def log_expiring_tokens(metadata: Metadata, clock: Clock, controller: Controller) -> None:
     """Log each expiring token once a day, on the controller, until cancelled."""
-    told: dict[str, float] = {}
+    logged_at: dict[str, float] = {}
     while True:
         await asyncio.sleep(POLL_SECONDS)
         if controller.is_controller:
             now = clock.monotonic()
-            told = {token_id: at for token_id, at in told.items() if now - at < AGAIN_SECONDS}
-            for token_id, token in expiring(metadata.image, clock.now_ms()):
-                if token_id not in told:
-                    told[token_id] = now
+            logged_at = {token_id: at for token_id, at in logged_at.items() if now - at < REPEAT_SECONDS}
+            for token_id, token in tokens_expiring_soon(metadata.image, clock.now_ms()):
+                if token_id not in logged_at:
+                    logged_at[token_id] = now
                     event(
                         _log,
                         logging.WARNING,
@@ -44,7 +44,7 @@ async def tell_of_expiring_tokens(metadata: Metadata, clock: Clock, controller: 
                     )
 
 
-def expiring(image: MetadataImage, now_ms: int) -> Iterator[tuple[str, Token]]:
+def tokens_expiring_soon(image: MetadataImage, now_ms: int) -> Iterator[tuple[str, Token]]:
     """Yield the id and the token of each token that expires within SOON_MS."""
     for token_id, token in image.access.tokens.items():
         if token.expires_ms is not None and now_ms < token.expires_ms <= now_ms + SOON_MS:

@@ -51,16 +51,17 @@ BEHIND_SECONDS: Final = 1.0
 """How long a call with an unknown token waits: the token may be newer than this broker's metadata."""
 BEHIND_POLL_SECONDS: Final = 0.1
 WAITING_MAX: Final = 64
-"""How many calls may wait for such a token."""
+"""How many calls may wait at once for an unknown token to reach this broker."""
 CHECKS_OF_USER_MAX: Final = 8
-"""How many calls of one user from one address (see `place_of`) may wait for their password to be checked."""
-CHECKS_OF_PLACE_MAX: Final = 64
+"""How many calls of one user from one address (see `address_key`) may wait for their password to be checked.
+"""
+CHECKS_OF_ADDRESS_MAX: Final = 64
 """The maximum number of waiting password checks from one address, so that a caller who guesses passwords
 locks out no other address.
 """
 CHECKS_MAX: Final = 1000
 """The maximum number of waiting password checks from all addresses together."""
-WRONG_SECONDS: Final = 0.5
+WRONG_PASSWORD_SECONDS: Final = 0.5
 """The pause after a wrong password. With it, guessing from one address takes less than a tenth of a
 processor."""
 REASONS_MAX: Final = 256
@@ -68,9 +69,9 @@ REASONS_MAX: Final = 256
 PASSWORDS_MAX: Final = 1000
 """How many verified passwords are cached, so that they are not checked again."""
 LOG_SECONDS: Final = 60.0
-"""Refusals for the same reason are logged once in this time, with how many there were."""
+"""Refusals with the same reason are logged once in this interval, with their count."""
 
-_NOBODY: Final = User(Verifier(bytes(SALT_BYTES), ITERATIONS, b"", b""))
+_DECOY_USER: Final = User(Verifier(bytes(SALT_BYTES), ITERATIONS, b"", b""))
 """A user for whom no password is right. Unknown names are checked against it, so that timing does not reveal
 which names exist.
 """
@@ -80,7 +81,7 @@ Read = Callable[[], Awaitable[str]]
 Answer = Callable[[str, bytes], Awaitable[None]]
 
 
-class Shown(NamedTuple):
+class PresentedCredentials(NamedTuple):
     """The credentials that a caller presents, and its address."""
 
     authorization: str = ""
@@ -107,9 +108,9 @@ class Caller(NamedTuple):
     credential: Credential | None = None
 
 
-class Stay:
-    """An open call. `fail` ends a stream after answering the requests in progress; `end` ends any call at
-    once.
+class OpenCall:
+    """A call in progress whose credential may expire or be revoked. `fail` ends a stream after answering the
+    requests in progress; `end` ends any call at once.
     """
 
     def __init__(self, credential: Credential, end: Callable[[], None]) -> None:
@@ -119,40 +120,42 @@ class Stay:
         self.ends_at: float | None = None
 
 
-open_call: Final[ContextVar[Stay | None]] = ContextVar("millpond_open_call", default=None)
+open_call: Final[ContextVar[OpenCall | None]] = ContextVar("millpond_open_call", default=None)
 """The call that is being served, if its caller has a credential that may expire or be revoked."""
 
 
 class HasMetadata(Protocol):
-    """A broker."""
+    """The part of a broker that authentication needs: its current metadata."""
 
     def metadata(self) -> MetadataImage:
         """Return the current metadata. Raises BrokerNotReady."""
 
 
 class Identity:
-    """Identifies callers, and watches their open calls. Used only on the event loop's thread."""
+    """Authenticates callers, and ends calls whose credential has become invalid. Used only on the event
+    loop's thread.
+    """
 
     def __init__(self, broker: HasMetadata, clock: Clock, *, is_required: bool) -> None:
         self._broker = broker
         self._clock = clock
         self._is_required = is_required
-        self._unknown = 0
+        self._token_waiters = 0
         """How many calls wait for their token to become known."""
-        self._unchecked: Counter[tuple[str, str]] = Counter()
+        self._pending_checks: Counter[tuple[str, str]] = Counter()
         """How many calls wait for a password check: by address and name, by address, and in total."""
         self._checking = asyncio.Lock()
         self._verified_passwords: OrderedDict[bytes, User] = OrderedDict()
         self._key = secrets.token_bytes(32)
         """Passwords are remembered by a hash with this key, which never leaves the process."""
-        self._open_calls: dict[Stay, None] = {}
+        self._open_calls: dict[OpenCall, None] = {}
         self._timer: asyncio.TimerHandle | None = None
         self.refused = 0
         """How many calls were refused."""
         self._logged_refusals: dict[tuple[str, str], tuple[float, int]] = {}
         """By reason and token id: when the refusal was last logged, and how often it has occurred since."""
 
-    async def caller(self, shown: Shown) -> Caller:
+    async def caller(self, shown: PresentedCredentials) -> Caller:
         """Identify the caller. Raises Unauthenticated, and BrokerNotReady if that is not possible yet.
 
         If no credentials are required, callers may send an authorization that is meant for another service,
@@ -172,12 +175,12 @@ class Identity:
             return Caller(Principal(shown.common_name, "certificate"))
         if not self._is_required:
             return Caller(ANONYMOUS)
-        self._check_level()
+        self._check_feature_level()
         foreign = "the authorization is neither a token nor a name with a password"
         missing = "this cluster requires a token, a password or a certificate"
         return self._refuse(foreign if shown.authorization else missing, shown.address)
 
-    def _check_level(self) -> None:
+    def _check_feature_level(self) -> None:
         """Raise BrokerNotReady until the cluster supports tokens. In a new cluster that takes a moment."""
         if self._broker.metadata().feature_level < ACCESS_LEVEL:
             raise BrokerNotReady(reason="tokens are not available until all brokers have been upgraded")
@@ -204,10 +207,10 @@ class Identity:
         token_id = token_id_of(text)
         if token_id is None:
             self._refuse("the token is incomplete or malformed", address)
-        self._check_level()
+        self._check_feature_level()
         tokens = self._broker.metadata().access.tokens
         if token_id not in tokens:
-            tokens = await self._when_known(token_id)
+            tokens = await self._wait_for_token(token_id)
         token = tokens.get(token_id)
         if token is None or not hmac.compare_digest(token.token_hash, hash_of(text)):
             self._refuse("the token is unknown or was revoked", address)
@@ -215,18 +218,18 @@ class Identity:
             self._refuse("the token has expired", address, token_id)
         return Caller(Principal(token.name, "token"), Credential(token_id, token))
 
-    async def _when_known(self, token_id: str) -> Mapping[str, Token]:
+    async def _wait_for_token(self, token_id: str) -> Mapping[str, Token]:
         """Wait briefly for a token that may not have reached this broker yet, and return the known tokens."""
-        if self._unknown >= WAITING_MAX:
+        if self._token_waiters >= WAITING_MAX:
             raise BrokerNotReady(reason="too many unknown tokens are being looked up")
-        self._unknown += 1
+        self._token_waiters += 1
         try:
             for _ in range(round(BEHIND_SECONDS / BEHIND_POLL_SECONDS)):
                 await asyncio.sleep(BEHIND_POLL_SECONDS)
                 if token_id in self._broker.metadata().access.tokens:
                     break
         finally:
-            self._unknown -= 1
+            self._token_waiters -= 1
         return self._broker.metadata().access.tokens
 
     def _has_expired(self, token: Token) -> bool:
@@ -234,7 +237,7 @@ class Identity:
 
     # --- passwords ------------------------------------------------------------------------------------
 
-    async def _caller_of_password(self, text: str, shown: Shown) -> Caller | None:
+    async def _caller_of_password(self, text: str, shown: PresentedCredentials) -> Caller | None:
         """Return the user with this name and password; None if they are meant for another service."""
         try:
             name, _, password = base64.b64decode(text, validate=True).decode().partition(":")
@@ -245,7 +248,7 @@ class Identity:
             return None
         proof = hashlib.blake2b(text.encode(), key=self._key, digest_size=32).digest()
         if (
-            not await self._verify_password(user or _NOBODY, (name, password), proof, shown.address)
+            not await self._verify_password(user or _DECOY_USER, (name, password), proof, shown.address)
             or user is None
         ):
             self._refuse("the name or the password is wrong", shown.address)
@@ -255,7 +258,7 @@ class Identity:
         return Caller(Principal(name, "password"), Credential(name, user))
 
     def _caller_of_key(self, text: str, address: str) -> Caller:
-        """Return the user whose password this key was derived from."""
+        """Authenticate a user by the SCRAM client key that `sign_in` has returned."""
         try:
             name, _, key = base64.b64decode(text, validate=True).decode().rpartition(":")
             client_key = bytes.fromhex(key)
@@ -275,18 +278,18 @@ class Identity:
         verifier = unknown(first.name, self._key) if user is None else user.verifier
         exchange = Exchange(first, verifier, secrets.token_urlsafe(18))
         await answer(exchange.challenge, b"")
-        text, its = await read(), (place_of(address), first.name)
-        if self._unchecked[its] >= CHECKS_OF_USER_MAX:
+        text, its = await read(), (address_key(address), first.name)
+        if self._pending_checks[its] >= CHECKS_OF_USER_MAX:
             raise BrokerNotReady(reason="too many passwords are being checked")
         try:
             proven = exchange.finish(text)
         except Unauthenticated as error:
-            self._unchecked[its] += 1
+            self._pending_checks[its] += 1
             try:
-                await asyncio.sleep(WRONG_SECONDS)
+                await asyncio.sleep(WRONG_PASSWORD_SECONDS)
             finally:
-                self._unchecked[its] -= 1
-                self._unchecked = +self._unchecked
+                self._pending_checks[its] -= 1
+                self._pending_checks = +self._pending_checks
             self._refuse(error.reason, address)
         await answer(proven.message, proven.client_key)
 
@@ -299,11 +302,15 @@ class Identity:
         if self._verified_passwords.get(proof) is user:
             return True
         name, password = credentials
-        place = place_of(address)
-        its = ((place, name), CHECKS_OF_USER_MAX), ((place, ""), CHECKS_OF_PLACE_MAX), (("", ""), CHECKS_MAX)
-        if any(self._unchecked[key] >= limit for key, limit in its):
+        place = address_key(address)
+        its = (
+            ((place, name), CHECKS_OF_USER_MAX),
+            ((place, ""), CHECKS_OF_ADDRESS_MAX),
+            (("", ""), CHECKS_MAX),
+        )
+        if any(self._pending_checks[key] >= limit for key, limit in its):
             raise BrokerNotReady(reason="too many passwords are being checked")
-        self._unchecked.update(key for key, _ in its)
+        self._pending_checks.update(key for key, _ in its)
         try:
             async with self._checking:
                 if self._verified_passwords.get(proof) is user:  # another call of the same client was first
@@ -316,18 +323,18 @@ class Identity:
             if found is not None and hmac.compare_digest(found.stored_key, user.verifier.stored_key):
                 self._verified_passwords[proof] = user
                 return True
-            await asyncio.sleep(WRONG_SECONDS)
+            await asyncio.sleep(WRONG_PASSWORD_SECONDS)
             return False
         finally:
-            self._unchecked.subtract(key for key, _ in its)
-            self._unchecked = +self._unchecked  # drops the counts that are 0
+            self._pending_checks.subtract(key for key, _ in its)
+            self._pending_checks = +self._pending_checks  # drops the counts that are 0
 
     # --- open calls -----------------------------------------------------------------------------------
 
     @contextmanager
-    def staying(self, credential: Credential, end: Callable[[], None]) -> Iterator[None]:
+    def watch_call(self, credential: Credential, end: Callable[[], None]) -> Iterator[None]:
         """Watch a call until the block ends: `end` is called soon after the credential becomes invalid."""
-        stay = Stay(credential, end)
+        stay = OpenCall(credential, end)
         self._open_calls[stay] = None
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(POLL_SECONDS, self._recheck_open_calls)
@@ -351,16 +358,16 @@ class Identity:
         for stay in list(self._open_calls):
             key, value = stay.credential
             if isinstance(value, Token):
-                is_welcome = access.tokens.get(key) == value and not self._has_expired(value)
+                is_valid = access.tokens.get(key) == value and not self._has_expired(value)
             else:
-                is_welcome = access.users.get(key) == value
-            if is_welcome:
+                is_valid = access.users.get(key) == value
+            if is_valid:
                 continue
             if stay.ends_at is None:
                 stay.ends_at = now
                 if stay.fail is not None:
                     stay.ends_at += GRACE_SECONDS
-                    stay.fail(ended(stay.credential))
+                    stay.fail(invalid_credential_error(stay.credential))
             if now >= stay.ends_at:
                 stay.ends_at = math.inf
                 stay.end()
@@ -370,16 +377,16 @@ class Identity:
         yield "callers_refused_total", {}, self.refused
 
 
-def ended(credential: Credential) -> Unauthenticated:
+def invalid_credential_error(credential: Credential) -> Unauthenticated:
     """Return the error for a call whose credential has become invalid."""
     if isinstance(credential.value, Token):
         return Unauthenticated(reason="the token was revoked or has expired")
     return Unauthenticated(reason="the password was changed, or the user deleted")
 
 
-def place_of(peer: str) -> str:
-    """Return the key under which an address is limited: the host, or for IPv6 its /64 network, all of which
-    may belong to one machine.
+def address_key(peer: str) -> str:
+    """Return the key by which password checks from an address are rate-limited: the host, or for IPv6 its /64
+    network, all of which may belong to one machine.
     """
     host = unquote(peer).removeprefix("ipv6:").rpartition(":")[0].strip("[]").partition("%")[0]
     try:

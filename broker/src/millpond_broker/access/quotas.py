@@ -42,28 +42,28 @@ class Hold:
         self._timer: asyncio.TimerHandle | None = None
 
     def is_on(self) -> bool:
-        """Whether the stream has to wait."""
+        """Whether the stream is throttled now. If so, a timer wakes it when the pause is over."""
         if self.wait_seconds is None or not (seconds := self.wait_seconds()):
             return False
         if self._timer is None:  # one timer is enough, however often the stream asks
-            self._timer = asyncio.get_running_loop().call_later(seconds, self._over)
+            self._timer = asyncio.get_running_loop().call_later(seconds, self._end_pause)
         return True
 
-    def _over(self) -> None:
+    def _end_pause(self) -> None:
         self._timer = None
         self._wake()
 
 
-class Held(NamedTuple):
-    """Lists this broker's partitions and groups, of all tenants."""
+class LocalResources(NamedTuple):
+    """Functions that list this broker's partitions and consumer groups, to measure quota usage."""
 
     partitions: Callable[[], Iterable[Partition]]
     groups: Callable[[], Iterable[str]]
     """The names of the consumer groups that this broker coordinates."""
 
 
-class Used(NamedTuple):
-    """How much of a limit is used."""
+class LimitUsage(NamedTuple):
+    """The current usage of one quota limit by a principal or tenant."""
 
     subject: str
     limit: str
@@ -93,8 +93,8 @@ class Account:
         """The prefix of the tenant's names."""
         return prefix_of(self.subject.removeprefix(TENANT))
 
-    def disconnected(self) -> None:
-        """Count one client fewer."""
+    def remove_connection(self) -> None:
+        """Subtract a closed connection from the count."""
         self.connections -= 1
 
     def set(self, limits: Mapping[str, int]) -> None:
@@ -109,21 +109,21 @@ class Account:
                 self.paces[limit] = Pace(limits[limit], now)
 
     def check(self, limit: str, used: int, added: int = 1) -> None:
-        """Raise QuotaExceeded if there is no room for `added` more."""
+        """Raise QuotaExceeded if `used + added` exceeds the named limit."""
         maximum = self.limits.get(limit)
         if maximum is not None and used + added > maximum:
             raise QuotaExceeded(subject=self.subject, limit=limit, maximum=maximum)
 
 
 class Meter:
-    """The accounts that one caller uses: its own, and that of its tenant."""
+    """Enforces the quotas of one caller: its own, and those of its tenant."""
 
     def __init__(self, accounts: tuple[Account, ...], quotas: Quotas) -> None:
         self._accounts = accounts
         self._quotas = quotas
 
     def take(self, rate: str, size_bytes: int) -> None:
-        """Charge bytes that were written or read."""
+        """Count bytes against the limit `rate`: "write_rate" or "read_rate"."""
         now = self._quotas.clock.monotonic()
         for account in self._accounts:
             if (pace := account.paces.get(rate)) is not None:
@@ -136,22 +136,22 @@ class Meter:
         return max(waits, default=0.0)
 
     def why_held_back(self, rate: str) -> str:
-        """Return the reason that a throttled caller gets in errors."""
+        """Return the error text that tells a throttled caller which quota applies."""
         subjects = [account.subject for account in self._accounts if rate in account.paces]
         return f"held back by the quota {rate} of {' and '.join(map(repr, subjects))}"
 
     @contextmanager
     def connected(self) -> Iterator[None]:
-        """Count a client until the block ends. Raises QuotaExceeded."""
+        """Count one connection against the quotas until the block ends. Raises QuotaExceeded."""
         with ExitStack() as cleanup:
             for account in self._accounts:
                 account.check("connections", account.connections)
                 account.connections += 1
-                cleanup.callback(account.disconnected)
+                cleanup.callback(account.remove_connection)
             yield
 
     def check_topics(self, image: MetadataImage, topics: int, partitions: int) -> None:
-        """Raise QuotaExceeded if there is no room for this many more topics and partitions."""
+        """Raise QuotaExceeded if this many more topics and partitions would exceed the tenant's quota."""
         for account in self._accounts:
             if account.subject.startswith(TENANT):
                 its = self._quotas.topics(account, image)
@@ -159,15 +159,17 @@ class Meter:
                 account.check("partitions", its[1], partitions)
 
     def check_group(self, group: str) -> None:
-        """Raise QuotaExceeded if there is no room for a new group."""
+        """Raise QuotaExceeded if the consumer group is new and would exceed a quota."""
         for account in self._accounts:
             if "groups" in account.limits:
                 names = self._quotas.groups(account)
                 if group not in names:
                     account.check("groups", len(names))
 
-    def check_stored(self, image: MetadataImage, others: Callable[[str], int] = lambda _prefix: 0) -> None:
-        """Raise QuotaExceeded if nothing more may be stored. `others` returns the bytes stored besides
+    def check_stored_bytes(
+        self, image: MetadataImage, others: Callable[[str], int] = lambda _prefix: 0
+    ) -> None:
+        """Raise QuotaExceeded if a `stored_bytes` quota is used up. `others` returns the bytes stored besides
         records, under names with a given prefix.
         """
         for account in self._accounts:
@@ -179,7 +181,7 @@ class Meter:
 class Quotas:
     """The accounts of all principals and tenants that have a quota. Used only on the event loop's thread."""
 
-    def __init__(self, clock: Clock, held: Held) -> None:
+    def __init__(self, clock: Clock, held: LocalResources) -> None:
         self.clock: Final = clock
         self._held = held
         self._accounts: dict[str, Account] = {}
@@ -194,7 +196,7 @@ class Quotas:
         return Meter(accounts, self) if accounts else None
 
     def follow(self, rights: Rights) -> None:
-        """Apply changed quotas."""
+        """Create, update and remove accounts to match the quotas in `rights`."""
         if rights.quotas is self._quotas:
             return
         self._quotas = rights.quotas
@@ -229,7 +231,7 @@ class Quotas:
             account.stored_at = now
         return account.stored_bytes
 
-    def usage(self, image: MetadataImage) -> Iterator[Used]:
+    def usage(self, image: MetadataImage) -> Iterator[LimitUsage]:
         """Yield how much of every limit is used on this broker."""
         self.follow(image.access.rights)
         now = self.clock.monotonic()
@@ -250,11 +252,11 @@ class Quotas:
                         used = len(self.groups(account))
                 pace = account.paces.get(limit)
                 throttled_ms = 0 if pace is None else round(1000 * pace.delayed_seconds)
-                yield Used(subject, limit, used, maximum, throttled_ms)
+                yield LimitUsage(subject, limit, used, maximum, throttled_ms)
 
     # --- for administrators -----------------------------------------------------------------------------
 
-    def look(self, image: MetadataImage) -> None:
+    def warn_near_limits(self, image: MetadataImage) -> None:
         """Warn about limits that are nearly reached. Call this periodically."""
         if not image.access.rights.quotas:
             return

@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple
 
 from millpond.wire.errors import InvalidConfig
 from millpond_broker.config.address import Address
-from millpond_broker.config.paths import relocated
+from millpond_broker.config.paths import relocate_paths
 
 ENVIRONMENT_PREFIX: Final = "MILLPOND_"
 FILE_BYTES_MAX: Final = 1 << 20
@@ -58,7 +58,7 @@ def _setting(kind: Kind, **default: Any) -> Any:
     return dataclasses.field(metadata={"kind": kind}, **default)
 
 
-def _integer(minimum: int, maximum: int, **default: Any) -> Any:
+def _integer_setting(minimum: int, maximum: int, **default: Any) -> Any:
     return _setting(Kind("a whole number", minimum, maximum), **default)
 
 
@@ -66,7 +66,7 @@ def _integer(minimum: int, maximum: int, **default: Any) -> Any:
 class BrokerConfig:
     """The identity of this broker, its data directory, and its address for clients."""
 
-    id: int = _integer(1, (1 << 31) - 1)
+    id: int = _integer_setting(1, (1 << 31) - 1)
     """The broker's number, unique in its cluster. It cannot be changed once the data directory exists."""
     data_dir: Path = _setting(FILE_PATH)  # noqa: RUF009 - returns a field, as dataclasses.field does
     """The directory for all data, created at the first start. Each broker needs its own. A relative path is
@@ -80,10 +80,11 @@ class BrokerConfig:
     """The address that clients are told to connect to, if it differs from `listen`, for example behind NAT or
     a published container port. By default, the host of `listen` (this machine's host name if `listen` is a
     wildcard address) and the port that was bound."""
-    direct_port: int = _integer(-1, 65535, default=0)
-    """The port, on the host of `listen`, to which clients move their busy streams: they go on there without
+    direct_port: int = _integer_setting(-1, 65535, default=0)
+    """The port, on the host of `listen`, for direct connections: busy client streams move there and bypass
     gRPC, which makes small messages faster. 0 picks a free port, -1 opens none. Clients that cannot reach it
-    use `listen` alone."""
+    use `listen` alone.
+    """
 
     @property
     def direct_listen(self) -> str | None:
@@ -96,7 +97,7 @@ class BrokerConfig:
         """The host:port that clients are told to connect to; `port` is the one that was bound."""
         if self.advertise is not None:
             return self.advertise
-        return str(_reachable(Address.parse(self.listen)._replace(port=port)))
+        return str(_replace_wildcard_host(Address.parse(self.listen)._replace(port=port)))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -133,9 +134,10 @@ class ClusterConfig:
     every broker of the cluster. Keep it private. Required in a cluster of several brokers; a single broker
     needs it only for others to be able to join."""
 
-    direct_port: int = _integer(-1, 65535, default=0)
-    """The port for replication, on the host of `peer_listen`: it goes on there without gRPC, which saves CPU
-    time. 0 picks a free port, -1 opens none. Brokers that cannot reach it use `peer_listen` alone."""
+    direct_port: int = _integer_setting(-1, 65535, default=0)
+    """The port, on the host of `peer_listen`, for direct replication. It bypasses gRPC, which saves
+    CPU time. 0 picks a free port, -1 opens none. Brokers that cannot reach it use `peer_listen` alone.
+    """
 
     def peer_address(self, broker_id: int) -> str:
         """The host:port that other brokers are told to connect to."""
@@ -144,7 +146,7 @@ class ClusterConfig:
         for voter in self.voters:
             if voter.id == broker_id:
                 return voter.address
-        return str(_reachable(Address.parse(self.peer_listen)))
+        return str(_replace_wildcard_host(Address.parse(self.peer_listen)))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -178,22 +180,24 @@ class HttpConfig:
 
 @dataclass(frozen=True, kw_only=True)
 class SecurityConfig:
-    """Who may use the cluster. Use the same settings for all brokers. Users, tokens and rights are not
-    settings: the cluster keeps them itself.
+    """Authentication and authorization. Use the same settings for all brokers. Users, tokens and rights are
+    not settings: the cluster keeps them itself.
     """
 
     required: bool = _setting(SWITCH, default=False)
-    """Whether callers have to show who they are, with a token, a password or a certificate. Otherwise anybody
-    who reaches the port for clients may read, change and delete everything."""
+    """Whether callers must authenticate, with a token, a password or a certificate. Otherwise anybody who
+    reaches the port for clients may read, change and delete everything.
+    """
     administrators: tuple[str, ...] = _setting(NAMES, default=("admin",))
-    """Who may always do everything: names of tokens and users, and common names of certificates. With
-    `required`, the broker writes a token for the first of them to the file `admin-token` in its data
-    directory."""
+    """The principals that always have all permissions: names of tokens and users, and common names of
+    certificates. With `required`, the broker writes a token for the first of them to the file `admin-token`
+    in its data directory.
+    """
 
 
 @dataclass(frozen=True, kw_only=True)
 class QueuesConfig:
-    """What work queues may do."""
+    """Restrictions on the webhooks of work queues."""
 
     webhook_networks: tuple[IPv4Network | IPv6Network, ...] = _setting(NETWORKS, default=())
     """Networks that the webhooks of queues may be in, besides public addresses. Without any, nobody who may
@@ -204,38 +208,41 @@ class QueuesConfig:
 class LimitsConfig:
     """Bounds on memory and waiting. Sizes are in bytes, times in ms."""
 
-    batch_bytes_max: int = _integer(1 << 10, 16 << 20, default=4 << 20)
+    batch_bytes_max: int = _integer_setting(1 << 10, 16 << 20, default=4 << 20)
     """The largest batch of records that a producer may send. Clients learn it from the broker and size their
     batches accordingly."""
-    produce_stream_bytes_max: int = _integer(1 << 10, 1 << 30, default=16 << 20)
+    produce_stream_bytes_max: int = _integer_setting(1 << 10, 1 << 30, default=16 << 20)
     """The number of unacknowledged bytes at which the broker stops reading from a produce stream. It slows a
     producer down to the speed of the disk, and keeps one producer from using up `produce_bytes_max`."""
-    produce_bytes_max: int = _integer(1 << 10, 1 << 36, default=64 << 20)
-    """The same limit for all produce streams together. It bounds the memory that a stalled disk can take."""
-    fetch_stream_bytes_max: int = _integer(1 << 10, 1 << 30, default=16 << 20)
+    produce_bytes_max: int = _integer_setting(1 << 10, 1 << 36, default=64 << 20)
+    """The limit of unacknowledged bytes for all produce streams together. It bounds the memory that a stalled
+    disk can take.
+    """
+    fetch_stream_bytes_max: int = _integer_setting(1 << 10, 1 << 30, default=16 << 20)
     """The most bytes that the broker sends ahead on a fetch stream, even if the client grants more."""
-    fetch_chunk_bytes: int = _integer(1 << 10, 16 << 20, default=1 << 20)
+    fetch_chunk_bytes: int = _integer_setting(1 << 10, 16 << 20, default=1 << 20)
     """The number of bytes that are read and sent from one partition before the next one has its turn; always
     at least one batch. Smaller chunks share a stream more evenly, larger ones cost less overhead."""
-    streams_max: int = _integer(1, 1_000_000, default=10_000)
-    """The maximum number of open streams. Each client has some. Each takes memory and tasks."""
-    partitions_max: int = _integer(1, 100_000, default=4096)
+    streams_max: int = _integer_setting(1, 1_000_000, default=10_000)
+    """The maximum number of open streams. A client opens several, and each stream takes memory and tasks."""
+    partitions_max: int = _integer_setting(1, 100_000, default=4096)
     """The maximum number of partitions of all topics. Each takes memory, some milliseconds at startup,
     and an open file while it is written."""
-    timestamp_ahead_ms_max: int = _integer(0, 2**62, default=3_600_000)
+    timestamp_ahead_ms_max: int = _integer_setting(0, 2**62, default=3_600_000)
     """How far a record's timestamp may be ahead of the broker's clock. A timestamp in the future delays
     retention of its segment by as much."""
-    upkeep_ms: int = _integer(100, 3_600_000, default=10_000)
+    upkeep_ms: int = _integer_setting(100, 3_600_000, default=10_000)
     """How often the broker applies retention and retries failed partitions."""
-    scrub_bytes_per_second: int = _integer(0, 1 << 30, default=4 << 20)
+    scrub_bytes_per_second: int = _integer_setting(0, 1 << 30, default=4 << 20)
     """How fast the broker reads all its logs in the background, to find damage while other replicas are
-    whole; by default a terabyte in three days. 0 turns that off."""
-    scrub_pause_ms: int = _integer(100, 2**40, default=3_600_000)
-    """How long the broker waits before each round of that reading, also before the first."""
-    group_retention_ms: int = _integer(1000, 2**62, default=90 * 24 * 3_600_000)
+    intact; by default a terabyte in three days. 0 turns that off.
+    """
+    scrub_pause_ms: int = _integer_setting(100, 2**40, default=3_600_000)
+    """How long the broker waits before each background scan of its logs, including the first."""
+    group_retention_ms: int = _integer_setting(1000, 2**62, default=90 * 24 * 3_600_000)
     """How long a consumer group without members is kept, with its offsets; by default, 90 days. The broker
     that coordinates the group applies its own setting, so use the same one for all brokers."""
-    stop_timeout_ms: int = _integer(0, 3_600_000, default=30_000)
+    stop_timeout_ms: int = _integer_setting(0, 3_600_000, default=30_000)
     """How long a stopping broker waits for running requests before it aborts them."""
 
 
@@ -282,19 +289,21 @@ def load(path: Path | None, environ: Mapping[str, str], overrides: Mapping[str, 
     text values, in which several voters are separated by commas. Raises InvalidConfig.
     """
     values: dict[str, Any] = {}
-    for key, value in _from_file(path).items():
+    for key, value in _read_file_values(path).items():
         values[key] = _parse(key, value)
     for name, text in sorted(environ.items()):
         # Names without a double underscore, such as MILLPOND_BOOTSTRAP, belong to the client.
         if name.startswith(ENVIRONMENT_PREFIX) and "__" in (rest := name[len(ENVIRONMENT_PREFIX) :]):
             section, _, key = rest.lower().partition("__")
-            values[f"{section}.{key}"] = _parse_text(f"{section}.{key}", text, f" (in {_on_one_line(name)})")
+            values[f"{section}.{key}"] = _parse_text(
+                f"{section}.{key}", text, f" (in {_printable_key(name)})"
+            )
     for key, text in overrides.items():
         values[key] = _parse_text(key, text, "")
-    return _build(values)
+    return _build_config(values)
 
 
-def _build(values: Mapping[str, Any]) -> Config:
+def _build_config(values: Mapping[str, Any]) -> Config:
     sections: dict[str, Any] = {}
     for section, cls in SECTIONS.items():
         given: dict[str, Any] = {}
@@ -313,7 +322,7 @@ def _build(values: Mapping[str, Any]) -> Config:
     return config
 
 
-def _from_file(path: Path | None) -> dict[str, object]:
+def _read_file_values(path: Path | None) -> dict[str, object]:
     if path is None:
         return {}
     try:
@@ -337,13 +346,13 @@ def _from_file(path: Path | None) -> dict[str, object]:
             raise InvalidConfig(key=section, reason=f"is a section: write [{section}], and its keys below it")
         for key, value in table.items():
             values[f"{section}.{key}"] = value
-    return relocated(path, values)
+    return relocate_paths(path, values)
 
 
 def _check_section(section: str, key: str, where: str) -> None:
     if section not in SECTIONS:
         reason = f"unknown section{_did_you_mean(section, SECTIONS)}{where}"
-        raise InvalidConfig(key=_on_one_line(key), reason=reason)
+        raise InvalidConfig(key=_printable_key(key), reason=reason)
 
 
 def _did_you_mean(word: str, known: Mapping[str, Any]) -> str:
@@ -351,20 +360,20 @@ def _did_you_mean(word: str, known: Mapping[str, Any]) -> str:
     return f"; did you mean {close[0]}?" if close else ""
 
 
-def _kind(key: str, where: str) -> Kind:
+def _kind_of_setting(key: str, where: str) -> Kind:
     """Return the type of the setting. Raises InvalidConfig if there is no such setting."""
     section, _, _ = key.partition(".")
     _check_section(section, key, where)
     if key not in _FIELDS:
         reason = f"unknown setting{_did_you_mean(key, _FIELDS)}{where}"
-        raise InvalidConfig(key=_on_one_line(key), reason=reason)
+        raise InvalidConfig(key=_printable_key(key), reason=reason)
     kind: Kind = _FIELDS[key].metadata["kind"]
     return kind
 
 
 def _parse_text(key: str, text: str, where: str) -> object:
     """Parse a value that was given as text, in the environment or a flag."""
-    kind = _kind(key, where)
+    kind = _kind_of_setting(key, where)
     value: object = text
     if kind in (VOTERS, NAMES, NETWORKS):
         value = [part.strip() for part in text.split(",")] if text.strip() else []
@@ -374,14 +383,14 @@ def _parse_text(key: str, text: str, where: str) -> object:
         number = text.strip()  # int() accepts fewer kinds of whitespace
         digits = number.removeprefix("-")
         if not (digits.isascii() and digits.isdecimal() and len(digits) <= 20):
-            raise InvalidConfig(key=key, reason=f"{_shown(text)} is not a whole number{where}")
+            raise InvalidConfig(key=key, reason=f"{_quote_value(text)} is not a whole number{where}")
         value = int(number)
     return _parse(key, value, where)
 
 
 def _parse(key: str, value: object, where: str = "") -> object:
     """Check the value against the type and the bounds of the setting."""
-    kind = _kind(key, where)
+    kind = _kind_of_setting(key, where)
     try:
         if kind.maximum:
             return _parse_integer(kind, value)
@@ -400,40 +409,42 @@ def _parse(key: str, value: object, where: str = "") -> object:
 
 def _parse_integer(kind: Kind, value: object) -> int:
     if type(value) is not int:  # a float would be truncated, and a bool is an int
-        raise ValueError(f"{_shown(value)} is not a whole number")
+        raise ValueError(f"{_quote_value(value)} is not a whole number")
     if not kind.minimum <= value <= kind.maximum:
-        raise ValueError(f"{_shown(value)} is not in the range {kind.minimum} to {kind.maximum}")
+        raise ValueError(f"{_quote_value(value)} is not in the range {kind.minimum} to {kind.maximum}")
     return value
 
 
 def _parse_string(kind: Kind, value: object) -> str | Path:
     if not isinstance(value, str):
-        raise ValueError(f"{_shown(value)} is not text")  # noqa: TRY004 - _parse adds the key
+        raise ValueError(f"{_quote_value(value)} is not text")  # noqa: TRY004 - _parse adds the key
     if kind is WORD:
         if len(value) > RACK_CHARACTERS_MAX or not value.isprintable():
-            raise ValueError(f"{_shown(value)} is not {kind.name}")
+            raise ValueError(f"{_quote_value(value)} is not {kind.name}")
         return value
     if kind is FILE_PATH:
         if not value or len(value) > PATH_CHARACTERS_MAX or "\0" in value:
-            raise ValueError(f"{_shown(value)} is not a path")
+            raise ValueError(f"{_quote_value(value)} is not a path")
         return Path(value)
     try:
         address = Address.parse(value)
     except ValueError as error:
-        raise ValueError(f"{_shown(value)} {error}") from None
+        raise ValueError(f"{_quote_value(value)} {error}") from None
     if kind is ADVERTISE:
         _check_reachable(address)
     return str(address)
 
 
 def _check_reachable(address: Address) -> None:
-    if address.everywhere or not address.port:
+    if address.is_wildcard or not address.port:
         raise ValueError(f"'{address}' cannot be reached from other machines; give a host and a port")
 
 
 def _parse_voters(value: object) -> tuple[Voter, ...]:
     if not isinstance(value, list) or len(value) > VOTERS_MAX:
-        raise ValueError(f'{_shown(value)} is not a list of up to {VOTERS_MAX} voters, each "id@host:port"')
+        raise ValueError(
+            f'{_quote_value(value)} is not a list of up to {VOTERS_MAX} voters, each "id@host:port"'
+        )
     voters = tuple(map(_parse_voter, value))
     for what, seen in (("id", [v.id for v in voters]), ("address", [v.address for v in voters])):
         if len(set(seen)) < len(seen):
@@ -446,45 +457,47 @@ def _parse_names(value: object) -> tuple[str, ...]:
         names = [name for name in value if isinstance(name, str) and name and name.isprintable()]
         if len(names) == len(value) and all(len(name) <= RACK_CHARACTERS_MAX for name in names):
             return tuple(names)
-    raise ValueError(f"{_shown(value)} is not a list of up to {NAMES_MAX} names")
+    raise ValueError(f"{_quote_value(value)} is not a list of up to {NAMES_MAX} names")
 
 
 def _parse_switch(value: object) -> bool:
     if not isinstance(value, bool):
-        raise ValueError(f"{_shown(value)} is not true or false")  # noqa: TRY004 - _parse adds the key
+        raise ValueError(f"{_quote_value(value)} is not true or false")  # noqa: TRY004 - _parse adds the key
     return value
 
 
 def _parse_networks(value: object) -> tuple[IPv4Network | IPv6Network, ...]:
     if not isinstance(value, list) or not all(isinstance(each, str) for each in value):
-        raise ValueError(f"{_shown(value)} is not {NETWORKS.name}")
+        raise ValueError(f"{_quote_value(value)} is not {NETWORKS.name}")
     try:
         return tuple(map(ip_network, value))
     except ValueError as error:
-        raise ValueError(f"{_shown(value)} is not {NETWORKS.name}: {error}") from None
+        raise ValueError(f"{_quote_value(value)} is not {NETWORKS.name}: {error}") from None
 
 
 def _parse_voter(value: object) -> Voter:
     number, at, address = value.partition("@") if isinstance(value, str) else ("", "", "")
     if not (at and number.isascii() and number.isdecimal() and 0 < len(number) <= 10):
-        raise ValueError(f"{_shown(value)} is not a voter; write it as id@host:port")
+        raise ValueError(f"{_quote_value(value)} is not a voter; write it as id@host:port")
     bounds: Kind = _FIELDS["broker.id"].metadata["kind"]
     if not bounds.minimum <= int(number) <= bounds.maximum:
-        raise ValueError(f"{_shown(value)} has an id outside the range {bounds.minimum} to {bounds.maximum}")
+        raise ValueError(
+            f"{_quote_value(value)} has an id outside the range {bounds.minimum} to {bounds.maximum}"
+        )
     try:
         parsed = Address.parse(address)
     except ValueError as error:
-        raise ValueError(f"{_shown(value)} {error}") from None
+        raise ValueError(f"{_quote_value(value)} {error}") from None
     _check_reachable(parsed)
     return Voter(id=int(number), address=str(parsed))
 
 
-def _on_one_line(key: str) -> str:
+def _printable_key(key: str) -> str:
     """Return the key unchanged if it fits on one line of a message, else quoted and shortened."""
-    return key if key.isprintable() and len(key) <= SHOWN_CHARACTERS_MAX else _shown(key)
+    return key if key.isprintable() and len(key) <= SHOWN_CHARACTERS_MAX else _quote_value(key)
 
 
-def _shown(value: object) -> str:
+def _quote_value(value: object) -> str:
     """Quote a value for a message, shortened to one line."""
     try:
         text = repr(value)
@@ -550,12 +563,12 @@ def _check_ports(config: Config) -> None:
         ("cluster.direct_port", peers._replace(port=max(0, config.cluster.direct_port))),
     ):
         for other, theirs in taken.items():
-            same_host = address.host == theirs.host or address.everywhere or theirs.everywhere
+            same_host = address.host == theirs.host or address.is_wildcard or theirs.is_wildcard
             if address.port and address.port == theirs.port and same_host:
                 raise InvalidConfig(key=key, reason=f"{address} is already used by {other}")
         taken[key] = address
 
 
-def _reachable(address: Address) -> Address:
+def _replace_wildcard_host(address: Address) -> Address:
     """Replace a wildcard host by this machine's host name, so that other machines can connect."""
-    return address._replace(host=socket.gethostname() or "localhost") if address.everywhere else address
+    return address._replace(host=socket.gethostname() or "localhost") if address.is_wildcard else address

@@ -30,7 +30,7 @@ class Address(NamedTuple):
                 raise ValueError("has brackets that do not contain an IPv6 address")
         elif ":" in host:
             raise ValueError("has an IPv6 address without brackets")
-        elif len(host) > HOST_CHARACTERS_MAX or not _is_host(host):
+        elif len(host) > HOST_CHARACTERS_MAX or not _is_valid_host_name(host):
             raise ValueError("has a host name that is not valid")
         # isdecimal() alone accepts the digits of every script.
         if not (port.isascii() and port.isdecimal() and len(port) <= 5 and int(port) <= 65535):
@@ -38,7 +38,7 @@ class Address(NamedTuple):
         return cls(host, int(port))
 
     @property
-    def everywhere(self) -> bool:
+    def is_wildcard(self) -> bool:
         """Whether this is a wildcard address, which other machines cannot connect to."""
         try:
             return ip_address(self.host).is_unspecified
@@ -62,7 +62,7 @@ def _is_ipv6(text: str) -> bool:
     return True
 
 
-def _is_host(text: str) -> bool:
+def _is_valid_host_name(text: str) -> bool:
     # An empty or overlong label makes the resolver raise UnicodeError instead of OSError.
     labels = text.removesuffix(".").split(".")
     allowed = text.isascii() and all(c.isalnum() or c in "-._" for c in text)

@@ -28,8 +28,8 @@ _IDENTITY: Final = "identity"
 """Every data directory that a broker has opened contains this file."""
 
 
-def relocated(path: Path, values: Mapping[str, object]) -> dict[str, object]:
-    """Return the values of the configuration file `path`.
+def relocate_paths(path: Path, values: Mapping[str, object]) -> dict[str, object]:
+    """Return the settings of the configuration file `path`, with paths adjusted to its location.
 
     If the file was copied or moved, the data directory, the secret and the certificates beside it replace the
     ones that it names; in all other cases the values are unchanged.
@@ -37,7 +37,7 @@ def relocated(path: Path, values: Mapping[str, object]) -> dict[str, object]:
     named = values.get(DATA_DIR)
     home = Path(os.path.abspath(path)).parent  # noqa: PTH100 - resolve() would follow symbolic links
     own = home / _DATA
-    if not isinstance(named, str) or "\0" in named or not _is_of_elsewhere(path.name, Path(named), own):
+    if not isinstance(named, str) or "\0" in named or not _is_copied_or_moved(path.name, Path(named), own):
         return dict(values)
     moved = {**values, DATA_DIR: str(own)}
     secret = values.get(SECRET_FILE)
@@ -54,7 +54,7 @@ def relocated(path: Path, values: Mapping[str, object]) -> dict[str, object]:
     return moved
 
 
-def _is_of_elsewhere(file_name: str, named: Path, own: Path) -> bool:
+def _is_copied_or_moved(file_name: str, named: Path, own: Path) -> bool:
     """Whether `own` is a copy of `named`, or was moved from there. A data directory that was deliberately put
     on another disk is neither: it exists, and no configuration file beside it refers to it.
     """
@@ -63,7 +63,7 @@ def _is_of_elsewhere(file_name: str, named: Path, own: Path) -> bool:
         return False
     if not os.path.exists(named):  # noqa: PTH110 - also False where this user has no access
         return True
-    return not named.samefile(own) and _names(named.parent / file_name, named)
+    return not named.samefile(own) and _refers_to_data_dir(named.parent / file_name, named)
 
 
 def _is_written_in(path: Path, home: Path) -> bool:
@@ -74,7 +74,7 @@ def _is_written_in(path: Path, home: Path) -> bool:
         return any(line == f"# Written in: {json.dumps(str(home), ensure_ascii=False)}\n" for line in lines)
 
 
-def _names(path: Path, data_dir: Path) -> bool:
+def _refers_to_data_dir(path: Path, data_dir: Path) -> bool:
     """Whether the configuration file at `path` refers to this data directory."""
     try:
         document = tomllib.loads(path.read_text(encoding="utf-8"))

@@ -9,7 +9,7 @@ from millpond_broker.core.metadata.apply import MetadataImage
 
 
 class Feed:
-    """The latest image. Any number of tasks can wait; each of them sees only the latest one."""
+    """Publishes the latest metadata image to any number of waiting tasks, which may skip older ones."""
 
     def __init__(self, image: MetadataImage) -> None:
         self.image = image
@@ -19,7 +19,7 @@ class Feed:
         """Events that are set at each change, for tasks that wait for other things too."""
 
     def publish(self, image: MetadataImage) -> None:
-        """Set a newer image."""
+        """Replace the metadata image, and wake the waiting tasks."""
         self.image = image
         self._notify()
 
@@ -35,7 +35,7 @@ class Feed:
         for wake in self.wakes:
             wake.set()
 
-    def look(self, known: MetadataImage | None) -> MetadataImage | None:
+    def poll(self, known: MetadataImage | None) -> MetadataImage | None:
         """Return an image that is newer than `known`, if there is one. Raises the error that ended the
         feed.
         """
@@ -45,6 +45,6 @@ class Feed:
 
     async def newer_than(self, known: MetadataImage | None) -> MetadataImage:
         """Wait for an image that is newer than `known`. Raises the error that ended the feed."""
-        while (image := self.look(known)) is None:
+        while (image := self.poll(known)) is None:
             await self._changed.wait()
         return image

@@ -19,7 +19,15 @@ from pathlib import Path
 from typing import Final
 
 from millpond.wire.errors import StorageFull, UnsupportedFormat
-from millpond_broker.metadata.journal_records import Draft, JournalDamaged, Kind, Record, Scan, pack, scan
+from millpond_broker.metadata.journal_records import (
+    JournalDamaged,
+    Kind,
+    Record,
+    Scan,
+    UnplacedRecord,
+    pack,
+    scan,
+)
 from millpond_broker.storage.atomic_file import put_in_place, write_beside
 from millpond_broker.storage.files import DISK_FULL, File, Files, check_there
 
@@ -38,7 +46,7 @@ class JournalFailed(Exception):
 
 
 class EntryKind(enum.IntEnum):
-    """The kind of an entry."""
+    """The kind of a Raft log entry."""
 
     NO_OP = 0
     """No data. The entry at index 1 is of this kind, and a new leader may add one."""
@@ -60,7 +68,9 @@ class Entry:
 
 @dataclass(frozen=True, slots=True)
 class Base:
-    """The beginning of a journal file. Everything before `first_index` is in a snapshot."""
+    """The header of a journal file: the Raft state when the file was written. Everything before `first_index`
+    is in a snapshot.
+    """
 
     first_index: int = 1
     previous_term: int = 0
@@ -71,7 +81,7 @@ class Base:
 
 
 class Journal:
-    """An open journal. It must be used by one thread at a time.
+    """A voter's Raft log, term and vote, in an append-only file. It must be used by one thread at a time.
 
     first_index - 1 ≤ last_index and commit_index ≤ last_index; more entries than commit_index says may be
     committed. After JournalFailed, every method except `close` raises it again.
@@ -79,7 +89,7 @@ class Journal:
 
     def __init__(self, files: Files, path: Path, file: File, end: int) -> None:
         self.cut_bytes = 0
-        """The torn bytes that were removed when the journal was opened."""
+        """How many bytes of an interrupted write were removed when the journal was opened."""
         self._files = files
         self._path = path
         self._file = file
@@ -99,7 +109,7 @@ class Journal:
     @classmethod
     def create(cls, files: Files, home: Path, base: Base, entries: Sequence[Entry] = ()) -> None:
         """Create or replace the journal in `home` atomically and durably."""
-        write_beside(files, home / JOURNAL, _whole_file(base, entries))
+        write_beside(files, home / JOURNAL, _encode_file(base, entries))
         put_in_place(files, home / JOURNAL)
 
     @classmethod
@@ -137,10 +147,12 @@ class Journal:
     def _replay_record(self, record: Record) -> None:
         match record.kind:
             case Kind.BASE:
-                self._begin(_read_base(record))
+                self._start_from_base(_read_base(record))
             case Kind.ENTRY:
                 (term,) = _TERM.unpack_from(record.payload)
-                self._note(Entry(record.index, term, EntryKind(record.flags), record.payload[_TERM.size :]))
+                self._remember_entry(
+                    Entry(record.index, term, EntryKind(record.flags), record.payload[_TERM.size :])
+                )
             case Kind.TRUNCATE:
                 del self._entries[max(0, record.index - self.first_index) :]
             case Kind.TERM:
@@ -150,13 +162,13 @@ class Journal:
             case Kind.CLOSED:
                 pass
 
-    def _begin(self, base: Base) -> None:
+    def _start_from_base(self, base: Base) -> None:
         self._base = base
         self._entries = []
         self._term, self._vote = base.term, base.vote
         self._commit_index = self._commit_written = base.commit_index
 
-    def _note(self, entry: Entry) -> None:
+    def _remember_entry(self, entry: Entry) -> None:
         assert entry.index == self.last_index + 1, "indexes have no gaps"
         assert entry.term >= self.last_term, "terms never decrease"
         self._entries.append(entry)
@@ -227,17 +239,17 @@ class Journal:
         """
         records = [_entry_record(entry) for entry in entries]
         if self._commit_written < self._commit_index:
-            records.insert(0, Draft(Kind.COMMIT, self._commit_index))
+            records.insert(0, UnplacedRecord(Kind.COMMIT, self._commit_index))
         self._write(records)
         self._commit_written = self._commit_index
         for entry in entries:
-            self._note(entry)
+            self._remember_entry(entry)
 
     def delete_from(self, index: int) -> None:
         """Delete the entries from `index` on, which becomes durable by `sync`. Raises StorageFull."""
         assert index > self._commit_index, "committed entries are never deleted"
         if index <= self.last_index:
-            self._write([Draft(Kind.TRUNCATE, index)])
+            self._write([UnplacedRecord(Kind.TRUNCATE, index)])
             del self._entries[max(0, index - self.first_index) :]
 
     def set_term(self, term: int, vote: str | None) -> None:
@@ -248,11 +260,11 @@ class Journal:
         assert term > self._term or self._vote in (None, vote), "one vote in each term"
         if (term, vote) == (self._term, self._vote):
             return
-        self._write([Draft(Kind.TERM, 0, _term_payload(term, vote))])
+        self._write([UnplacedRecord(Kind.TERM, 0, _term_payload(term, vote))])
         self.sync()
         self._term, self._vote = term, vote
 
-    def note_commit(self, index: int) -> None:
+    def set_commit_index(self, index: int) -> None:
         """Record that entries up to `index` are committed. It is written with the next append, and may be
         lost.
         """
@@ -261,7 +273,7 @@ class Journal:
 
     def sync(self) -> None:
         """Make all changes durable."""
-        self._check()
+        self._check_not_failed()
         if not self.dirty:
             return
         end = self._end
@@ -277,7 +289,7 @@ class Journal:
 
         After StorageFull, the journal is unchanged.
         """
-        self._check()
+        self._check_not_failed()
         previous_term = self.term_at(index - 1)
         assert previous_term is not None, "the previous entry is in the journal"
         self._rewrite(index, previous_term, self.entries(index))
@@ -286,7 +298,7 @@ class Journal:
         """Delete all entries, which a durable snapshot replaces. The term and the vote stay. Durable when it
         returns. After StorageFull, the journal is unchanged.
         """
-        self._check()
+        self._check_not_failed()
         self._rewrite(first_index, previous_term, [])
 
     def close(self) -> None:
@@ -297,7 +309,7 @@ class Journal:
             self._failure = ValueError("the journal is closed")
             with suppress(OSError):  # all promises are durable already, and the next start verifies the file
                 self._file.sync()
-                record = pack(Draft(Kind.CLOSED), self._end, self._end)
+                record = pack(UnplacedRecord(Kind.CLOSED), self._end, self._end)
                 if self._file.write_at(self._end, [record]) == len(record):
                     self._file.sync()
         self._file.close()
@@ -312,7 +324,7 @@ class Journal:
     def _rewrite(self, first_index: int, previous_term: int, kept: Sequence[Entry]) -> None:
         base = Base(first_index, previous_term, self._term, self._vote, self._commit_index)
         try:
-            write_beside(self._files, self._path, _whole_file(base, kept))
+            write_beside(self._files, self._path, _encode_file(base, kept))
         except OSError as error:
             if error.errno in DISK_FULL:
                 raise StorageFull(path=str(self._path)) from None
@@ -326,13 +338,13 @@ class Journal:
         self._file.close()
         self._file = file
         self._end = self._durable_end = file.size()
-        self._begin(base)
+        self._start_from_base(base)
         self._entries = list(kept)
 
-    def _write(self, drafts: Sequence[Draft]) -> None:
+    def _write(self, drafts: Sequence[UnplacedRecord]) -> None:
         """Append all records in one write, or none."""
-        self._check()
-        data = _packed(drafts, self._end, self._durable_end)
+        self._check_not_failed()
+        data = _pack_records(drafts, self._end, self._durable_end)
         try:
             written = self._file.write_at(self._end, [data])
         except OSError as error:
@@ -340,11 +352,11 @@ class Journal:
                 raise self._fail(error) from None
             written = 0
         if written != len(data):
-            self._cut_back()
+            self._remove_partial_write()
             raise StorageFull(path=str(self._path))
         self._end += len(data)
 
-    def _cut_back(self) -> None:
+    def _remove_partial_write(self) -> None:
         """Remove a partial write durably, so that refused records cannot reappear after a power loss."""
         try:
             self._file.truncate(self._end)
@@ -357,7 +369,7 @@ class Journal:
         self._failure = error
         return JournalFailed(f"{self._path}: {error}")
 
-    def _check(self) -> None:
+    def _check_not_failed(self) -> None:
         if self._failure is not None:
             raise JournalFailed(f"{self._path}: {self._failure}")
 
@@ -365,7 +377,7 @@ class Journal:
 # --- bytes -----------------------------------------------------------------------------------------------
 
 
-def _packed(drafts: Sequence[Draft], position: int, durable_end: int) -> bytes:
+def _pack_records(drafts: Sequence[UnplacedRecord], position: int, durable_end: int) -> bytes:
     parts = []
     for draft in drafts:
         parts.append(pack(draft, position, durable_end))
@@ -373,15 +385,15 @@ def _packed(drafts: Sequence[Draft], position: int, durable_end: int) -> bytes:
     return b"".join(parts)
 
 
-def _whole_file(base: Base, entries: Sequence[Entry]) -> bytes:
-    """Return the content of a whole file. It claims to be durable, because it is renamed only after a
-    sync.
+def _encode_file(base: Base, entries: Sequence[Entry]) -> bytes:
+    """Encode a whole journal file. Its records are marked as durable, because the file is renamed into place
+    only after a sync.
     """
     payload = _BASE.pack(FORMAT, base.previous_term, base.commit_index, 0) + _term_payload(
         base.term, base.vote
     )
-    drafts = [Draft(Kind.BASE, base.first_index, payload), *map(_entry_record, entries)]
-    return _packed(drafts, 0, len(_packed(drafts, 0, 0)))
+    drafts = [UnplacedRecord(Kind.BASE, base.first_index, payload), *map(_entry_record, entries)]
+    return _pack_records(drafts, 0, len(_pack_records(drafts, 0, 0)))
 
 
 def _read_base(record: Record) -> Base:
@@ -392,8 +404,8 @@ def _read_base(record: Record) -> Base:
     return Base(record.index, previous_term, term, vote, commit_index)
 
 
-def _entry_record(entry: Entry) -> Draft:
-    return Draft(Kind.ENTRY, entry.index, _TERM.pack(entry.term) + entry.data, entry.kind)
+def _entry_record(entry: Entry) -> UnplacedRecord:
+    return UnplacedRecord(Kind.ENTRY, entry.index, _TERM.pack(entry.term) + entry.data, entry.kind)
 
 
 def _term_payload(term: int, vote: str | None) -> bytes:

@@ -43,7 +43,7 @@ class JournalDamaged(Exception):
 
 
 class Kind(enum.IntEnum):
-    """The kind of a record. It is never 0, which means that nothing was written."""
+    """The type of a journal record. It is never 0, which means that nothing was written."""
 
     BASE = 1
     """The first record of a file, which describes what came before."""
@@ -59,7 +59,7 @@ class Kind(enum.IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """A record that was read. `position` is the beginning of the record."""
+    """A record read from a journal file. `position` is its byte offset in the file."""
 
     kind: Kind
     flags: int
@@ -70,8 +70,8 @@ class Record:
 
 
 @dataclass(frozen=True, slots=True)
-class Draft:
-    """A record without a position."""
+class UnplacedRecord:
+    """A journal record that is yet to be written, and so has no file position."""
 
     kind: Kind
     index: int = 0
@@ -80,15 +80,17 @@ class Draft:
 
 
 class Scan(NamedTuple):
-    """The valid part of a file. `torn` is the reason why the file is longer, or None."""
+    """The valid records of a journal file, and where they end. `torn` describes the interrupted write that
+    follows them, or is None.
+    """
 
     records: list[Record]
     end: int
     torn: str | None
 
 
-def pack(draft: Draft, position: int, durable_end: int) -> bytes:
-    """Encode a record for `position`, which must be a multiple of 32, as its length is."""
+def pack(draft: UnplacedRecord, position: int, durable_end: int) -> bytes:
+    """Encode a record to be written at `position`. Positions and record lengths are multiples of 32."""
     payload = draft.payload
     assert position % UNIT_BYTES == 0, "records are aligned"
     assert len(payload) <= PAYLOAD_BYTES_MAX, "the size of commands is limited when they are encoded"
@@ -102,7 +104,7 @@ def _header_crc(header: bytes, position: int) -> int:
 
 
 class _InvalidRecord(Exception):
-    """There is no valid record. `is_torn` means that it could be an interrupted write."""
+    """The bytes at a position are not a valid record. `is_torn`: they could be an interrupted write."""
 
     def __init__(self, reason: str, *, is_torn: bool) -> None:
         super().__init__(reason)
@@ -110,22 +112,22 @@ class _InvalidRecord(Exception):
 
 
 def scan(data: bytes) -> Scan:
-    """Read all records up to a torn one. Raises JournalDamaged."""
+    """Parse a journal file up to its end, or to the first interrupted write. Raises JournalDamaged."""
     records: list[Record] = []
     position = durable_end = 0
     torn = None
     while position < len(data):
         try:
-            record = _read(data, position)
+            record = _read_record(data, position)
         except _InvalidRecord as bad:
             if not bad.is_torn:
                 raise JournalDamaged(f"{bad} at byte {position}") from None
-            durable_end = max(durable_end, *_later_claims(data, position), 0)
+            durable_end = max(durable_end, *_later_durable_ends(data, position), 0)
             torn = str(bad)
             break
         records.append(record)
         durable_end = max(durable_end, record.durable_end)
-        position += _extent(len(record.payload))
+        position += _record_size(len(record.payload))
     if position < durable_end:
         raise JournalDamaged(
             f"{torn or 'the file ends'} at byte {position}; it was durable up to {durable_end}"
@@ -133,11 +135,11 @@ def scan(data: bytes) -> Scan:
     return Scan(records, position, torn)
 
 
-def _extent(payload_bytes: int) -> int:
+def _record_size(payload_bytes: int) -> int:
     return UNIT_BYTES + payload_bytes + -payload_bytes % UNIT_BYTES
 
 
-def _read(data: bytes, position: int) -> Record:
+def _read_record(data: bytes, position: int) -> Record:
     header = data[position : position + UNIT_BYTES]
     if len(header) < UNIT_BYTES:
         raise _InvalidRecord("half a header", is_torn=True)
@@ -147,7 +149,7 @@ def _read(data: bytes, position: int) -> Record:
         raise _InvalidRecord(
             "zeros" if never_written else "a header with a wrong checksum", is_torn=never_written
         )
-    end = position + _extent(size)
+    end = position + _record_size(size)
     body = data[position + UNIT_BYTES : end]
     if end > len(data):
         raise _InvalidRecord("half a record", is_torn=True)
@@ -167,7 +169,7 @@ def _has_empty_sector(data: bytes, start: int, end: int) -> bool:
     return False
 
 
-def _later_claims(data: bytes, position: int) -> Iterator[int]:
+def _later_durable_ends(data: bytes, position: int) -> Iterator[int]:
     """Yield the durable ends in valid records after an invalid one. Payloads that contain parts of a journal
     do not count, since the checksum of a record includes its position.
     """
@@ -175,6 +177,6 @@ def _later_claims(data: bytes, position: int) -> Iterator[int]:
         if data[later] | data[later + 1] | data[later + 2] | data[later + 3] == 0:
             continue  # for speed: nothing was written here, except for one in 2**32 checksums
         try:
-            yield _read(data, later).durable_end
+            yield _read_record(data, later).durable_end
         except (_InvalidRecord, ValueError):
             continue

@@ -23,7 +23,7 @@ the state machine remembers as many results of each proposer, so that all of the
 
 @dataclass(frozen=True, slots=True)
 class CommittedEntry:
-    """A command in the order of the log, whether it was applied or refused."""
+    """A committed metadata command with its index and term. It may have been applied or refused."""
 
     index: int
     term: int
@@ -51,9 +51,9 @@ class Watchers:
 
         return end
 
-    def tell(self, image: MetadataImage) -> None:
-        """Call all callbacks. Those that are added or removed meanwhile are considered from the next image
-        on.
+    def notify(self, image: MetadataImage) -> None:
+        """Pass a new image to every callback. Those that are added or removed meanwhile are considered from
+        the next image on.
         """
         for callback in list(self._callbacks.values()):
             callback(image)
@@ -66,7 +66,7 @@ class MetadataLog(Protocol):
 
     @property
     def image(self) -> MetadataImage:
-        """The latest image."""
+        """The metadata after all commands that were applied on this broker."""
 
     @property
     def term(self) -> int:
@@ -115,8 +115,8 @@ class MetadataLog(Protocol):
         """Return the current image as bytes for `command_codec.decode_snapshot`."""
 
     def look_elsewhere(self) -> None:
-        """Try another source of metadata, if there is one, because those here are outdated or the controller
-        does not answer (rule 44).
+        """Switch to another voter as the source of metadata, if possible. Call this when the local image is
+        outdated or the controller does not answer (rule 44).
         """
 
     async def failed(self) -> None:

@@ -42,7 +42,9 @@ TEXT_ESCAPED: Final = Conversion(escaped, _unchanged)
 
 
 class Mapper:
-    """Builds conversions. `by_hand` has those for the types that differ from their protobuf form."""
+    """Builds conversions between Python types and protobuf messages. `by_hand` has custom conversions for the
+    types that differ from their protobuf form.
+    """
 
     def __init__(self, by_hand: Mapping[Any, Conversion] | None = None) -> None:
         self._by_hand: Final = by_hand or {}
@@ -58,20 +60,23 @@ class Mapper:
         if get_origin(hint) is not tuple:
             hints = get_type_hints(hint)
             assert set(hints) == set(names), f"{hint} and {descriptor.name} have different fields"
-            encode, decode = self._fields(hints, descriptor)
+            encode, decode = self._message_conversion(hints, descriptor)
             return Conversion(
                 lambda value: encode([getattr(value, name) for name in hints]),
                 lambda message: hint(*decode(message)),
             )
         if get_args(hint)[-1] is ...:
-            encode, decode = self._fields(dict(zip(names, [hint], strict=True)), descriptor)
+            encode, decode = self._message_conversion(dict(zip(names, [hint], strict=True)), descriptor)
             return Conversion(lambda items: encode([items]), lambda message: decode(message)[0])
-        return self._fields(dict(zip(names, get_args(hint), strict=True)), descriptor)
+        return self._message_conversion(dict(zip(names, get_args(hint), strict=True)), descriptor)
 
-    def _fields(self, hints: Mapping[str, Any], descriptor: Any) -> Conversion:
+    def _message_conversion(self, hints: Mapping[str, Any], descriptor: Any) -> Conversion:
         """Return the conversion between a message and its values, in the order of `hints`."""
         message_type = GetMessageClass(descriptor)
-        fields = {name: self._field(hint, descriptor.fields_by_name[name]) for name, hint in hints.items()}
+        fields = {
+            name: self._field_conversion(hint, descriptor.fields_by_name[name])
+            for name, hint in hints.items()
+        }
 
         def encode(values: Any) -> Message:
             pairs = zip(fields.items(), values, strict=True)
@@ -79,7 +84,7 @@ class Mapper:
 
         return Conversion(encode, lambda message: tuple([field.decode(message) for field in fields.values()]))
 
-    def _field(self, hint: Any, field: Any) -> Conversion:
+    def _field_conversion(self, hint: Any, field: Any) -> Conversion:
         """Return the conversion of one field. Its `decode` takes the message that has the field."""
         name, arguments = field.name, get_args(hint)
         if ... in arguments:
@@ -100,18 +105,20 @@ class Mapper:
 
 
 class Oneof:
-    """Converts the members of a union to the fields of a oneof in `parent`. `fields` names that of each."""
+    """Converts the members of a union to the fields of a oneof in `parent`. `fields` maps each type to its
+    field name.
+    """
 
     def __init__(self, parent: type[Message], fields: Mapping[type, str], mapper: Mapper) -> None:
-        self._fields: Final = fields
+        self._message_conversion: Final = fields
         self._conversions: Final = {
             name: mapper.conversion(kind, parent.DESCRIPTOR.fields_by_name[name].message_type)
             for kind, name in fields.items()
         }
 
     def encode(self, value: object) -> dict[str, Any]:
-        """Return the value as a keyword argument for the parent."""
-        name = self._fields[type(value)]
+        """Return `{field name: encoded value}`, to pass to the parent message's constructor."""
+        name = self._message_conversion[type(value)]
         return {name: self._conversions[name].encode(value)}
 
     def decode(self, parent: Message, name: str) -> Any:

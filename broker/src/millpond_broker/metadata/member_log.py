@@ -32,7 +32,7 @@ from millpond_broker.core.metadata.outcomes import NotApplied, ProposeOutcome
 from millpond_broker.metadata.command_codec import encode_snapshot
 from millpond_broker.metadata.log import CommittedEntry, MetadataLog, MetadataLogFailed, Watchers
 from millpond_broker.metadata.observer import Observer
-from millpond_broker.metadata.observer_feed import voter_addresses, votes
+from millpond_broker.metadata.observer_feed import is_voter_in, voter_addresses
 from millpond_broker.metadata.snapshots import Snapshot
 from millpond_broker.metadata.store import format_joiner, is_formatted
 from millpond_broker.observe.logs import event
@@ -67,10 +67,10 @@ SUPERSEDED: Final = (
 
 
 class VoterLog(MetadataLog, Protocol):
-    """The metadata log of a voter."""
+    """A `MetadataLog` that takes part in Raft elections, and can transfer its leadership."""
 
     def hand_over(self) -> None:
-        """If this voter leads, try to let another one lead. Nothing happens if no other voter can."""
+        """Try to transfer Raft leadership. Does nothing unless this voter leads and another can take over."""
 
 
 OpenVoter = Callable[[Mapping[int, str]], Awaitable[VoterLog]]
@@ -87,7 +87,7 @@ class MemberOptions:
 
 
 class MemberLog:
-    """Implements `MetadataLog`. Created by `open`."""
+    """The `MetadataLog` of a broker that may be a voter, an observer, or both. Created by `open`."""
 
     def __init__(
         self,
@@ -126,13 +126,13 @@ class MemberLog:
         self._has_failed = asyncio.Event()
         self._closing = False
         self._is_superseded = False
-        self._subscriber = Observer(
+        self._observer = Observer(
             streams,
             directory,
             options.broker_id,
             options.configured,
             cluster_id=None if cluster_record is None else cluster_record.cluster_id,
-            on_news=self._follow,
+            on_update=self._adopt_newest_image,
         )
         # This object owns the task: `close` ends it. `open` creates it.
         self._task: asyncio.Task[None] | None = None
@@ -183,20 +183,20 @@ class MemberLog:
         )
         try:
             if is_voters and (cluster_record is None or cluster_record.part is not DirectoryRole.REMOVED):
-                await self._begin_to_vote()
+                await self._start_voting()
             self._task = asyncio.Task(self._run(), name="metadata member")
-            await self._first_image()
+            await self._wait_for_first_image()
         except BaseException:  # cancelled or failed: releases everything; re-raised
             await self.close()
             raise
         return self
 
-    async def _first_image(self) -> None:
+    async def _wait_for_first_image(self) -> None:
         await self._has_image.wait()
         if self._failure is not None:
             raise self._failure
         if self._cluster_record is None:  # recorded, so that a voter never starts without its log
-            await self._belong(DirectoryRole.FOLLOWER if self._voter is None else DirectoryRole.VOTER)
+            await self._record_role(DirectoryRole.FOLLOWER if self._voter is None else DirectoryRole.VOTER)
 
     # --- interface --------------------------------------------------------------------------------------
 
@@ -212,7 +212,7 @@ class MemberLog:
     def leader(self) -> int | None:
         """The leader according to the voter on this broker, or to the one that is observed."""
         voted = None if self._voter is None else self._voter.leader
-        return self._subscriber.leader if voted is None else voted
+        return self._observer.leader if voted is None else voted
 
     async def propose(
         self,
@@ -254,7 +254,7 @@ class MemberLog:
 
     def look_elsewhere(self) -> None:
         self._doubt_until = self._loop.time() + DOUBT_SECONDS
-        self._subscriber.look_elsewhere()
+        self._observer.look_elsewhere()
         self._wake.set()
 
     async def failed(self) -> None:
@@ -285,15 +285,15 @@ class MemberLog:
                 return Failed("its data directory is that of a removed voter; add a new broker id")
             if self._voter is None:
                 path = self._directory.path
-                await on_disk(self._disk, self._directory, lambda: _format(self._files, path))
+                await on_disk(self._disk, self._directory, lambda: _format_if_needed(self._files, path))
             if part is not DirectoryRole.VOTER:
                 # Recorded after the log is created and before the voter can send anything: a directory that
                 # has voted and has no log is refused at the next start.
-                await self._belong(DirectoryRole.VOTER, added_as=self._options.broker_id)
+                await self._record_role(DirectoryRole.VOTER, added_as=self._options.broker_id)
             if self._voter is None:
-                await self._begin_to_vote()
+                await self._start_voting()
                 event(_log, logging.INFO, "ready_to_vote", broker=self._options.broker_id)
-        return Ready(self._directory.directory_id, await self._reached(image))
+        return Ready(self._directory.directory_id, await self._reachable_voters(image))
 
     def has_observed_voter(self, broker_id: int, directory_id: str) -> bool:
         """Whether that directory is a voter in an observed image that is newer than this voter's own. May be
@@ -301,7 +301,9 @@ class MemberLog:
         """
         voter, image = self._voter, self._image
         is_newer = voter is not None and image.version > voter.image.version
-        return is_newer and broker_id != self._options.broker_id and votes(image, broker_id, directory_id)
+        return (
+            is_newer and broker_id != self._options.broker_id and is_voter_in(image, broker_id, directory_id)
+        )
 
     def supersede(self) -> None:
         """End this broker and keep it from starting again: another broker has taken the cluster over (rule
@@ -311,11 +313,12 @@ class MemberLog:
         self._wake.set()
 
     def hand_over(self) -> None:
-        """If this voter leads, try to let another one lead."""
+        """Try to transfer Raft leadership to another voter, if this one leads."""
         if self._voter is not None:
             self._voter.hand_over()
 
-    async def _reached(self, image: MetadataImage) -> tuple[int, ...]:
+    async def _reachable_voters(self, image: MetadataImage) -> tuple[int, ...]:
+        """Ping the other voters, and return the ids of those that answer."""
         reached: list[int] = []
 
         async def ask(broker_id: int, address: str) -> None:
@@ -332,31 +335,31 @@ class MemberLog:
 
     # --- sources ----------------------------------------------------------------------------------------
 
-    def _follow(self) -> None:
+    def _adopt_newest_image(self) -> None:
         """Adopt the newer image of the two sources, and notify subscribers."""
         voter = self._voter
         if voter is not None:
-            self._subscriber.know(voter.image)
-        newest = self._subscriber.image
+            self._observer.adopt_if_newer(voter.image)
+        newest = self._observer.image
         assert newest.version >= self._image.version, "the version never decreases"
         self._image = newest
         self._wake.set()
         if newest.cluster_id is not None:
             self._has_image.set()
-        self._watchers.tell(newest)
+        self._watchers.notify(newest)
 
-    async def _begin_to_vote(self) -> None:
+    async def _start_voting(self) -> None:
         addresses = {**self._options.configured, **dict(voter_addresses(self._image))}
         addresses.pop(self._options.broker_id, None)
         voter = await self._open_voter(addresses)
         self._voter = voter
         self._led_at = self._loop.time()
         # This object owns the task: `_stop_voting` ends it.
-        self._watching = asyncio.Task(self._watch(voter), name="voter")
-        self._end_following = voter.subscribe(lambda _image: self._follow())
-        self._follow()
+        self._watching = asyncio.Task(self._watch_for_failure(voter), name="voter")
+        self._end_following = voter.subscribe(lambda _image: self._adopt_newest_image())
+        self._adopt_newest_image()
 
-    async def _watch(self, voter: MetadataLog) -> None:
+    async def _watch_for_failure(self, voter: MetadataLog) -> None:
         try:
             await voter.failed()
         except MetadataLogFailed as error:
@@ -378,8 +381,8 @@ class MemberLog:
     async def _run(self) -> None:
         try:
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(self._subscriber.run(), name="subscriber")
-                tasks.create_task(self._decide(), name="voter or subscriber")
+                tasks.create_task(self._observer.run(), name="subscriber")
+                tasks.create_task(self._manage_sources(), name="voter or subscriber")
         except* Exception as group:  # the top level of the task: after any error, the process must end
             self._fail(group.exceptions[0])
 
@@ -388,13 +391,14 @@ class MemberLog:
         self._has_failed.set()
         self._has_image.set()
 
-    async def _decide(self) -> None:
+    async def _manage_sources(self) -> None:
+        """Start and stop observing as needed, and stop voting once this voter has been removed."""
         while True:
             self._wake.clear()
             if self._is_superseded:
-                await self._belong(DirectoryRole.SUPERSEDED)
+                await self._record_role(DirectoryRole.SUPERSEDED)
                 raise NotADataDirectory(path=str(self._directory.path), reason=SUPERSEDED)
-            self._subscriber.want(wanted=self._needs_subscription())
+            self._observer.set_wanted(wanted=self._needs_subscription())
             if self._was_removed():
                 try:
                     async with self._changing:
@@ -405,12 +409,12 @@ class MemberLog:
                 async with asyncio.timeout(POLL_SECONDS):
                     await self._wake.wait()
 
-    def _votes(self, image: MetadataImage) -> bool:
-        return votes(image, self._options.broker_id, self._directory.directory_id)
+    def _is_voter_in(self, image: MetadataImage) -> bool:
+        return is_voter_in(image, self._options.broker_id, self._directory.directory_id)
 
     def _needs_subscription(self) -> bool:
         voter, now = self._voter, self._loop.time()
-        if voter is None or not self._votes(voter.image):
+        if voter is None or not self._is_voter_in(voter.image):
             return True
         if voter.leader is not None:
             self._led_at = now
@@ -418,20 +422,21 @@ class MemberLog:
 
     def _was_removed(self) -> bool:
         """Whether this broker was a voter and was removed. One that is about to be added has never voted."""
-        votes_now = self._votes(self._image)
+        votes_now = self._is_voter_in(self._image)
         self._has_voted |= votes_now
         if self._voter is not None:
-            self._has_voted |= self._votes(self._voter.image)
+            self._has_voted |= self._is_voter_in(self._voter.image)
         return self._voter is not None and self._has_voted and not votes_now
 
     async def _retire(self) -> None:
         """Stop voting permanently. This is recorded durably before the log is closed."""
-        await self._belong(DirectoryRole.REMOVED)
+        await self._record_role(DirectoryRole.REMOVED)
         await self._stop_voting()
         event(_log, logging.INFO, "votes_no_more", broker=self._options.broker_id)
-        self._follow()
+        self._adopt_newest_image()
 
-    async def _belong(self, part: DirectoryRole, added_as: int = 0) -> None:
+    async def _record_role(self, part: DirectoryRole, added_as: int = 0) -> None:
+        """Durably record the data directory's cluster id and role."""
         cluster_id = self._image.cluster_id
         assert cluster_id is not None, "there is an image"
         cluster_record = ClusterRecord(cluster_id, part, added_as)
@@ -443,14 +448,14 @@ class MemberLog:
         self._cluster_record = cluster_record
 
 
-def _format(files: Files, directory: Path) -> None:
+def _format_if_needed(files: Files, directory: Path) -> None:
     """Create an empty log for a voter, unless an earlier attempt has done so."""
     if not is_formatted(files, directory):
         format_joiner(files, directory)
 
 
 async def on_disk(disk: Blocking, directory: DataDirectory, call: Callable[[], T]) -> T:
-    """Run a call on the data directory. Raises StorageFull and StorageFailed instead of OSError."""
+    """Run blocking file I/O on the disk thread. Raises StorageFull and StorageFailed instead of OSError."""
     try:
         return await disk.run(call)
     except OSError as error:

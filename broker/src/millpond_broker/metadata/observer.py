@@ -16,7 +16,7 @@ from typing import Final
 from millpond.wire.errors import NotADataDirectory, UnsupportedFormat
 from millpond_broker.core.metadata.apply import EMPTY, MetadataImage, apply
 from millpond_broker.metadata.command_codec import decode, decode_snapshot
-from millpond_broker.metadata.observer_feed import AT_SECONDS, voter_addresses
+from millpond_broker.metadata.observer_feed import PROGRESS_SECONDS, voter_addresses
 from millpond_broker.observe.logs import event
 from millpond_broker.peers.observer_messages import (
     Delta,
@@ -39,22 +39,22 @@ from millpond_broker.storage.directory import DataDirectory
 
 _log: Final = logging.getLogger(__name__)
 
-SILENCE_SECONDS_MAX: Final = 3 * AT_SECONDS
+SILENCE_SECONDS_MAX: Final = 3 * PROGRESS_SECONDS
 """How long a voter may be silent; it reports its position every half second. The limit is half a session, so
 there is time to find another.
 """
-WHOLE_SECONDS_MAX: Final = 10.0
-"""The same limit while announced data are in transit, since an image may be large."""
+TRANSFER_SECONDS_MAX: Final = 10.0
+"""How long a voter may be silent while it sends announced metadata, since an image may be large."""
 LEADERLESS_SECONDS_MAX: Final = 1.5
 """How long a voter may know no leader. An election takes less, so the voter is probably cut off."""
 RETRY_SECONDS: Final = 0.25
-"""The pause after a voter that has sent nothing."""
-TELL_SECONDS: Final = 10.0
+"""The pause before the next voter is tried, if the previous one has sent nothing."""
+LOG_SECONDS: Final = 10.0
 """How often the log repeats which voters do not answer, unless that changes."""
 
 
 class Observer:
-    """Follows a voter while it is `wanted`. `run` is its task."""
+    """Streams metadata from one voter at a time, while enabled by `set_wanted`. `run` is its task."""
 
     def __init__(
         self,
@@ -64,10 +64,10 @@ class Observer:
         configured: Mapping[int, str],
         *,
         cluster_id: bytes | None,
-        on_news: Callable[[], None],
+        on_update: Callable[[], None],
     ) -> None:
         """`configured` has the host:port of voters by id, which are used until the metadata have the
-        addresses. `cluster_id` is the cluster of this data directory, or None. `on_news` is called after
+        addresses. `cluster_id` is the cluster of this data directory, or None. `on_update` is called after
         changes.
         """
         self.image: MetadataImage = EMPTY
@@ -78,16 +78,16 @@ class Observer:
         self._broker_id = broker_id
         self._configured = dict(configured)
         self._cluster_id = cluster_id
-        self._on_news = on_news
+        self._on_update = on_update
         self._wanted = asyncio.Event()
         self._stream: PeerStream | None = None
-        self._told: dict[int, str] = {}  # voters that were named by a broker that does not vote
+        self._reported_voters: dict[int, str] = {}  # voters that were named by a broker that does not vote
         self._leaderless_since: float | None = None
-        self._promised = 0  # the version that the voter has announced
+        self._announced_version = 0  # the version that the voter has announced
         self._last_waits: dict[str, str] = {}
         self._log_again_at = 0.0
 
-    def want(self, *, wanted: bool) -> None:
+    def set_wanted(self, *, wanted: bool) -> None:
         """Start or stop following a voter."""
         if wanted == self._wanted.is_set():
             return
@@ -103,8 +103,8 @@ class Observer:
         if self._stream is not None:
             self._stream.close()
 
-    def know(self, image: MetadataImage) -> None:
-        """Use a newer image from another source."""
+    def adopt_if_newer(self, image: MetadataImage) -> None:
+        """Adopt a metadata image from another source, if it is newer than the observed one."""
         if image.version > self.image.version:
             self.image = image
             self._cluster_id = self._cluster_id or image.cluster_id
@@ -117,9 +117,9 @@ class Observer:
         waits: dict[str, str] = {}
         while True:
             await self._wanted.wait()
-            candidates = self._candidates()
+            candidates = self._candidate_voters()
             if not candidates:
-                self._log_waits({"": "no voter is known"})
+                self._log_unavailable_voters({"": "no voter is known"})
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
             target = candidates[turn % len(candidates)]
@@ -134,12 +134,12 @@ class Observer:
                 continue
             waits[str(target.broker_id)] = why
             if len(waits) >= len(candidates):
-                self._log_waits(waits)
+                self._log_unavailable_voters(waits)
             await asyncio.sleep(RETRY_SECONDS)
 
-    def _candidates(self) -> list[Target]:
+    def _candidate_voters(self) -> list[Target]:
         """Return the known voters, and the configured ones, some of which may have become voters."""
-        known = {**self._configured, **self._told, **dict(voter_addresses(self.image))}
+        known = {**self._configured, **self._reported_voters, **dict(voter_addresses(self.image))}
         return [Target(key, address) for key, address in known.items() if key != self._broker_id]
 
     async def _follow(self, target: Target) -> str | None:
@@ -149,28 +149,30 @@ class Observer:
         except PeerRefused as refused:
             if self.image is EMPTY:
                 # A refusal is final: the identity of this broker contradicts the metadata of the cluster.
-                raise self._refusal(f"broker {target.broker_id} refuses the connection: {refused}") from None
+                raise self._directory_error(
+                    f"broker {target.broker_id} refuses the connection: {refused}"
+                ) from None
             return str(refused)
         except PeerUnreachable as error:
             return str(error)
         self._stream = stream
-        self._leaderless_since, self._promised = None, 0
+        self._leaderless_since, self._announced_version = None, 0
         has_served, why = False, "the stream broke"
         try:
             stream.send(Subscribe(self.image.version))
             while self._wanted.is_set():
-                is_late = self.image.version < self._promised
-                async with asyncio.timeout(WHOLE_SECONDS_MAX if is_late else SILENCE_SECONDS_MAX):
+                is_late = self.image.version < self._announced_version
+                async with asyncio.timeout(TRANSFER_SECONDS_MAX if is_late else SILENCE_SECONDS_MAX):
                     messages = await stream.receive()
                 for message in messages:
                     if isinstance(message, Refused):
-                        return self._refused(message)
-                    if not self._take(message):
+                        return self._handle_refusal(message)
+                    if not self._apply_message(message):
                         return (
                             f"broker {target.broker_id} sent no continuation of version {self.image.version}"
                         )
                 has_served = True
-                self._on_news()
+                self._on_update()
                 if self._is_leaderless():
                     why = "it knows no leader"
                     break
@@ -185,15 +187,15 @@ class Observer:
             event(_log, logging.INFO, "subscription_over", voter=target.broker_id, reason=why)
         return None if has_served else why
 
-    def _take(self, message: FromVoter) -> bool:
-        """Apply a message of a voter. Return False if it does not continue the image."""
+    def _apply_message(self, message: FromVoter) -> bool:
+        """Apply a voter's message to the image. Return False if earlier commands are missing."""
         match message:
             case SnapshotMessage(version, data):
                 try:
                     image = decode_snapshot(data)
                 except ValueError as error:
                     raise UnsupportedFormat(what=f"an image of the metadata: {error}") from None
-                self._belongs(image)
+                self._check_cluster_id(image)
                 if version > self.image.version:
                     self.image = image
             case Delta(after, entries):
@@ -203,10 +205,10 @@ class Observer:
                 for index, data in entries:
                     if index > image.version:
                         image, _ = apply(image, index, decode(data))
-                self._belongs(image)
+                self._check_cluster_id(image)
                 self.image = image
             case Progress(version, leader):
-                self._promised, self.leader = version, leader
+                self._announced_version, self.leader = version, leader
                 if leader is not None:
                     self._leaderless_since = None
                 elif self._leaderless_since is None:
@@ -217,13 +219,13 @@ class Observer:
         since = self._leaderless_since
         return since is not None and asyncio.get_running_loop().time() - since > LEADERLESS_SECONDS_MAX
 
-    def _refused(self, refused: Refused) -> str:
+    def _handle_refusal(self, refused: Refused) -> str:
         if refused.for_good:
-            raise self._refusal(refused.reason)
-        self._told.update(refused.voters)
+            raise self._directory_error(refused.reason)
+        self._reported_voters.update(refused.voters)
         return refused.reason
 
-    def _belongs(self, image: MetadataImage) -> None:
+    def _check_cluster_id(self, image: MetadataImage) -> None:
         """Refuse the metadata of another cluster, which would delete all partitions of this data
         directory.
         """
@@ -232,14 +234,14 @@ class Observer:
         if image.cluster_id != self._cluster_id:
             found = "none" if image.cluster_id is None else image.cluster_id.hex()
             known = "none" if self._cluster_id is None else self._cluster_id.hex()
-            raise self._refusal(f"it belongs to cluster {known}, but the voters to cluster {found}")
+            raise self._directory_error(f"it belongs to cluster {known}, but the voters to cluster {found}")
 
-    def _refusal(self, reason: str) -> NotADataDirectory:
+    def _directory_error(self, reason: str) -> NotADataDirectory:
         return NotADataDirectory(path=str(self._directory.path), reason=reason)
 
-    def _log_waits(self, waits: dict[str, str]) -> None:
+    def _log_unavailable_voters(self, waits: dict[str, str]) -> None:
         now = asyncio.get_running_loop().time()
         if waits == self._last_waits and now < self._log_again_at:
             return
-        self._last_waits, self._log_again_at = dict(waits), now + TELL_SECONDS
+        self._last_waits, self._log_again_at = dict(waits), now + LOG_SECONDS
         event(_log, logging.INFO, "no_voter_serves", brokers=waits)

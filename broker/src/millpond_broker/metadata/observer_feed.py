@@ -22,7 +22,7 @@ from millpond_broker.peers.port import PeerStream, StreamClosed
 
 _log: Final = logging.getLogger(__name__)
 
-AT_SECONDS: Final = 0.5
+PROGRESS_SECONDS: Final = 0.5
 """The interval at which a voter reports its position, which also shows that it is alive."""
 COMMANDS_BYTES_MAX: Final = 1 << 20
 """The limit for the commands in one message, unless a single command is larger. They fit into one frame."""
@@ -31,14 +31,14 @@ FIRST_SECONDS_MAX: Final = 2.0
 
 
 class Subscriptions:
-    """Serves the observers of one broker. `serve` handles one stream."""
+    """Streams committed metadata from this voter to its observers. `serve` handles one stream."""
 
     def __init__(self, metadata: Metadata, broker_id: int, directory_id: str) -> None:
         self._metadata = metadata
         self._broker_id = broker_id
         self._directory_id = directory_id
         # The last whole image that was sent, which is shared by brokers that start together.
-        self._whole = SnapshotMessage(0, b"")
+        self._last_snapshot = SnapshotMessage(0, b"")
 
     async def serve(self, stream: PeerStream) -> None:
         """Send committed metadata until the stream ends."""
@@ -48,14 +48,16 @@ class Subscriptions:
     async def _serve(self, stream: PeerStream) -> None:
         async with asyncio.timeout(FIRST_SECONDS_MAX):
             first = (await stream.receive())[0]
-        refusal = self._refusal(stream)
+        refusal = self._refusal_for(stream)
         if refusal is not None or not isinstance(first, Subscribe):
             stream.send(refusal or Refused("the first message must be the position to start from"))
             async with asyncio.timeout(FIRST_SECONDS_MAX):
                 await stream.receive()  # let the peer read the refusal before the stream is closed
             return
         # This function owns the task, which has ended when it returns.
-        sending = asyncio.Task(self._send(stream, first.after), name=f"metadata to {stream.peer.broker_id}")
+        sending = asyncio.Task(
+            self._send_updates(stream, first.after), name=f"metadata to {stream.peer.broker_id}"
+        )
         try:
             while True:
                 await stream.receive()  # waits for the end: the observer sends nothing more
@@ -63,7 +65,7 @@ class Subscriptions:
             sending.cancel()
             await asyncio.wait([sending])
 
-    def _refusal(self, stream: PeerStream) -> Refused | None:
+    def _refusal_for(self, stream: PeerStream) -> Refused | None:
         """Refuse a broker whose id belongs to another data directory (rule 12). A broker without a cluster is
         accepted if its id is not known.
         """
@@ -73,11 +75,11 @@ class Subscriptions:
         if disk != peer.directory_id:
             reason = f"broker id {peer.broker_id} belongs to data directory {disk}, not {peer.directory_id}"
             return Refused(f"{reason}: a broker with a new disk needs a new id", for_good=True)
-        if not votes(image, self._broker_id, self._directory_id):
+        if not is_voter_in(image, self._broker_id, self._directory_id):
             return Refused(f"broker {self._broker_id} does not vote", voter_addresses(image))
         return None
 
-    async def _send(self, stream: PeerStream, known: int) -> None:
+    async def _send_updates(self, stream: PeerStream, known: int) -> None:
         changed = asyncio.Event()
 
         def follow(_image: MetadataImage) -> None:
@@ -90,14 +92,14 @@ class Subscriptions:
             while True:
                 changed.clear()
                 image = self._metadata.image
-                if not votes(image, self._broker_id, self._directory_id):
+                if not is_voter_in(image, self._broker_id, self._directory_id):
                     return
-                for message in self._news(image, known):
+                for message in self._updates_since(image, known):
                     stream.send(message)
                 known = max(known, image.version)
                 stream.send(Progress(image.version, self._metadata.log.leader))
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(AT_SECONDS):
+                    async with asyncio.timeout(PROGRESS_SECONDS):
                         await changed.wait()
         except Exception as error:  # the top level of a task: a bug must end only this stream
             event(_log, logging.ERROR, "subscription_failed", peer=stream.peer.broker_id, trace=error)
@@ -105,20 +107,25 @@ class Subscriptions:
             end()
             stream.close()
 
-    def _news(self, image: MetadataImage, known: int) -> Sequence[SnapshotMessage | Delta]:
-        """Return everything between the known version and this image."""
+    def _updates_since(self, image: MetadataImage, known: int) -> Sequence[SnapshotMessage | Delta]:
+        """Return the messages that bring an observer from version `known` up to `image`."""
         if known >= image.version:
             return []
-        commands = self._commands(image, known)
+        commands = self._deltas_since(image, known)
         if commands is not None:
             return commands
-        if self._whole.version > known and (since := self._commands(image, self._whole.version)) is not None:
-            return [self._whole, *since]
-        self._whole = SnapshotMessage(image.version, encode_snapshot(image))
-        return [self._whole]
+        if (
+            self._last_snapshot.version > known
+            and (since := self._deltas_since(image, self._last_snapshot.version)) is not None
+        ):
+            return [self._last_snapshot, *since]
+        self._last_snapshot = SnapshotMessage(image.version, encode_snapshot(image))
+        return [self._last_snapshot]
 
-    def _commands(self, image: MetadataImage, known: int) -> list[Delta] | None:
-        """Return the commands, or None if they are no longer kept or cannot be passed on."""
+    def _deltas_since(self, image: MetadataImage, known: int) -> list[Delta] | None:
+        """Return the commands after version `known` as messages, or None if they are no longer kept or cannot
+        be passed on.
+        """
         messages: list[Delta] = []
         after, entries, size = known, list[tuple[int, bytes]](), 0
         try:
@@ -141,7 +148,7 @@ class Subscriptions:
         return messages if after == image.version else None
 
 
-def votes(image: MetadataImage, broker_id: int, directory_id: str) -> bool:
+def is_voter_in(image: MetadataImage, broker_id: int, directory_id: str) -> bool:
     """Whether the broker with this data directory is a voter."""
     voter = image.voters.get(broker_id)
     return voter is not None and voter.directory_id == directory_id

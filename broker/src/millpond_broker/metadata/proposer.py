@@ -38,7 +38,7 @@ ATTEMPT_SECONDS_MAX: Final = 3.0
 
 
 class Proposing(Protocol):
-    """The interface for changing metadata."""
+    """Reads the cluster's metadata, and proposes changes to it."""
 
     @property
     def image(self) -> MetadataImage:
@@ -56,8 +56,8 @@ class Deposed(Exception):
 
 
 class Metadata:
-    """Implements `Proposing` with this broker's metadata log and with requests to the leader of the
-    voters.
+    """This broker's access to the cluster's metadata: it reads the local image, and sends changes to the Raft
+    leader. Implements `Proposing`.
     """
 
     def __init__(
@@ -77,7 +77,7 @@ class Metadata:
         self._next_sequence = 1
         # Each event is used once: it is set by the next change and then replaced.
         self._changed = asyncio.Event()
-        self._end = log.subscribe(self._follow)
+        self._end = log.subscribe(self._on_new_image)
 
     @property
     def image(self) -> MetadataImage:
@@ -85,7 +85,9 @@ class Metadata:
         return self.log.image
 
     def subscribe(self, callback: Callable[[MetadataImage], None]) -> Callable[[], None]:
-        """Subscribe as by `MetadataLog.subscribe`."""
+        """Call `callback` with each new image, as `MetadataLog.subscribe` does. Return a function that
+        unsubscribes.
+        """
         return self.log.subscribe(callback)
 
     async def close(self) -> None:
@@ -113,10 +115,10 @@ class Metadata:
             await self._changed.wait()
         return self.image
 
-    async def _reached(self, version: int) -> None:
+    async def _wait_for_version(self, version: int) -> None:
         await self.wait(lambda image: image.version >= version)
 
-    def _follow(self, _image: MetadataImage) -> None:
+    def _on_new_image(self, _image: MetadataImage) -> None:
         self._changed.set()
         self._changed = asyncio.Event()
         if self._client is not None:
@@ -125,20 +127,20 @@ class Metadata:
     # --- proposals --------------------------------------------------------------------------------------
 
     async def propose(self, command: Command, timeout: float = PROPOSE_SECONDS_MAX) -> object:
-        """Implements `Proposing`."""
+        """Apply a command exactly once, retrying across changes of leader. See `Proposing.propose`."""
         attempts = _Attempts(type(command).__name__, timeout)
         try:
             async with asyncio.timeout(timeout):
                 while True:
-                    envelope = await self._named(command, None)
+                    envelope = await self._new_envelope(command, None)
                     try:
-                        outcome = await self._until_settled(envelope, attempts)
+                        outcome = await self._propose_until_decided(envelope, attempts)
                         attempts.is_under_way = True  # it was applied, but this broker has not seen it yet
-                        await self._reached(outcome.index)
+                        await self._wait_for_version(outcome.index)
                     finally:
-                        self._settled(envelope.sequence)
-                    if not self._was_stale(outcome, envelope):
-                        return _value(outcome)
+                        self._release_sequence(envelope.sequence)
+                    if not self._had_stale_epoch(outcome, envelope):
+                        return _value_or_raise(outcome)
                     attempts.is_under_way = attempts.is_unknown = False  # refused permanently
         except TimeoutError:
             raise attempts.error() from None
@@ -148,23 +150,24 @@ class Metadata:
         attempts = _Attempts(type(command).__name__, timeout)
         try:
             async with asyncio.timeout(timeout):
-                envelope = await self._named(command, epoch)
+                envelope = await self._new_envelope(command, epoch)
                 try:
                     while self.log.term == epoch:
                         attempts.is_under_way = True
                         outcome = await self.log.propose_for(envelope, timeout)
                         if isinstance(outcome, Ok):
-                            return _value(outcome)
-                        attempts.note(outcome)
+                            return _value_or_raise(outcome)
+                        attempts.record_failure(outcome)
                         if isinstance(outcome, NotApplied) and self.log.term == epoch:
                             raise attempts.error()
                 finally:
-                    self._settled(envelope.sequence)
+                    self._release_sequence(envelope.sequence)
         except TimeoutError:
             raise attempts.error() from None
         raise Deposed(f"broker {self._broker_id} led in term {epoch}, and now in {self.log.term or 'none'}")
 
-    async def _named(self, command: Command, epoch: int | None) -> Envelope:
+    async def _new_envelope(self, command: Command, epoch: int | None) -> Envelope:
+        """Wait for a free slot, and wrap the command in an envelope with the next sequence number."""
         while (
             self._in_flight and self._next_sequence - next(iter(self._in_flight)) >= PROPOSALS_IN_FLIGHT_MAX
         ):
@@ -175,12 +178,12 @@ class Metadata:
         epoch = self.image.controller_epoch if epoch is None else epoch
         return Envelope(self._proposer, sequence, epoch, command)
 
-    def _settled(self, sequence: int) -> None:
+    def _release_sequence(self, sequence: int) -> None:
         del self._in_flight[sequence]
         self._changed.set()
         self._changed = asyncio.Event()
 
-    def _was_stale(self, outcome: Ok, envelope: Envelope) -> bool:
+    def _had_stale_epoch(self, outcome: Ok, envelope: Envelope) -> bool:
         """Whether a proposal was refused only because of the epoch of a deposed controller."""
         error = outcome.result.error if isinstance(outcome.result, Refused) else None
         return (
@@ -189,7 +192,7 @@ class Metadata:
             and envelope.controller_epoch < self.image.controller_epoch
         )
 
-    async def _until_settled(self, envelope: Envelope, attempts: _Attempts) -> Ok:
+    async def _propose_until_decided(self, envelope: Envelope, attempts: _Attempts) -> Ok:
         """Repeat a proposal until it is decided. Raises BrokerNotReady or OperationTimeout if the leader
         cannot replicate it.
         """
@@ -201,17 +204,17 @@ class Metadata:
                 outcome = await self.log.propose_for(envelope, attempts.timeout)
                 is_final = self.log.term == term
             else:
-                outcome, is_final = await self._ask(envelope, attempts)
+                outcome, is_final = await self._send_to_leader(envelope, attempts)
             if isinstance(outcome, Ok):
                 return outcome
-            attempts.note(outcome)
+            attempts.record_failure(outcome)
             if is_final and isinstance(outcome, NotApplied):
                 raise attempts.error()
             with suppress(TimeoutError):
                 async with asyncio.timeout(RETRY_SECONDS):
                     await changed.wait()
 
-    async def _ask(self, envelope: Envelope, attempts: _Attempts) -> tuple[ProposeOutcome, bool]:
+    async def _send_to_leader(self, envelope: Envelope, attempts: _Attempts) -> tuple[ProposeOutcome, bool]:
         """Send a proposal to the leader of the voters. Return the outcome, and whether that broker was the
         leader.
         """
@@ -244,7 +247,7 @@ class _Attempts:
         self._what = what
         self._reason = f"no outcome within {timeout} s"
 
-    def note(self, outcome: NotApplied | Unknown) -> None:
+    def record_failure(self, outcome: NotApplied | Unknown) -> None:
         self._reason = outcome.reason
         self.is_under_way = False
         self.is_unknown |= isinstance(outcome, Unknown)
@@ -255,7 +258,7 @@ class _Attempts:
         return BrokerNotReady(reason=f"metadata cannot change: {self._reason}")
 
 
-def _value(outcome: Ok) -> object:
+def _value_or_raise(outcome: Ok) -> object:
     if isinstance(outcome.result, Refused):
         raise outcome.result.error
     return outcome.result.value

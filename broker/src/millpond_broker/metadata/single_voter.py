@@ -49,18 +49,20 @@ COMPACT_RETRIES: Final = 16
 
 @dataclass(frozen=True, kw_only=True)
 class SoloOptions:
-    """Limits of the log."""
+    """Limits on the proposals in flight and on the journal's growth, for a single voter."""
 
     in_flight_max: int = PROPOSALS_IN_FLIGHT_MAX
     compact_entries: int = 4096
     """The number of entries after which the next snapshot is taken. A start replays up to this many, and up
     to twice as many are kept in memory."""
     compact_bytes: int = 16 << 20
-    """The same limit for the size of the journal's file, in case entries are large."""
+    """The growth of the journal's file after which the next snapshot is taken, in case entries are large."""
 
 
 class SoloMetadataLog(VoterLogBase):
-    """Implements `MetadataLog` for a single voter. Created by `open`."""
+    """The `MetadataLog` of a single voter: a command is committed once it is synced to the local journal.
+    Created by `open`.
+    """
 
     _FIRST_STEP = "written"
 
@@ -111,7 +113,7 @@ class SoloMetadataLog(VoterLogBase):
         opened: list[Store] = []  # kept here, so that it is closed after a cancellation
         voter, cluster_id = Voter(broker_id, directory_id), new_id()
         try:
-            image = await run_blocking(lambda: _start(files, directory, voter, cluster_id, opened))
+            image = await run_blocking(lambda: _open_in_new_term(files, directory, voter, cluster_id, opened))
         except BaseException:  # closes the descriptor in every case; re-raised
             for store in opened:
                 store.journal.abandon()
@@ -153,7 +155,7 @@ class SoloMetadataLog(VoterLogBase):
         )
 
     def snapshot(self) -> Snapshot:
-        return _snapshot(self._store, self._image)
+        return _make_snapshot(self._store, self._image)
 
     async def close(self) -> None:
         self._closing = True
@@ -210,14 +212,14 @@ class SoloMetadataLog(VoterLogBase):
             for index, data in enumerate(queue.values(), start=first)
         ]
         try:
-            await self._run_blocking(lambda: _append(self._store, entries))
+            await self._run_blocking(lambda: _append_and_sync(self._store, entries))
         except StorageFull as error:
             for outcome in self._writing:
                 settle(outcome, NotApplied(str(error)))
             self._writing = []
             return
         results = self._apply(entries)
-        self._watchers.tell(self._image)
+        self._watchers.notify(self._image)
         for outcome, entry, result in zip(self._writing, entries, results, strict=True):
             settle(outcome, Ok(entry.index, result))
         self._writing = []
@@ -238,7 +240,7 @@ class SoloMetadataLog(VoterLogBase):
         ):
             return
         try:
-            await self._run_blocking(lambda: store.compact(_snapshot(store, image)))
+            await self._run_blocking(lambda: store.compact(_make_snapshot(store, image)))
             self._compact_index_at = image.version + options.compact_entries
         except (OSError, StorageFull) as error:
             event(_log, logging.WARNING, "metadata_not_compacted", error=str(error))
@@ -262,12 +264,12 @@ class SoloMetadataLog(VoterLogBase):
 # --- on the disk thread ----------------------------------------------------------------------------------
 
 
-def _start(
+def _open_in_new_term(
     files: Files, directory: Path, voter: Voter, cluster_id: bytes, opened: list[Store]
 ) -> MetadataImage:
     with storage_errors(directory):
         if not is_formatted(files, directory):
-            _format(files, directory, voter, cluster_id)
+            _format_new_cluster(files, directory, voter, cluster_id)
         store = Store.open(files, directory)
         opened.append(store)
         image = replayed(store)
@@ -284,11 +286,11 @@ def _start(
             )
         term = max(store.journal.term, image.controller_epoch) + 1
         store.journal.set_term(term, str(voter.broker_id))
-    _tell(store)
+    _log_repairs(store)
     return image
 
 
-def _format(files: Files, directory: Path, voter: Voter, cluster_id: bytes) -> None:
+def _format_new_cluster(files: Files, directory: Path, voter: Voter, cluster_id: bytes) -> None:
     """Create the metadata of a new cluster. A data directory that has lost its metadata is refused, because
     its logs would belong to no topic and be deleted.
     """
@@ -302,7 +304,9 @@ def _format(files: Files, directory: Path, voter: Voter, cluster_id: bytes) -> N
 
 
 def replayed(store: Store) -> MetadataImage:
-    """Return the image from the snapshot and the journal. With a single voter, all entries are committed."""
+    """Rebuild the metadata image by applying the journal to the snapshot. With a single voter, all entries
+    are committed.
+    """
     image = EMPTY
     if store.snapshot is not None:
         try:
@@ -316,19 +320,19 @@ def replayed(store: Store) -> MetadataImage:
     return image
 
 
-def _append(store: Store, entries: list[Entry]) -> None:
+def _append_and_sync(store: Store, entries: list[Entry]) -> None:
     store.journal.append(entries)
     store.journal.sync()
-    store.journal.note_commit(entries[-1].index)
+    store.journal.set_commit_index(entries[-1].index)
 
 
-def _snapshot(store: Store, image: MetadataImage) -> Snapshot:
+def _make_snapshot(store: Store, image: MetadataImage) -> Snapshot:
     term = store.journal.term_at(image.version)
     assert term is not None, "the journal has the last applied entry, or begins after it"
     return Snapshot(image.version, term, encode_snapshot(image))
 
 
-def _tell(store: Store) -> None:
+def _log_repairs(store: Store) -> None:
     if store.journal.cut_bytes:
         event(_log, logging.WARNING, "metadata_journal_cut", cut_bytes=store.journal.cut_bytes)
     if store.damaged_snapshots:

@@ -73,7 +73,9 @@ def _format(files: Files, directory: Path, base: Base, entries: Sequence[Entry])
 
 @dataclass
 class Store:
-    """An open metadata directory. It must be used by one thread at a time."""
+    """A voter's metadata on disk: its open journal and its latest snapshot. It must be used by one thread at
+    a time.
+    """
 
     files: Files
     home: Path
@@ -85,12 +87,14 @@ class Store:
 
     @classmethod
     def open(cls, files: Files, directory: Path) -> Store:
-        """Open the directory. Raises JournalDamaged without having changed any entry, and OSError."""
+        """Open the journal, and load the snapshot that it continues. Raises JournalDamaged without having
+        changed any entry, and OSError.
+        """
         home = directory / METADATA
         files.sync_directory(directory)  # a format may have been killed between its rename and sync
         journal = Journal.open(files, home)
         try:
-            return _aligned(files, home, journal)
+            return _match_snapshot_to_journal(files, home, journal)
         except BaseException:  # closes the descriptor in every case; re-raised
             journal.abandon()
             raise
@@ -123,7 +127,7 @@ class Store:
             remove_other_snapshots(self.files, self.home, {snapshot.last_index})
 
 
-def _aligned(files: Files, home: Path, journal: Journal) -> Store:
+def _match_snapshot_to_journal(files: Files, home: Path, journal: Journal) -> Store:
     """Find the latest valid snapshot that the journal continues without a gap, or use the journal alone if it
     begins with the first entry. A crash after the rename of a snapshot leaves no gap.
     """

@@ -27,7 +27,7 @@ class RunBlocking(Protocol):
     """Runs blocking calls off the event loop, one after another."""
 
     def __call__(self, call: Callable[[], T], /) -> Awaitable[T]:
-        """Return or raise what `call()` does."""
+        """Run `call` off the event loop, and return its result or raise its error."""
 
 
 class VoterLogBase(ABC):
@@ -36,7 +36,7 @@ class VoterLogBase(ABC):
     """
 
     _FIRST_STEP: ClassVar[str]
-    """What is done to a proposal first, for the reason of a time-out: "written" or "sent"."""
+    """The verb for a proposal's first step in time-out messages: "written" or "sent"."""
 
     def __init__(self, image: MetadataImage, proposer: bytes, in_flight_max: int) -> None:
         self._image = image
@@ -90,12 +90,14 @@ class VoterLogBase(ABC):
 
     @abstractmethod
     def _withdraw(self, outcome: PendingOutcome) -> bool:
-        """Take back a proposal if that is still possible, and return whether it was."""
+        """Cancel a proposal that has not been written or sent yet. Return whether it was cancelled."""
 
     async def _propose(
         self, envelope: Callable[[], Envelope], sequence: int, timeout: float
     ) -> ProposeOutcome:
-        """`envelope` is called only when it is the proposal's turn."""
+        """Wait for a free slot, submit the proposal, and return its outcome. `envelope` is called only once
+        the slot is acquired.
+        """
         outcome: PendingOutcome | None = None
         try:
             async with asyncio.timeout(timeout):

@@ -43,7 +43,7 @@ BARRIER_SECONDS_MAX: Final = 10.0
 
 @dataclass(frozen=True, kw_only=True)
 class GroupOptions:
-    """Limits of the log."""
+    """The limits and timing of a metadata log that several voters replicate."""
 
     voter: VoterOptions = field(default_factory=VoterOptions)
     in_flight_max: int = PROPOSALS_IN_FLIGHT_MAX
@@ -55,7 +55,7 @@ class GroupOptions:
 
 
 class GroupMetadataLog(VoterLogBase):
-    """Implements `MetadataLog` for one of several voters. Created by `open`."""
+    """The `MetadataLog` of one of several voters, replicated with Raft. Created by `open`."""
 
     _FIRST_STEP = "sent"
 
@@ -148,7 +148,7 @@ class GroupMetadataLog(VoterLogBase):
                 thread.stop(0)
             raise
         self = cls(thread, links, new_id(), run_blocking=run_blocking, options=options)
-        thread.start(links, on_progress=self._hand_on, on_failed=self._hand_on_failure)
+        thread.start(links, on_progress=self._forward_progress, on_failed=self._forward_failure)
         return self
 
     # --- interface --------------------------------------------------------------------------------------
@@ -163,7 +163,9 @@ class GroupMetadataLog(VoterLogBase):
         return self._leader
 
     async def barrier(self, timeout: float) -> int:
-        """Implements `MetadataLog`. Callers that arrive while a barrier is in progress share the next one."""
+        """Return a version that includes everything committed before the call. Callers that arrive while a
+        barrier is in progress share the next one.
+        """
         if self._failure is not None:
             raise MetadataLogFailed(str(self._failure))
         waiter: asyncio.Future[int] = self._loop.create_future()
@@ -187,11 +189,11 @@ class GroupMetadataLog(VoterLogBase):
         return Snapshot(self._image.version, self._image_term, encode_snapshot(self._image))
 
     def hand_over(self) -> None:
-        """If this voter leads, try to let another one lead. Nothing happens if no other voter can."""
+        """Try to transfer Raft leadership. Does nothing unless this voter leads and another can take over."""
         self._thread.hand_over()
 
     async def close(self) -> None:
-        """Implements `MetadataLog`. Also tries to let another voter lead, and closes the links."""
+        """Try to transfer leadership, then stop the voter's thread and close its files and links."""
         if self._closing:
             return
         self._closing = True
@@ -202,7 +204,7 @@ class GroupMetadataLog(VoterLogBase):
 
         await self._run_blocking(stop)
         await asyncio.sleep(0)  # lets the last results of the thread be processed
-        self._give_up_waiting("the metadata log is closed")
+        self._settle_waiting_as_unknown("the metadata log is closed")
         if self._barriers is not None:
             await asyncio.wait([self._barriers])
 
@@ -228,7 +230,7 @@ class GroupMetadataLog(VoterLogBase):
                 else:
                     waiter.set_exception(BrokerNotReady(reason=f"no barrier: {outcome.reason}"))
 
-    def _take(self, progress: Progress) -> None:
+    def _apply_progress(self, progress: Progress) -> None:
         """Process the results of the voter's thread: first everything that is visible, then the outcomes."""
         self._image, self._image_term = progress.image, progress.image_term
         self._term, self._leader = progress.term, progress.leader
@@ -240,26 +242,26 @@ class GroupMetadataLog(VoterLogBase):
                 if len(self._committed) == self._options.committed_kept:
                     self._committed_from = self._committed[0].index + 1
                 self._committed.append(entry)
-        self._watchers.tell(self._image)
+        self._watchers.notify(self._image)
         for done, outcome in progress.outcomes:
             done(outcome)
 
     def _fail(self, error: Exception) -> None:
         self._failure = error
         self._term = 0
-        self._give_up_waiting(f"the metadata log failed: {error}")
+        self._settle_waiting_as_unknown(f"the metadata log failed: {error}")
         self._has_failed.set()
 
-    def _give_up_waiting(self, reason: str) -> None:
+    def _settle_waiting_as_unknown(self, reason: str) -> None:
         for outcome in list(self._waiting):
             settle(outcome, Unknown(reason))
 
     # --- on the voter's thread ----------------------------------------------------------------------------
 
-    def _hand_on(self, progress: Progress) -> None:
+    def _forward_progress(self, progress: Progress) -> None:
         with suppress(RuntimeError):  # the event loop is closed, so nothing waits for it
-            self._loop.call_soon_threadsafe(self._take, progress)
+            self._loop.call_soon_threadsafe(self._apply_progress, progress)
 
-    def _hand_on_failure(self, error: Exception) -> None:
+    def _forward_failure(self, error: Exception) -> None:
         with suppress(RuntimeError):  # as above
             self._loop.call_soon_threadsafe(self._fail, error)

@@ -1,4 +1,4 @@
-"""Implements AccessService."""
+"""The gRPC handlers of AccessService: tokens and users."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from millpond_broker.rpc.calls import unary
 
 
 class AccessService:
-    """Tokens and users."""
+    """Creates, lists and removes tokens and users, and tells callers who they are."""
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
 
     def handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
-        """Return the methods by name."""
+        """Return the gRPC handlers by method name."""
         return {
             "Identify": unary(pb.IdentifyRequest, self._identify),
             "CreateToken": unary(pb.CreateTokenRequest, self._create_token),

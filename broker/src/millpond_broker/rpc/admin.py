@@ -1,4 +1,4 @@
-"""Implements AdminService."""
+"""The gRPC handlers of AdminService: topics, replicas, voters and queues."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from millpond_broker.core.metadata.apply import MetadataImage, TopicImage
 from millpond_broker.core.queues.settings import DEFAULTS, shown_pairs
 from millpond_broker.rpc.calls import unary
 from millpond_broker.rpc.convert import topic_message
-from millpond_broker.rpc.gate import meter, sees_cluster, sees_group, visible
+from millpond_broker.rpc.gate import meter, sees_cluster, sees_group, visible_metadata
 from millpond_broker.serving.admin_replicas import LedPartition
 
 CHANGE_BYTES_MAX: Final = 512 << 10
@@ -24,13 +24,13 @@ as large."""
 
 
 class AdminService:
-    """Changes topics, replicas and voters."""
+    """Serves administrative requests about topics, replicas, voters and queues."""
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
 
     def handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
-        """Return the methods by name."""
+        """Return the gRPC handlers by method name."""
         return {
             "CreateTopic": unary(admin_pb2.CreateTopicRequest, self._create, CHANGE_BYTES_MAX),
             "DeleteTopic": unary(admin_pb2.DeleteTopicRequest, self._delete, CHANGE_BYTES_MAX),
@@ -116,11 +116,15 @@ class AdminService:
         elected, version = await self._broker.topics().replicas.elect(
             request.name, tuple(request.partitions), unclean=request.unclean
         )
-        return admin_pb2.ElectLeadersResponse(elected=_led(elected), version=version)
+        return admin_pb2.ElectLeadersResponse(elected=_led_partition_messages(elected), version=version)
 
     async def _drain(self, request: admin_pb2.DrainBrokerRequest) -> admin_pb2.DrainBrokerResponse:
         moved, remaining, version = await self._broker.topics().replicas.drain(request.broker_id)
-        return admin_pb2.DrainBrokerResponse(moved=_led(moved), remaining=_led(remaining), version=version)
+        return admin_pb2.DrainBrokerResponse(
+            moved=_led_partition_messages(moved),
+            remaining=_led_partition_messages(remaining),
+            version=version,
+        )
 
     async def _set_leaving(self, request: admin_pb2.SetLeavingRequest) -> admin_pb2.BrokersResponse:
         version = await self._broker.topics().replicas.set_leaving(request.broker_ids)
@@ -138,10 +142,10 @@ class AdminService:
         return _voters_response(await self._broker.voters().remove(request.broker_id))
 
     async def _list_queues(self, _request: admin_pb2.ListQueuesRequest) -> admin_pb2.ListQueuesResponse:
-        image = visible(self._broker.metadata())
+        image = visible_metadata(self._broker.metadata())
         return admin_pb2.ListQueuesResponse(
             queues=[
-                _queue(topic, group)
+                _queue_message(topic, group)
                 for topic in sorted(image.topics.values(), key=lambda topic: topic.name)
                 for group in topic.queues
                 if sees_group(group)
@@ -162,7 +166,7 @@ class AdminService:
             tuple(request.unset),
             may_create=request.may_create,
         )
-        return admin_pb2.QueueResponse(queue=_queue(topic, request.group), version=version)
+        return admin_pb2.QueueResponse(queue=_queue_message(topic, request.group), version=version)
 
     async def _delete_queue(self, request: admin_pb2.DeleteQueueRequest) -> admin_pb2.QueuesChanged:
         version = await self._broker.queues().registry.delete(request.topic, request.group)
@@ -176,7 +180,7 @@ class AdminService:
         return admin_pb2.QueuesChanged(version=version)
 
 
-def _queue(topic: TopicImage, group: str) -> admin_pb2.Queue:
+def _queue_message(topic: TopicImage, group: str) -> admin_pb2.Queue:
     settings = dict(shown_pairs(topic.queues.get(group, DEFAULTS)))  # the queue may have been deleted again
     if not sees_group(group, Operation.ADMINISTER):
         settings.pop("webhook", None)  # the addresses of many services are secrets
@@ -187,7 +191,7 @@ def _voters_response(image: MetadataImage) -> admin_pb2.VotersResponse:
     return admin_pb2.VotersResponse(voters=image.voters, version=image.version)
 
 
-def _led(partitions: Sequence[LedPartition]) -> list[admin_pb2.LedPartition]:
+def _led_partition_messages(partitions: Sequence[LedPartition]) -> list[admin_pb2.LedPartition]:
     return [
         admin_pb2.LedPartition(topic=item.topic, partition=item.partition, leader=item.leader or 0)
         for item in partitions

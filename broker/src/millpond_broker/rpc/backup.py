@@ -1,4 +1,4 @@
-"""Implements BackupService."""
+"""The gRPC handlers of BackupService: backing a cluster up, and restoring it."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from millpond_broker.rpc.calls import MESSAGE_BYTES_MAX, unary
 
 
 class BackupService:
-    """Reads what a backup needs besides records, and restores from a backup."""
+    """Exports metadata, queue progress and scheduled messages, and restores records and queue progress."""
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
 
     def handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
-        """Return the methods by name."""
+        """Return the gRPC handlers by method name."""
         return {
             "ReadMetadata": unary(pb.ReadMetadataRequest, self._read_metadata),
             "ReadProgress": unary(pb.ReadProgressRequest, self._read_progress),
@@ -47,8 +47,11 @@ class BackupService:
             cluster_id=image.cluster_id or b"",
             version=current.version,
             has_withdrawals=image.access.has_withdrawals,
-            topics=[pb.StoredTopic(topic_id=topic.topic_id, request=_topic(topic)) for topic in topics],
-            queues=_queues(topics),
+            topics=[
+                pb.StoredTopic(topic_id=topic.topic_id, request=_create_topic_request(topic))
+                for topic in topics
+            ],
+            queues=_alter_queue_requests(topics),
             queue_defaults=[
                 QueueDefaults(pattern=pattern, settings=dict(to_pairs(settings)))
                 for pattern, settings in image.queue_defaults.items()
@@ -82,7 +85,8 @@ class BackupService:
         offset = request.offset if request.HasField("offset") else None
         found, next_offset = await self._broker.schedules().waiting(request.partition, offset)
         messages = [
-            pb.WaitingMessage(number=number, message=_message(message)) for number, message in found.items()
+            pb.WaitingMessage(number=number, message=_message_to_schedule(message))
+            for number, message in found.items()
         ]
         return pb.StoredScheduled(messages=messages, next_offset=next_offset)
 
@@ -101,7 +105,7 @@ class BackupService:
         return pb.RestoreProgressResponse()
 
 
-def _topic(topic: TopicImage) -> CreateTopicRequest:
+def _create_topic_request(topic: TopicImage) -> CreateTopicRequest:
     return CreateTopicRequest(
         name=topic.name,
         partitions=len(topic.partitions),
@@ -111,14 +115,14 @@ def _topic(topic: TopicImage) -> CreateTopicRequest:
     )
 
 
-def _queues(topics: Iterable[TopicImage]) -> Iterator[AlterQueueRequest]:
+def _alter_queue_requests(topics: Iterable[TopicImage]) -> Iterator[AlterQueueRequest]:
     for topic in topics:
         for group, settings in topic.queues.items():
             pairs = {key: text for key, text in to_pairs(settings) if key not in REFUSED}
             yield AlterQueueRequest(topic=topic.name, group=group, set=pairs, may_create=True)
 
 
-def _message(message: Message) -> schedules_pb2.MessageToSchedule:
+def _message_to_schedule(message: Message) -> schedules_pb2.MessageToSchedule:
     cron = schedules_pb2.CronTimes(expression=message.cron, timezone=message.timezone)
     ttl_ms = message.ttl_ms
     return schedules_pb2.MessageToSchedule(

@@ -1,4 +1,4 @@
-"""Converts errors and metadata to messages."""
+"""Converts errors and metadata to protobuf messages."""
 
 from __future__ import annotations
 
@@ -38,24 +38,29 @@ _STATES: Final = {
 
 
 def error_detail(error: MillpondError) -> errors_pb2.ErrorDetail:
-    """Convert an error. Facts become text of up to TEXT_BYTES_MAX; those that are None are omitted."""
+    """Convert an error to its protobuf form. Facts become text of up to TEXT_BYTES_MAX; those that are None
+    are omitted.
+    """
     prefix = prefix_of_caller()
     facts = {
-        name: bounded(_told(str(value.value) if isinstance(value, enum.Enum) else str(value), prefix))
+        name: truncate_text(
+            _strip_tenant_prefix(str(value.value) if isinstance(value, enum.Enum) else str(value), prefix)
+        )
         for name, value in error.facts().items()
         if value is not None
     }
     code = errors_pb2.ErrorCode.Name(error.number) and error.number
-    return errors_pb2.ErrorDetail(code=code, message=bounded(_told(str(error), prefix)), facts=facts)  # type: ignore[arg-type]  # a number of the enum
+    message = truncate_text(_strip_tenant_prefix(str(error), prefix))
+    return errors_pb2.ErrorDetail(code=code, message=message, facts=facts)  # type: ignore[arg-type]  # a number of the enum
 
 
-def _told(text: str, prefix: str) -> str:
+def _strip_tenant_prefix(text: str, prefix: str) -> str:
     """Remove the tenant's prefix from the names in a text."""
     return re.sub(rf"(?<![\w.-]){re.escape(prefix)}", "", text) if prefix else text
 
 
-def bounded(text: str) -> str:
-    """Shorten a text to the limit. Invalid Unicode, which a path may contain, is escaped."""
+def truncate_text(text: str) -> str:
+    """Shorten a text to TEXT_BYTES_MAX bytes. Invalid Unicode, which a path may contain, is escaped."""
     data = text.encode(errors="backslashreplace")
     if len(data) <= TEXT_BYTES_MAX:
         return data.decode()
@@ -65,19 +70,21 @@ def bounded(text: str) -> str:
 def cluster_metadata(
     image: MetadataImage, topics: Iterable[TopicImage], batch_bytes_max: int, told_by: int
 ) -> metadata_pb2.ClusterMetadata:
-    """Convert the cluster's metadata with the given topics, as broker `told_by` knows them."""
+    """Build the metadata message with the given topics. `told_by` is the id of the sending broker."""
     return metadata_pb2.ClusterMetadata(
         cluster_id=image.cluster_id or b"",
         version=image.version,
         controller_id=image.controller_id or 0,
-        brokers=[_broker(broker, is_voter=key in image.voters) for key, broker in image.brokers.items()],
+        brokers=[
+            _broker_message(broker, is_voter=key in image.voters) for key, broker in image.brokers.items()
+        ],
         topics=[topic_message(topic) for topic in topics],
         batch_bytes_max=batch_bytes_max,
         told_by=told_by,
     )
 
 
-def _broker(broker: BrokerImage, *, is_voter: bool) -> metadata_pb2.Broker:
+def _broker_message(broker: BrokerImage, *, is_voter: bool) -> metadata_pb2.Broker:
     return metadata_pb2.Broker(
         id=broker.broker_id,
         address=broker.address,
@@ -95,14 +102,14 @@ def topic_message(topic: TopicImage) -> metadata_pb2.Topic:
     return metadata_pb2.Topic(
         name=shown_name(topic),
         topic_id=topic.topic_id,
-        partitions=[_partition(number, state) for number, state in enumerate(topic.partitions)],
+        partitions=[_partition_message(number, state) for number, state in enumerate(topic.partitions)],
         replicas=topic.replicas,
         min_insync=topic.min_insync,
         config=config_texts(topic.config),
     )
 
 
-def _partition(number: int, state: PartitionImage) -> metadata_pb2.Partition:
+def _partition_message(number: int, state: PartitionImage) -> metadata_pb2.Partition:
     return metadata_pb2.Partition(
         partition=number,
         leader=state.leader or 0,

@@ -12,11 +12,16 @@ import grpc
 
 from millpond.wire.credentials import without_secrets
 from millpond.wire.errors import MillpondError
-from millpond_broker.access.context import RequestContext, entered
-from millpond_broker.access.identity import Credential, Identity, Shown, ended
+from millpond_broker.access.context import RequestContext, use_context
+from millpond_broker.access.identity import (
+    Credential,
+    Identity,
+    PresentedCredentials,
+    invalid_credential_error,
+)
 from millpond_broker.broker import Broker
 from millpond_broker.rpc.calls import Context, refuse
-from millpond_broker.rpc.gate import Gate, parties_of, through
+from millpond_broker.rpc.gate import Gate, roles_and_tenant, use_gate
 
 AUTHORIZATION_KEY: Final = "authorization"
 CLIENT_ID_KEY: Final = "millpond-client-id"
@@ -32,7 +37,7 @@ COMMON_NAME: Final = "x509_common_name"
 Handler: TypeAlias = "grpc.RpcMethodHandler[Any, Any]"
 
 
-def guarded(method: str, handler: Handler, broker: Broker) -> Handler:
+def require_identity(method: str, handler: Handler, broker: Broker) -> Handler:
     """Wrap a handler so that it serves only identified callers. `method` is its name, such as
     `AdminService/AddVoter`.
     """
@@ -42,14 +47,14 @@ def guarded(method: str, handler: Handler, broker: Broker) -> Handler:
     serve: Callable[[Any, Context], Awaitable[Any]] = getattr(handler, kind)
 
     async def handle(request: Any, context: Context) -> Any:
-        told: dict[str, str | bytes] = dict(context.invocation_metadata() or ())
+        call_metadata: dict[str, str | bytes] = dict(context.invocation_metadata() or ())
         try:
-            caller = await broker.identity.caller(_shown(told, context))
-            roles, tenant = parties_of(broker, caller.principal)
+            caller = await broker.identity.caller(_presented_credentials(call_metadata, context))
+            roles, tenant = roles_and_tenant(broker, caller.principal)
         except MillpondError as error:
             await refuse(context, error)
-        client_id = _text(told.get(f"{CLIENT_ID_KEY}-bin", told.get(CLIENT_ID_KEY, "")))
-        trace_parent = _text(told.get(TRACE_PARENT_KEY, ""))
+        client_id = _text(call_metadata.get(f"{CLIENT_ID_KEY}-bin", call_metadata.get(CLIENT_ID_KEY, "")))
+        trace_parent = _text(call_metadata.get(TRACE_PARENT_KEY, ""))
         its = RequestContext(
             principal=replace(caller.principal, roles=roles) if roles else caller.principal,
             client_id=without_secrets(client_id)[:CLIENT_ID_CHARACTERS_MAX],
@@ -58,7 +63,7 @@ def guarded(method: str, handler: Handler, broker: Broker) -> Handler:
             trace_parent=trace_parent if len(trace_parent) == TRACE_PARENT_CHARACTERS else "",
             method=method,
         )
-        with entered(its), through(Gate(broker, its) if broker.access.is_required else None):
+        with use_context(its), use_gate(Gate(broker, its) if broker.access.is_required else None):
             if caller.credential is None:
                 return await serve(request, context)
             return await _while_credential_is_valid(
@@ -80,18 +85,18 @@ async def _while_credential_is_valid(
     clock, limit = asyncio.get_running_loop().time, asyncio.timeout(None)
     try:
         async with limit:
-            with identity.staying(credential, lambda: limit.reschedule(clock())):
+            with identity.watch_call(credential, lambda: limit.reschedule(clock())):
                 return await serve(request, context)
     except TimeoutError:
         if limit.expired():
-            await refuse(context, ended(credential))
+            await refuse(context, invalid_credential_error(credential))
         raise
 
 
-def _shown(told: dict[str, str | bytes], context: Context) -> Shown:
+def _presented_credentials(call_metadata: dict[str, str | bytes], context: Context) -> PresentedCredentials:
     names = context.auth_context().get(COMMON_NAME)
     common_name = next(iter(names)).decode(errors="replace") if names else ""
-    return Shown(_text(told.get(AUTHORIZATION_KEY, "")), common_name, context.peer())
+    return PresentedCredentials(_text(call_metadata.get(AUTHORIZATION_KEY, "")), common_name, context.peer())
 
 
 def _text(value: str | bytes) -> str:

@@ -19,9 +19,9 @@ from millpond_broker.access.authorizer import (
     AccessControl,
     Caller,
     Stream,
-    asked_by_name,
-    asked_of,
-    check_length,
+    check_name_length,
+    permission_for_name,
+    permission_for_topic,
 )
 from millpond_broker.access.context import RequestContext
 from millpond_broker.access.quotas import Meter
@@ -33,7 +33,7 @@ from millpond_broker.core.schedules.messages import Message as Scheduled
 from millpond_broker.core.schemas.subjects import topic_of
 from millpond_broker.observe.logs import event
 from millpond_broker.rpc import names
-from millpond_broker.rpc.rights import ROWS, Need, needs_of, values
+from millpond_broker.rpc.rights import ROWS, RequiredRight, field_values, required_rights
 
 _log: Final = logging.getLogger(__name__)
 
@@ -42,7 +42,7 @@ M = TypeVar("M", bound=Message)
 PATTERN_END: Final = "\0"
 """In a group's stored topic pattern, separates the member's pattern from the principal's name."""
 NO_TOPIC: Final = "."
-"""A client that asks for this topic wants to know about brokers only. No topic has the name."""
+"""The topic name that a client sends to get metadata about brokers only. No topic has the name."""
 READ_RATE: Final = "read_rate"
 WRITE_RATE: Final = "write_rate"
 """The names of the quota limits on reading and on writing records."""
@@ -51,7 +51,7 @@ TEXT_CHARACTERS_MAX: Final = 1000
 
 
 class HasRights(Protocol):
-    """A broker."""
+    """The part of a broker that authorization needs: its access control and its metadata."""
 
     @property
     def access(self) -> AccessControl:
@@ -62,10 +62,10 @@ class HasRights(Protocol):
 
 
 class Gate:
-    """The rights of the caller, for one call."""
+    """Authorizes the requests of one gRPC call, and adds and removes its tenant's name prefix."""
 
     def __init__(self, broker: HasRights, context: RequestContext) -> None:
-        """Raises BrokerNotReady."""
+        """Look up the caller's permissions and the rights that the method needs. Raises BrokerNotReady."""
         self._broker = broker
         self._context = context
         self._row = ROWS[context.method]
@@ -73,7 +73,7 @@ class Gate:
 
     @property
     def caller(self) -> Caller:
-        """What the caller may do now."""
+        """The caller's current permissions, looked up again if the rights have changed."""
         rights = self._broker.metadata().access.rights
         if self._caller.rights is not rights:
             self._caller = self._broker.access.caller(self._context.principal, rights)
@@ -81,18 +81,20 @@ class Gate:
 
     def admit(self, request: Message) -> None:
         """Raise Forbidden unless the caller may send this request. Add the tenant's prefix to its names."""
-        if not self._row.needs and not names.are_in(request):  # most messages: batches, and credit for them
+        if not self._row.needs and not names.has_names(
+            request
+        ):  # most messages: batches, and credit for them
             return
         caller, method, asked = self.caller, self._context.method, dict[tuple[Operation, Resource], None]()
         if caller.prefix:
-            names.enter(request, caller.prefix)
+            names.add_prefix(request, caller.prefix)
         image = self._broker.metadata()
-        for need in needs_of(self._row, request):
-            asked |= dict.fromkeys(_asked(image, need, request))
+        for need in required_rights(self._row, request):
+            asked |= dict.fromkeys(_required_permissions(image, need, request))
         for operation, resource in asked:
             caller.check(operation, resource, method)
             if caller.meter is not None and operation is Operation.WRITE:
-                caller.meter.check_stored(image)
+                caller.meter.check_stored_bytes(image)
         changed = [str(resource) for operation, resource in asked if operation is Operation.ADMINISTER]
         if changed:
             event(
@@ -103,18 +105,18 @@ class Gate:
                 client_id=self._context.client_id,
                 method=method,
                 resource=", ".join(changed)[:TEXT_CHARACTERS_MAX],
-                request=", ".join(_told(request))[:TEXT_CHARACTERS_MAX],
+                request=", ".join(_loggable_fields(request))[:TEXT_CHARACTERS_MAX],
             )
 
     def admit_topic(self, topic_id: bytes) -> None:
         """Raise Forbidden unless the caller has the right that the method needs for each topic
-        (`Row.each`).
+        (`MethodRights.each`).
         """
         assert self._row.each is not None, "the row says so"
         caller = self.caller
         caller.check_topic(self._row.each, topic_id, self._broker.metadata, self._context.method)
         if caller.meter is not None and self._row.each is Operation.WRITE:
-            caller.meter.check_stored(self._broker.metadata())
+            caller.meter.check_stored_bytes(self._broker.metadata())
 
     def may_dead_letter(self, topic_id: bytes, is_needed: bool) -> bool:
         """Whether the caller may dead-letter messages of a topic, which needs the right to write to the topic
@@ -124,9 +126,9 @@ class Gate:
         if (topic := image.topics.get(topic_id)) is None:
             return False
         main = owner_of(image, topic)
-        if caller.decide(*asked_of(image, Operation.WRITE, main)).allowed:
+        if caller.decide(*permission_for_topic(image, Operation.WRITE, main)).allowed:
             return True
-        letters = asked_by_name(image, Operation.WRITE, main.name + DEAD_LETTERS)
+        letters = permission_for_name(image, Operation.WRITE, main.name + DEAD_LETTERS)
         if is_needed:
             with suppress(Forbidden):
                 caller.check(*letters, self._context.method)
@@ -149,25 +151,25 @@ class Gate:
     def check_visible(self, name: str) -> None:
         """Raise Forbidden unless the caller may see a topic, which need not exist."""
         if name.removeprefix(self.prefix) != NO_TOPIC:
-            asked = asked_by_name(self._broker.metadata(), Operation.DESCRIBE, name)
+            asked = permission_for_name(self._broker.metadata(), Operation.DESCRIBE, name)
             self.caller.check(*asked, self._context.method)
 
     def sees_topic(self, name: str) -> bool:
         """Whether the caller may see a topic."""
-        asked = asked_by_name(self._broker.metadata(), Operation.DESCRIBE, name)
+        asked = permission_for_name(self._broker.metadata(), Operation.DESCRIBE, name)
         return self.caller.decide(*asked).allowed
 
     def shown(self, response: Message) -> None:
         """Remove the tenant's prefix from the names in a response."""
         if self.caller.prefix:
-            names.leave(response, self.caller.prefix)
+            names.remove_prefix(response, self.caller.prefix)
 
     def open(self, stream: Stream) -> AbstractContextManager[None]:
         """End the stream if the caller loses rights before the block ends."""
         return self._broker.access.open(stream, self.caller)
 
 
-def parties_of(broker: HasRights, principal: Principal) -> tuple[tuple[str, ...], str]:
+def roles_and_tenant(broker: HasRights, principal: Principal) -> tuple[tuple[str, ...], str]:
     """Return the roles and the tenant of a caller; none without security. Raises BrokerNotReady."""
     if not broker.access.is_required:
         return (), ""
@@ -184,8 +186,8 @@ def gate() -> Gate | None:
 
 
 @contextmanager
-def through(its: Gate | None) -> Iterator[None]:
-    """Serve a call with this gate inside the block."""
+def use_gate(its: Gate | None) -> Iterator[None]:
+    """Make this gate the value of `gate()` until the block ends."""
     if its is None:
         yield
         return
@@ -202,7 +204,7 @@ def watched(stream: Stream) -> AbstractContextManager[None]:
     return nullcontext() if its is None else its.open(stream)
 
 
-def visible(image: MetadataImage) -> MetadataImage:
+def visible_metadata(image: MetadataImage) -> MetadataImage:
     """Return the metadata that the caller may see."""
     its = gate()
     return image if its is None else its.caller.view(image)
@@ -287,7 +289,7 @@ def sees_topic(name: str) -> bool:
     return its is None or its.sees_topic(name)
 
 
-def own_pattern(pattern: str) -> str:
+def stored_pattern(pattern: str) -> str:
     """Return a member's topic pattern in the form that its coordinator stores.
 
     Members with the same pattern share the topics that the newest of them has found. With the principal's
@@ -297,25 +299,27 @@ def own_pattern(pattern: str) -> str:
     return pattern if its is None or not pattern else f"{pattern}{PATTERN_END}{its.caller.name}"
 
 
-def _asked(image: MetadataImage, need: Need, request: Message) -> Iterator[tuple[Operation, Resource]]:
+def _required_permissions(
+    image: MetadataImage, need: RequiredRight, request: Message
+) -> Iterator[tuple[Operation, Resource]]:
     if need.kind is Kind.CLUSTER:
         yield need.operation, CLUSTER
         return
-    for value in values(request, need.field):
+    for value in field_values(request, need.field):
         if need.kind is Kind.GROUP:
-            check_length(str(value))
+            check_name_length(str(value))
             yield need.operation, Resource(Kind.GROUP, str(value))
             continue
         if isinstance(value, str):
             name = topic_of(value) if need.field.endswith("subject") else value
-            yield asked_by_name(image, need.operation, name)
+            yield permission_for_name(image, need.operation, name)
         elif value in image.topics:
-            yield asked_of(image, need.operation, image.topics[value])
+            yield permission_for_topic(image, need.operation, image.topics[value])
         else:
             raise UnknownTopic(topic=value.hex())
 
 
-def _told(message: Any) -> Iterator[str]:
+def _loggable_fields(message: Any) -> Iterator[str]:
     """Yield the strings in a request as `field=text`, for the log. Secrets and their hashes are bytes or map
     entries, so they are never included.
     """
@@ -325,4 +329,4 @@ def _told(message: Any) -> Iterator[str]:
             yield from (f"{field.name}={text}" for text in texts)
         elif not field.message_type.GetOptions().map_entry:
             for each in (value,) if isinstance(value, Message) else list(value):
-                yield from _told(each)
+                yield from _loggable_fields(each)

@@ -1,4 +1,4 @@
-"""Implements GroupService."""
+"""The gRPC handlers of GroupService: consumer groups and their offsets."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from millpond_broker.core.transactions.log import Transaction
 from millpond_broker.groups.member_stream import Change, Committed, MemberStream, Response
 from millpond_broker.rpc.calls import Context, bidi, unary
 from millpond_broker.rpc.convert import error_detail
-from millpond_broker.rpc.gate import PATTERN_END, meter, own_pattern, sees_group, sees_topic
+from millpond_broker.rpc.gate import PATTERN_END, meter, sees_group, sees_topic, stored_pattern
 from millpond_broker.rpc.streams import Stream
 
 SESSION_MS: Final = 10_000
@@ -34,10 +34,10 @@ class GroupService:
         self._broker = broker
 
     def handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
-        """Return the methods by name."""
+        """Return the gRPC handlers by method name."""
         return {
             "Join": bidi(self._join),
-            "CommitInTransaction": unary(pb.CommitInTransactionRequest, self._stage),
+            "CommitInTransaction": unary(pb.CommitInTransactionRequest, self._commit_in_transaction),
             "ListGroups": unary(pb.ListGroupsRequest, self._list),
             "DescribeGroup": unary(pb.DescribeGroupRequest, self._describe),
             "ResetOffsets": unary(pb.ResetOffsetsRequest, self._reset),
@@ -56,11 +56,11 @@ class GroupService:
                         its.check_group(request.join.group)
                     stream.join(request.request_id, _join_request(request.join, client_id, address))
                 else:
-                    _ask(stream, request)
+                    _dispatch_request(stream, request)
 
             await Stream(context, stream, pb.MemberRequest, take, _responses(stream), direct=None).serve()
 
-    async def _stage(self, request: pb.CommitInTransactionRequest) -> pb.CommitOffsetsResult:
+    async def _commit_in_transaction(self, request: pb.CommitInTransactionRequest) -> pb.CommitOffsetsResult:
         commit, transaction = request.commit, Transaction(request.producer_id, request.producer_epoch)
         staged = r.Stage(
             request.group, request.member_id, commit.epoch, _positions(commit.offsets), transaction
@@ -72,7 +72,7 @@ class GroupService:
 
     async def _list(self, _request: pb.ListGroupsRequest) -> pb.ListGroupsResponse:
         groups = [each for each in await self._broker.groups().list() if sees_group(each.group)]
-        return pb.ListGroupsResponse(groups=map(_listing, groups))
+        return pb.ListGroupsResponse(groups=map(_group_listing, groups))
 
     async def _describe(self, request: pb.DescribeGroupRequest) -> pb.DescribeGroupResponse:
         found: r.GroupDescription = await self._broker.groups().ask(
@@ -83,7 +83,7 @@ class GroupService:
         for partition, member in found.holders.items():
             held[member].append(partition)
         return pb.DescribeGroupResponse(
-            group=_listing(found.summary),
+            group=_group_listing(found.summary),
             epoch=found.epoch,
             members=[
                 pb.GroupMember(
@@ -124,7 +124,7 @@ def _join_request(join: pb.JoinGroup, client_id: str, address: str) -> r.Join:
         join.group,
         join.member_id,
         tuple(join.topics),
-        own_pattern(join.pattern),
+        stored_pattern(join.pattern),
         join.metadata_version,
         join.is_returning,
         join.previous_member_id,
@@ -135,7 +135,7 @@ def _join_request(join: pb.JoinGroup, client_id: str, address: str) -> r.Join:
     )
 
 
-def _ask(stream: MemberStream, request: pb.MemberRequest) -> None:
+def _dispatch_request(stream: MemberStream, request: pb.MemberRequest) -> None:
     """Pass any request other than `join` to the stream. Raises InvalidRequest."""
     request_id, (group, member) = request.request_id, stream.name
     match request.WhichOneof("request"):
@@ -230,5 +230,5 @@ def _offsets(positions: Mapping[Partition, Position]) -> list[pb.GroupOffset]:
     ]
 
 
-def _listing(group: r.GroupSummary) -> pb.GroupListing:
+def _group_listing(group: r.GroupSummary) -> pb.GroupListing:
     return pb.GroupListing(group=group.group, kind=group.kind, state=group.state, members=group.members)

@@ -15,13 +15,15 @@ from grpc_health.v1 import health_pb2 as pb
 
 SERVICE: Final = "grpc.health.v1.Health"
 WATCHERS_MAX: Final = 500
-"""The most `Watch` calls, since each takes a task. Further ones are refused, and can use `Check`."""
+"""The maximum number of open `Watch` calls, since each takes a task. Further ones are refused, and can use
+`Check`.
+"""
 
 _Context = grpc.aio.ServicerContext[pb.HealthCheckRequest, pb.HealthCheckResponse]
 
 
 class Health:
-    """The health status, which is the same for the server and all its services."""
+    """Serves gRPC health checks. The status is the same for the server and all its services."""
 
     def __init__(self, services: Iterable[str]) -> None:
         self._services = frozenset(("", *services))
@@ -31,7 +33,7 @@ class Health:
         self._changed = asyncio.Event()
 
     def handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
-        """Return the methods by name."""
+        """Return the gRPC handlers by method name."""
         codec: dict[str, Any] = {
             "request_deserializer": pb.HealthCheckRequest.FromString,
             "response_serializer": pb.HealthCheckResponse.SerializeToString,
@@ -42,7 +44,7 @@ class Health:
         }
 
     def set_serving(self, *, serving: bool) -> None:
-        """Change the status."""
+        """Report SERVING or NOT_SERVING, and notify the watchers."""
         self._status = pb.HealthCheckResponse.SERVING if serving else pb.HealthCheckResponse.NOT_SERVING
         self._changed.set()
         self._changed = asyncio.Event()

@@ -1,4 +1,4 @@
-"""Implements MetadataService."""
+"""The gRPC handlers of MetadataService: describing and watching the cluster's metadata."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import grpc
 
 from millpond.v1 import metadata_pb2
 from millpond.wire.errors import BrokerNotReady, MillpondError
-from millpond_broker.access.authorizer import Encoded
+from millpond_broker.access.authorizer import EncodedImage
 from millpond_broker.access.context import current
 from millpond_broker.broker import Broker
 from millpond_broker.cluster.readiness import CURRENT_SECONDS_MAX
@@ -20,7 +20,7 @@ from millpond_broker.core.metadata.apply import MetadataImage, TopicImage
 from millpond_broker.core.metadata.topic_changes import changed_topics
 from millpond_broker.metadata.feed import Feed
 from millpond_broker.rpc.calls import Context, parse, refuse, unary
-from millpond_broker.rpc.convert import bounded, cluster_metadata
+from millpond_broker.rpc.convert import cluster_metadata, truncate_text
 from millpond_broker.rpc.gate import (
     check_visible,
     gate,
@@ -28,7 +28,7 @@ from millpond_broker.rpc.gate import (
     prefix_of_caller,
     sees_cluster,
     shown,
-    visible,
+    visible_metadata,
 )
 
 IDLE_SECONDS: Final = 1.0
@@ -48,25 +48,26 @@ LOST_SECONDS: Final = 0.5
 others, and the client would not learn about new leaders. Another broker may know more."""
 
 NEVER_SECONDS: Final = 3.0
-"""The same for a broker that had no lease since the watch began: possibly none has, and each new watch costs
-an image."""
+"""How long a watch continues if this broker has had no lease since it began. Possibly no broker has one, and
+each new watch costs a whole image.
+"""
 
 
 class ControllerContact:
-    """Decides whether a watch is still useful, because its broker is in contact with the controller."""
+    """Decides when a metadata watch must end because its broker has lost contact with the controller."""
 
     def __init__(self) -> None:
-        self._was_there = False
+        self._had_contact = False
         self._lost_at: float | None = None
 
     def is_lost(self, now: float, *, is_in_touch: bool) -> bool:
         """Whether the watch should end at this monotonic time."""
         if is_in_touch:
-            self._was_there, self._lost_at = True, None
+            self._had_contact, self._lost_at = True, None
             return False
         if self._lost_at is None:
             self._lost_at = now
-        return now - self._lost_at >= (LOST_SECONDS if self._was_there else NEVER_SECONDS)
+        return now - self._lost_at >= (LOST_SECONDS if self._had_contact else NEVER_SECONDS)
 
 
 class _Watches:
@@ -115,11 +116,11 @@ class MetadataService:
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
         self._watches = _Watches(lambda: broker.is_in_touch())  # noqa: PLW0108 - tests replace it
-        self.encoded: Encoded = None
-        """See `Encoded`."""
+        self.encoded: EncodedImage = None
+        """The cached first update of a watch, for calls without access control."""
 
     def handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
-        """Return the methods by name."""
+        """Return the gRPC handlers by method name."""
         return {
             "Describe": unary(metadata_pb2.DescribeRequest, self._describe),
             "Watch": grpc.unary_stream_rpc_method_handler(self._watch),
@@ -127,25 +128,29 @@ class MetadataService:
 
     async def _describe(self, request: metadata_pb2.DescribeRequest) -> metadata_pb2.ClusterMetadata:
         check_visible(request.topics)
-        image = visible(self._broker.metadata())
-        cluster = self._cluster(image, _topics(image, request.topics))
+        image = visible_metadata(self._broker.metadata())
+        cluster = self._cluster_with_contact(image, _requested_topics(image, request.topics))
         for kind, partitions, text in self._broker.troubles.current if sees_cluster() else ():
-            cluster.troubles.add(kind=kind.value, partitions=partitions, text=bounded(text))
+            cluster.troubles.add(kind=kind.value, partitions=partitions, text=truncate_text(text))
         return cluster
 
-    def _cluster(self, image: MetadataImage, topics: list[TopicImage]) -> metadata_pb2.ClusterMetadata:
-        cluster = self._image(image, topics)
-        cluster.MergeFrom(self._contact())
+    def _cluster_with_contact(
+        self, image: MetadataImage, topics: list[TopicImage]
+    ) -> metadata_pb2.ClusterMetadata:
+        cluster = self._cluster_message(image, topics)
+        cluster.MergeFrom(self._contact_message())
         return cluster
 
-    def _image(self, image: MetadataImage, topics: Iterable[TopicImage]) -> metadata_pb2.ClusterMetadata:
+    def _cluster_message(
+        self, image: MetadataImage, topics: Iterable[TopicImage]
+    ) -> metadata_pb2.ClusterMetadata:
         options = self._broker.options
         cluster = cluster_metadata(image, topics, options.limits.batch_bytes_max, options.broker_id)
         if (its := gate()) is not None:
             cluster.tenant = its.caller.tenant
         return cluster
 
-    def _contact(self) -> metadata_pb2.ClusterMetadata:
+    def _contact_message(self) -> metadata_pb2.ClusterMetadata:
         """Return a message that says how outdated this broker's metadata may be."""
         unheard_seconds = self._broker.unheard_seconds()
         return metadata_pb2.ClusterMetadata(
@@ -159,53 +164,59 @@ class MetadataService:
                 its = meter()
                 with nullcontext() if its is None else its.connected(), self._watches.open(feed) as wake:
                     idle_seconds = min(max(IDLE_SECONDS, asked_seconds), IDLE_SECONDS_MAX)
-                    await self._updates(context, feed, wake, idle_seconds)
+                    await self._send_updates(context, feed, wake, idle_seconds)
                 raise BrokerNotReady(reason="this broker has lost contact with the controller")
         except MillpondError as error:
             await refuse(context, error)
 
-    async def _updates(self, context: Context, feed: Feed, wake: asyncio.Event, idle_seconds: float) -> None:
-        """Send what changes, until this broker has lost contact, the client disconnects, or the feed ends."""
+    async def _send_updates(
+        self, context: Context, feed: Feed, wake: asyncio.Event, idle_seconds: float
+    ) -> None:
+        """Stream metadata updates until this broker has lost contact, the client disconnects, or the feed
+        ends.
+        """
         known: MetadataImage | None = None
         contact, clock = ControllerContact(), asyncio.get_running_loop().time
         prefix = prefix_of_caller()
-        told_at = clock()
+        sent_at = clock()
         while not contact.is_lost(clock(), is_in_touch=self._broker.is_in_touch()):
             wake.clear()
-            if (image := feed.look(known)) is not None:
-                image = visible(image)
+            if (image := feed.poll(known)) is not None:
+                image = visible_metadata(image)
                 if prefix_of_caller() != prefix:  # all names change for the client, so it starts over
                     raise BrokerNotReady(reason="this client has joined or left a tenant")
                 if known is None:
-                    update = self._first(image, idle_seconds)
+                    update = self._first_update(image, idle_seconds)
                 else:
-                    update = shown(self._update(known, image)).SerializeToString()
+                    update = shown(self._incremental_update(known, image)).SerializeToString()
                 known = image
-            elif clock() - told_at >= idle_seconds - IDLE_SECONDS / 2:
+            elif clock() - sent_at >= idle_seconds - IDLE_SECONDS / 2:
                 update = b""
             else:
                 await wake.wait()
                 continue
             await context.write(update)
-            told_at = clock()
+            sent_at = clock()
 
-    def _first(self, image: MetadataImage, idle_seconds: float) -> bytes:
+    def _first_update(self, image: MetadataImage, idle_seconds: float) -> bytes:
         """Return the first update of a watch, in two parts that are merged when the client parses them."""
         keeper = self if (its := gate()) is None else its.caller
         if keeper.encoded is None or keeper.encoded[0] is not image:
-            whole = metadata_pb2.MetadataUpdate(changed=self._image(image, image.topics.values()))
+            whole = metadata_pb2.MetadataUpdate(changed=self._cluster_message(image, image.topics.values()))
             keeper.encoded = image, shown(whole).SerializeToString()
-        more = metadata_pb2.MetadataUpdate(changed=self._contact(), idle_ms=int(idle_seconds * 1000))
+        more = metadata_pb2.MetadataUpdate(changed=self._contact_message(), idle_ms=int(idle_seconds * 1000))
         return keeper.encoded[1] + more.SerializeToString()
 
-    def _update(self, known: MetadataImage, image: MetadataImage) -> metadata_pb2.MetadataUpdate:
+    def _incremental_update(self, known: MetadataImage, image: MetadataImage) -> metadata_pb2.MetadataUpdate:
         changed = changed_topics(known, image)
         topics = [image.topics[key] for key in changed if key in image.topics]
         removed = [key for key in changed if key not in image.topics]
-        return metadata_pb2.MetadataUpdate(changed=self._cluster(image, topics), removed_topic_ids=removed)
+        return metadata_pb2.MetadataUpdate(
+            changed=self._cluster_with_contact(image, topics), removed_topic_ids=removed
+        )
 
 
-def _topics(image: MetadataImage, names: Iterable[str]) -> list[TopicImage]:
+def _requested_topics(image: MetadataImage, names: Iterable[str]) -> list[TopicImage]:
     wanted = list(dict.fromkeys(names))
     if not wanted:
         return list(image.topics.values())

@@ -27,17 +27,19 @@ SILENT_SECONDS_MAX: Final = 5.0
 COPIED_BYTES_MAX: Final = 256 << 10
 """How much is read at once, and may wait in each direction."""
 CONNECTIONS_MAX: Final = 5000
-"""Further connections are closed at once."""
-TELL_SECONDS: Final = 60.0
+"""The maximum number of open connections. Further ones are closed at once."""
+LOG_SECONDS: Final = 60.0
 """How often the addresses of unencrypted connections are logged."""
-TOLD_MAX: Final = 20
-"""How many of those addresses are logged."""
+LOGGED_HOSTS_MAX: Final = 20
+"""How many hosts with unencrypted connections one log event names."""
 BACKLOG: Final = 4096
 STOP_SECONDS_MAX: Final = 3.0
 
 
 class MixedPort:
-    """Serves connections from `listen` to `close`."""
+    """A proxy that accepts TLS and plaintext connections on one port, and forwards each to the matching local
+    socket of the gRPC server.
+    """
 
     def __init__(self) -> None:
         # Abstract names need no directory, and end with their socket.
@@ -83,11 +85,11 @@ class MixedPort:
     def _run(self, loop: asyncio.AbstractEventLoop) -> None:
         try:
             loop.run_forever()
-            loop.run_until_complete(self._end())
+            loop.run_until_complete(self._close_connections())
         finally:
             loop.close()
 
-    async def _end(self) -> None:
+    async def _close_connections(self) -> None:
         for server in self._servers:
             server.close()
         for task in self._serving:
@@ -131,13 +133,15 @@ class MixedPort:
     def _schedule_log(self) -> None:
         if not self._is_log_scheduled:
             self._is_log_scheduled = True
-            asyncio.get_running_loop().call_later(TELL_SECONDS, self._log_plain_hosts)
+            asyncio.get_running_loop().call_later(LOG_SECONDS, self._log_plain_hosts)
 
     def _log_plain_hosts(self) -> None:
         """Log the hosts that still connect without encryption, as long as there are any."""
         self._is_log_scheduled = False
         if hosts := sorted(set(self._plain_hosts.values())):
-            event(_log, logging.INFO, "without_encryption", count=len(hosts), addresses=hosts[:TOLD_MAX])
+            event(
+                _log, logging.INFO, "without_encryption", count=len(hosts), addresses=hosts[:LOGGED_HOSTS_MAX]
+            )
             self._schedule_log()
 
 
@@ -151,13 +155,13 @@ async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
 
 def listener(target: str) -> socket.socket:
     """Return a socket that listens on an IP address and port. Raises OSError."""
-    listening = _bound(target)
+    listening = _listening_socket(target)
     # Connections inherit TCP_NODELAY. asyncio sets it only for its own sockets; small messages would wait.
     listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return listening
 
 
-def _bound(target: str) -> socket.socket:
+def _listening_socket(target: str) -> socket.socket:
     host, _, port = target.rpartition(":")
     host = host.strip("[]")
     if not ip_address(host).is_unspecified:

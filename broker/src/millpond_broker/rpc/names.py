@@ -74,23 +74,23 @@ message types.
 """
 
 
-def are_in(message: Message) -> bool:
-    """Whether messages of this kind can have names."""
-    return bool(_plan(message.DESCRIPTOR))
+def has_names(message: Message) -> bool:
+    """Whether this message type has fields that take a tenant's prefix, directly or nested."""
+    return bool(_name_fields(message.DESCRIPTOR))
 
 
-def enter(message: Message, prefix: str) -> None:
-    """Add the prefix to every name in a request. Empty and internal names stay unchanged."""
-    _change(message, lambda name: f"{prefix}{name}" if name and not name.startswith(INTERNAL) else name)
+def add_prefix(message: Message, prefix: str) -> None:
+    """Add the tenant's prefix to every name in a request. Empty and internal names stay unchanged."""
+    _map_names(message, lambda name: f"{prefix}{name}" if name and not name.startswith(INTERNAL) else name)
 
 
-def leave(message: Message, prefix: str) -> None:
-    """Remove the prefix from every name in a response."""
-    _change(message, lambda name: name.removeprefix(prefix))
+def remove_prefix(message: Message, prefix: str) -> None:
+    """Remove the tenant's prefix from every name in a response."""
+    _map_names(message, lambda name: name.removeprefix(prefix))
 
 
-def _change(message: Message, to: Callable[[str], str]) -> None:
-    for field, plan in _plan(message.DESCRIPTOR):
+def _map_names(message: Message, to: Callable[[str], str]) -> None:
+    for field, plan in _name_fields(message.DESCRIPTOR):
         found: Any = getattr(message, field.name)
         if plan is None:
             if isinstance(found, str):
@@ -99,12 +99,12 @@ def _change(message: Message, to: Callable[[str], str]) -> None:
                 found[:] = [to(name) for name in found]
         elif not isinstance(found, Message):
             for each in found:
-                _change(each, to)
+                _map_names(each, to)
         elif message.HasField(field.name):
-            _change(found, to)
+            _map_names(found, to)
 
 
-def _plan(descriptor: Any) -> _Plan:
+def _name_fields(descriptor: Any) -> _Plan:
     if (known := _plans.get(descriptor.full_name)) is not None:
         return known
     _plans[descriptor.full_name] = ()  # ends the recursion for messages that contain themselves
@@ -113,7 +113,7 @@ def _plan(descriptor: Any) -> _Plan:
     for field in descriptor.fields:
         if field.name in names:
             found.append((field, None))
-        elif field.message_type is not None and (plan := _plan(field.message_type)):
+        elif field.message_type is not None and (plan := _name_fields(field.message_type)):
             found.append((field, plan))
     _plans[descriptor.full_name] = tuple(found)
     return _plans[descriptor.full_name]

@@ -1,4 +1,4 @@
-"""Implements OffsetService."""
+"""The gRPC handler of OffsetService: looking up the offsets of partitions."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from millpond_broker.rpc.convert import error_detail
 from millpond_broker.rpc.gate import topics_admitted
 
 QUERIES_MAX: Final = 20_000
-"""The limit for one request; it is higher than the number of partitions on a broker."""
+"""The maximum number of queries in one request; it is higher than the number of partitions on a broker."""
 
 
 WRITTEN_MAX: Final = 200
@@ -23,13 +23,13 @@ WRITTEN_MAX: Final = 200
 
 
 class OffsetService:
-    """Returns the bounds of partitions."""
+    """Looks up the start and end offsets of partitions, and offsets by timestamp."""
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
 
     def handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
-        """Return the methods by name."""
+        """Return the gRPC handlers by method name."""
         return {"ListOffsets": unary(offsets_pb2.ListOffsetsRequest, self._list_offsets)}
 
     async def _list_offsets(self, request: offsets_pb2.ListOffsetsRequest) -> offsets_pb2.ListOffsetsResponse:
@@ -38,12 +38,12 @@ class OffsetService:
         answers = []
         left = WRITTEN_MAX
         for query in request.queries:
-            answers.append(self._answer(query, max(0, left)))
+            answers.append(self._answer_query(query, max(0, left)))
             left -= len(query.written)
             await asyncio.sleep(0)  # a look-up by time reads from disk: let other tasks run
         return offsets_pb2.ListOffsetsResponse(offsets=answers)
 
-    def _answer(self, query: offsets_pb2.OffsetQuery, written_max: int) -> offsets_pb2.PartitionOffsets:
+    def _answer_query(self, query: offsets_pb2.OffsetQuery, written_max: int) -> offsets_pb2.PartitionOffsets:
         timestamp = query.timestamp if query.HasField("timestamp") else None
         try:
             if (admit := topics_admitted()) is not None:
@@ -75,7 +75,7 @@ class OffsetService:
             log_end=bounds.log_end,
             offset=offset,
             waiting_ms=waiting_ms,
-            written=[self._written(query, each) for each in query.written[:written_max]],
+            written=[self._write_times(query, each) for each in query.written[:written_max]],
             waiting_records=records,
             last_stable=stable.high_watermark,
             replica_ends=replica_ends,
@@ -83,7 +83,7 @@ class OffsetService:
             next_record=next_record,
         )
 
-    def _written(self, query: offsets_pb2.OffsetQuery, offset: int) -> offsets_pb2.WrittenTimes:
+    def _write_times(self, query: offsets_pb2.OffsetQuery, offset: int) -> offsets_pb2.WrittenTimes:
         batch = self._broker.metrics.recent.find((query.topic_id, query.partition), offset)
         if batch is None:
             return offsets_pb2.WrittenTimes()

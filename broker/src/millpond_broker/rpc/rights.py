@@ -17,64 +17,68 @@ from millpond_broker.core.access.rules import Kind, Operation
 _DESCRIBE, _READ, _WRITE, _ADMINISTER = Operation
 
 
-class Need(NamedTuple):
-    """An operation that has to be allowed, on the topics or groups that a field of the request names."""
+class RequiredRight(NamedTuple):
+    """An operation that the caller must be allowed to perform on the topics or groups that a field of the
+    request names.
+    """
 
     operation: Operation
     kind: Kind
     field: str = ""
 
 
-class Row(NamedTuple):
-    """What one method needs."""
+class MethodRights(NamedTuple):
+    """The rights that a caller needs for one gRPC method."""
 
-    needs: tuple[Need, ...] = ()
+    needs: tuple[RequiredRight, ...] = ()
     """Every request needs all of these. If empty, any known caller may call the method."""
     each: Operation | None = None
     """The operation needed for each topic in the request's list. If one topic is refused, the others are
     still served.
     """
-    unless: tuple[Callable[[Any], bool], tuple[Need, ...]] | None = None
+    unless: tuple[Callable[[Any], bool], tuple[RequiredRight, ...]] | None = None
     """A predicate on the request, and the needs that replace `needs` if it holds."""
     note: str = ""
-    """For the table in the manual."""
+    """A remark for this method's row in docs/operate/rights.md."""
 
 
-def _topic(operation: Operation, field: str) -> Need:
-    return Need(operation, Kind.TOPIC, field)
+def _topic(operation: Operation, field: str) -> RequiredRight:
+    return RequiredRight(operation, Kind.TOPIC, field)
 
 
-def _group(operation: Operation, field: str = "group") -> Need:
-    return Need(operation, Kind.GROUP, field)
+def _group(operation: Operation, field: str = "group") -> RequiredRight:
+    return RequiredRight(operation, Kind.GROUP, field)
 
 
-_ADMINISTRATOR: Final = Row((Need(_ADMINISTER, Kind.CLUSTER),))
-_SEES_ALL: Final = Row((Need(_READ, Kind.CLUSTER),))
-_ENDS: Final = Row((_group(_READ, "groups"), _group(_READ, "acknowledged.group")), each=_WRITE)
-_SEES: Final = "shows what the caller may see"
-_SUBJECT: Final = "the subject `orders-value` has the rights of `orders`"
-_BURIES: Final = "to make dead letters: write to the topic or to its dead letters"
-_OF_OTHERS: Final = "to replace or cancel the message of another principal: administer the topic"
-_SEES_SUBJECT: Final = Row((_topic(_DESCRIBE, "subject"),))
-_TAKES: Final = (_topic(_READ, "topic_id"), _group(_READ))
+_ADMINISTRATOR: Final = MethodRights((RequiredRight(_ADMINISTER, Kind.CLUSTER),))
+_SEES_ALL: Final = MethodRights((RequiredRight(_READ, Kind.CLUSTER),))
+_END_TRANSACTION: Final = MethodRights(
+    (_group(_READ, "groups"), _group(_READ, "acknowledged.group")), each=_WRITE
+)
+_FILTERED_NOTE: Final = "shows what the caller may see"
+_SUBJECT_NOTE: Final = "the subject `orders-value` has the rights of `orders`"
+_DEAD_LETTER_NOTE: Final = "to make dead letters: write to the topic or to its dead letters"
+_OWNER_NOTE: Final = "to replace or cancel the message of another principal: administer the topic"
+_SEES_SUBJECT: Final = MethodRights((_topic(_DESCRIBE, "subject"),))
+_CONSUME_RIGHTS: Final = (_topic(_READ, "topic_id"), _group(_READ))
 
-ROWS: Final[Mapping[str, Row]] = MappingProxyType(
+ROWS: Final[Mapping[str, MethodRights]] = MappingProxyType(
     {
-        "ProduceService/Produce": Row(each=_WRITE),
-        "ProducerService/InitProducer": Row(),
-        "FetchService/Fetch": Row(each=_READ),
-        "MetadataService/Describe": Row(note=_SEES),
-        "MetadataService/Watch": Row(note=_SEES),
-        "OffsetService/ListOffsets": Row(each=_DESCRIBE),
-        "AdminService/CreateTopic": Row(
+        "ProduceService/Produce": MethodRights(each=_WRITE),
+        "ProducerService/InitProducer": MethodRights(),
+        "FetchService/Fetch": MethodRights(each=_READ),
+        "MetadataService/Describe": MethodRights(note=_FILTERED_NOTE),
+        "MetadataService/Watch": MethodRights(note=_FILTERED_NOTE),
+        "OffsetService/ListOffsets": MethodRights(each=_DESCRIBE),
+        "AdminService/CreateTopic": MethodRights(
             (_topic(_ADMINISTER, "name"),),
             unless=(lambda request: bool(request.companion_of), (_topic(_WRITE, "companion_of"),)),
             note="a companion topic: write to the topic that it belongs to",
         ),
-        "AdminService/DeleteTopic": Row((_topic(_ADMINISTER, "name"),)),
-        "AdminService/AlterTopic": Row((_topic(_ADMINISTER, "name"),)),
-        "AdminService/TrimTopic": Row((_topic(_ADMINISTER, "topic_id"),)),
-        "AdminService/CompactTopic": Row((_topic(_ADMINISTER, "topic_id"),)),
+        "AdminService/DeleteTopic": MethodRights((_topic(_ADMINISTER, "name"),)),
+        "AdminService/AlterTopic": MethodRights((_topic(_ADMINISTER, "name"),)),
+        "AdminService/TrimTopic": MethodRights((_topic(_ADMINISTER, "topic_id"),)),
+        "AdminService/CompactTopic": MethodRights((_topic(_ADMINISTER, "topic_id"),)),
         "AdminService/ReassignPartitions": _ADMINISTRATOR,
         "AdminService/ElectLeaders": _ADMINISTRATOR,
         "AdminService/DrainBroker": _ADMINISTRATOR,
@@ -82,8 +86,8 @@ ROWS: Final[Mapping[str, Row]] = MappingProxyType(
         "AdminService/RemoveVoter": _ADMINISTRATOR,
         "AdminService/SetLeaving": _ADMINISTRATOR,
         "AdminService/ForgetBroker": _ADMINISTRATOR,
-        "AdminService/ListQueues": Row(note=_SEES),
-        "AdminService/AlterQueue": Row(
+        "AdminService/ListQueues": MethodRights(note=_FILTERED_NOTE),
+        "AdminService/AlterQueue": MethodRights(
             (_group(_ADMINISTER), _topic(_READ, "topic")),
             unless=(
                 lambda request: "depth" in request.set,
@@ -91,84 +95,86 @@ ROWS: Final[Mapping[str, Row]] = MappingProxyType(
             ),
             note="`depth` can stop producers: administer the topic",
         ),
-        "AdminService/DeleteQueue": Row((_group(_ADMINISTER), _topic(_READ, "topic"))),
+        "AdminService/DeleteQueue": MethodRights((_group(_ADMINISTER), _topic(_READ, "topic"))),
         "AdminService/SetQueueDefaults": _ADMINISTRATOR,
-        "AccessService/Identify": Row(),
+        "AccessService/Identify": MethodRights(),
         "AccessService/CreateToken": _ADMINISTRATOR,
         "AccessService/ListTokens": _ADMINISTRATOR,
         "AccessService/RevokeToken": _ADMINISTRATOR,
         "AccessService/SetUser": _ADMINISTRATOR,
         "AccessService/ListUsers": _ADMINISTRATOR,
         "AccessService/DeleteUser": _ADMINISTRATOR,
-        "GroupService/Join": Row((_group(_READ, "join.group"), _topic(_READ, "join.topics"))),
-        "GroupService/CommitInTransaction": Row((_group(_READ),)),
-        "GroupService/ListGroups": Row(note=_SEES),
-        "GroupService/DescribeGroup": Row((_group(_DESCRIBE),)),
-        "GroupService/ResetOffsets": Row((_group(_ADMINISTER),)),
-        "GroupService/DeleteGroup": Row((_group(_ADMINISTER),)),
-        "QueueService/Work": Row((_group(_READ, "worker.group"),), each=_READ, note=_BURIES),
-        "QueueService/Describe": Row((_topic(_DESCRIBE, "topic_id"), _group(_DESCRIBE))),
-        "QueueService/List": Row(_TAKES),
-        "QueueService/Change": Row((_group(_ADMINISTER), _topic(_READ, "topic_id"))),
-        "QueueService/Receive": Row(_TAKES),
-        "QueueService/Settle": Row(_TAKES, note=_BURIES),
-        "QueueService/Extend": Row(_TAKES),
-        "QueueService/AcknowledgeInTransaction": Row(_TAKES),
+        "GroupService/Join": MethodRights((_group(_READ, "join.group"), _topic(_READ, "join.topics"))),
+        "GroupService/CommitInTransaction": MethodRights((_group(_READ),)),
+        "GroupService/ListGroups": MethodRights(note=_FILTERED_NOTE),
+        "GroupService/DescribeGroup": MethodRights((_group(_DESCRIBE),)),
+        "GroupService/ResetOffsets": MethodRights((_group(_ADMINISTER),)),
+        "GroupService/DeleteGroup": MethodRights((_group(_ADMINISTER),)),
+        "QueueService/Work": MethodRights(
+            (_group(_READ, "worker.group"),), each=_READ, note=_DEAD_LETTER_NOTE
+        ),
+        "QueueService/Describe": MethodRights((_topic(_DESCRIBE, "topic_id"), _group(_DESCRIBE))),
+        "QueueService/List": MethodRights(_CONSUME_RIGHTS),
+        "QueueService/Change": MethodRights((_group(_ADMINISTER), _topic(_READ, "topic_id"))),
+        "QueueService/Receive": MethodRights(_CONSUME_RIGHTS),
+        "QueueService/Settle": MethodRights(_CONSUME_RIGHTS, note=_DEAD_LETTER_NOTE),
+        "QueueService/Extend": MethodRights(_CONSUME_RIGHTS),
+        "QueueService/AcknowledgeInTransaction": MethodRights(_CONSUME_RIGHTS),
         "RightsService/ChangeRules": _ADMINISTRATOR,
         "RightsService/ChangeMembers": _ADMINISTRATOR,
         "RightsService/ListRules": _SEES_ALL,
         "RightsService/TestAccess": _SEES_ALL,
         "RightsService/ChangeQuota": _ADMINISTRATOR,
-        "RightsService/DescribeQuotas": Row(note="without `read` for the cluster: the caller's own"),
+        "RightsService/DescribeQuotas": MethodRights(note="without `read` for the cluster: the caller's own"),
         "BackupService/ReadMetadata": _ADMINISTRATOR,
         "BackupService/ReadProgress": _ADMINISTRATOR,
         "BackupService/ReadScheduled": _ADMINISTRATOR,
         "BackupService/RestoreRecords": _ADMINISTRATOR,
         "BackupService/RestoreProgress": _ADMINISTRATOR,
-        "ScheduleService/Schedule": Row(each=_WRITE, note=_OF_OTHERS),
-        "ScheduleService/ScheduleInTransaction": Row(each=_WRITE, note=_OF_OTHERS),
-        "ScheduleService/Cancel": Row((_topic(_WRITE, "topic_id"),), note=_OF_OTHERS),
-        "ScheduleService/List": Row((_topic(_READ, "topic_id"),)),
-        "SchemaService/Register": Row(
-            (_topic(_WRITE, "subject"), _topic(_DESCRIBE, "schema.references.subject")), note=_SUBJECT
+        "ScheduleService/Schedule": MethodRights(each=_WRITE, note=_OWNER_NOTE),
+        "ScheduleService/ScheduleInTransaction": MethodRights(each=_WRITE, note=_OWNER_NOTE),
+        "ScheduleService/Cancel": MethodRights((_topic(_WRITE, "topic_id"),), note=_OWNER_NOTE),
+        "ScheduleService/List": MethodRights((_topic(_READ, "topic_id"),)),
+        "SchemaService/Register": MethodRights(
+            (_topic(_WRITE, "subject"), _topic(_DESCRIBE, "schema.references.subject")), note=_SUBJECT_NOTE
         ),
         "SchemaService/Find": _SEES_SUBJECT,
         "SchemaService/Check": _SEES_SUBJECT,
         "SchemaService/GetVersion": _SEES_SUBJECT,
-        "SchemaService/GetSchema": Row(note=_SEES),
-        "SchemaService/List": Row(note=_SEES),
-        "SchemaService/Delete": Row((_topic(_ADMINISTER, "subject"),)),
-        "SchemaService/DescribeSettings": Row(
+        "SchemaService/GetSchema": MethodRights(note=_FILTERED_NOTE),
+        "SchemaService/List": MethodRights(note=_FILTERED_NOTE),
+        "SchemaService/Delete": MethodRights((_topic(_ADMINISTER, "subject"),)),
+        "SchemaService/DescribeSettings": MethodRights(
             (_topic(_DESCRIBE, "subject"),), unless=(lambda request: not request.subject, ())
         ),
-        "SchemaService/ChangeSettings": Row(
+        "SchemaService/ChangeSettings": MethodRights(
             (_topic(_ADMINISTER, "subject"),),
             # Schema ids are shared by the whole cluster.
             unless=(
                 lambda request: not request.subject or request.mode.upper() == "IMPORT",
-                (Need(_ADMINISTER, Kind.CLUSTER),),
+                (RequiredRight(_ADMINISTER, Kind.CLUSTER),),
             ),
             note="those of all subjects, and mode IMPORT: administer the cluster",
         ),
-        "TransactionService/Take": Row(note="an id belongs to the first principal that uses it"),
-        "TransactionService/End": _ENDS,
-        "TransactionService/EndEach": _ENDS,
-        "TransactionService/List": Row(note="without `read` for the cluster: the caller's own"),
+        "TransactionService/Take": MethodRights(note="an id belongs to the first principal that uses it"),
+        "TransactionService/End": _END_TRANSACTION,
+        "TransactionService/EndEach": _END_TRANSACTION,
+        "TransactionService/List": MethodRights(note="without `read` for the cluster: the caller's own"),
         "TransactionService/Abort": _ADMINISTRATOR,
     }
 )
 """The rows by service and method. A test compares them with the services."""
 
 
-def needs_of(row: Row, request: Message) -> tuple[Need, ...]:
+def required_rights(row: MethodRights, request: Message) -> tuple[RequiredRight, ...]:
     """Return the rights that this request needs."""
     if row.unless is not None and row.unless[0](request):
         return row.unless[1]
     return row.needs
 
 
-def values(message: Any, path: str) -> Iterator[str | bytes]:
-    """Yield the values of a field, by its path. Lists have several; a message that is not set has none."""
+def field_values(message: Any, path: str) -> Iterator[str | bytes]:
+    """Yield the values at a dotted field path: each item of a repeated field, none of an unset message."""
     name, _, rest = path.partition(".")
     if rest and message.DESCRIPTOR.fields_by_name[name].has_presence and not message.HasField(name):
         return
@@ -176,6 +182,6 @@ def values(message: Any, path: str) -> Iterator[str | bytes]:
     several: Iterable[Any] = (found,) if isinstance(found, str | bytes | Message) else found
     for each in several:
         if rest:
-            yield from values(each, rest)
+            yield from field_values(each, rest)
         else:
             yield each

@@ -1,4 +1,4 @@
-"""Implements RightsService."""
+"""The gRPC handlers of RightsService: access rules, roles, tenants and quotas."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import grpc
 
 from millpond.v1 import rights_pb2 as pb
 from millpond.wire.errors import BrokerNotReady, InvalidRequest
-from millpond_broker.access.authorizer import asked_by_name
+from millpond_broker.access.authorizer import permission_for_name
 from millpond_broker.access.context import current
 from millpond_broker.broker import Broker
 from millpond_broker.core.access.principal import Principal
@@ -28,31 +28,35 @@ from millpond_broker.rpc.gate import sees_cluster
 
 
 class RightsService:
-    """Rules, roles and tenants."""
+    """Changes and lists access rules, members of roles and tenants, and quotas."""
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
 
     def handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
-        """Return the methods by name."""
+        """Return the gRPC handlers by method name."""
         return {
             "ChangeRules": unary(pb.ChangeRulesRequest, self._change_rules, CHANGE_BYTES_MAX),
             "ChangeMembers": unary(pb.ChangeMembersRequest, self._change_members, CHANGE_BYTES_MAX),
             "ListRules": unary(pb.ListRulesRequest, self._list),
-            "TestAccess": unary(pb.TestAccessRequest, self._test),
+            "TestAccess": unary(pb.TestAccessRequest, self._test_access),
             "ChangeQuota": unary(pb.ChangeQuotaRequest, self._change_quota, CHANGE_BYTES_MAX),
             "DescribeQuotas": unary(pb.DescribeQuotasRequest, self._describe_quotas),
         }
 
     async def _change_rules(self, request: pb.ChangeRulesRequest) -> pb.RightsChanged:
-        return await self._change(ChangeRules(_texts(request.added), _texts(request.removed)))
+        return await self._propose_change(
+            ChangeRules(_rule_texts(request.added), _rule_texts(request.removed))
+        )
 
     async def _change_members(self, request: pb.ChangeMembersRequest) -> pb.RightsChanged:
-        return await self._change(ChangeMembers(request.party, tuple(request.added), tuple(request.removed)))
+        return await self._propose_change(
+            ChangeMembers(request.party, tuple(request.added), tuple(request.removed))
+        )
 
     async def _change_quota(self, request: pb.ChangeQuotaRequest) -> pb.RightsChanged:
         limits = tuple(sorted(request.set.items()))
-        return await self._change(ChangeQuota(request.subject, limits, tuple(request.unset)))
+        return await self._propose_change(ChangeQuota(request.subject, limits, tuple(request.unset)))
 
     async def _describe_quotas(self, _request: pb.DescribeQuotasRequest) -> pb.DescribeQuotasResponse:
         image, caller = self._broker.metadata(), current()
@@ -70,12 +74,12 @@ class RightsService:
         image = self._broker.metadata()
         rights = image.access.rights
         return pb.ListRulesResponse(
-            rules=map(_rule, rights.rules),
+            rules=map(_rule_message, rights.rules),
             parties=[pb.Party(name=name, members=members) for name, members in rights.members.items()],
             version=image.version,
         )
 
-    async def _test(self, request: pb.TestAccessRequest) -> pb.TestAccessResponse:
+    async def _test_access(self, request: pb.TestAccessRequest) -> pb.TestAccessResponse:
         if request.operation not in tuple(Operation) or request.kind not in tuple(Kind):
             raise InvalidRequest(
                 reason=f"the operation must be one of {', '.join(Operation)}, and the resource one of"
@@ -84,24 +88,24 @@ class RightsService:
         image, operation = self._broker.metadata(), Operation(request.operation)
         resource = Resource(Kind(request.kind), request.name)
         if resource.kind is Kind.TOPIC:
-            operation, resource = asked_by_name(image, operation, request.name)
+            operation, resource = permission_for_name(image, operation, request.name)
         caller = self._broker.access.caller(Principal(request.principal, "token"), image.access.rights)
         decision = caller.decide(operation, resource)
         return pb.TestAccessResponse(
             allowed=decision.allowed,
-            rule=None if decision.rule is None else _rule(decision.rule),
+            rule=None if decision.rule is None else _rule_message(decision.rule),
             reason=decision.reason,
         )
 
-    async def _change(self, command: Command) -> pb.RightsChanged:
+    async def _propose_change(self, command: Command) -> pb.RightsChanged:
         if self._broker.metadata().feature_level < ACCESS_LEVEL:
             raise BrokerNotReady(reason="rights are available once all brokers have been upgraded")
         return pb.RightsChanged(version=await self._broker.change(command))
 
 
-def _rule(rule: Rule) -> pb.AccessRule:
+def _rule_message(rule: Rule) -> pb.AccessRule:
     return pb.AccessRule(subject=rule.subject, operation=rule.operation, kind=rule.kind, name=rule.name)
 
 
-def _texts(rules: Iterable[pb.AccessRule]) -> tuple[RuleTexts, ...]:
+def _rule_texts(rules: Iterable[pb.AccessRule]) -> tuple[RuleTexts, ...]:
     return tuple((rule.subject, rule.operation, rule.kind, rule.name) for rule in rules)

@@ -1,4 +1,4 @@
-"""Implements ScheduleService."""
+"""The gRPC handlers of ScheduleService: delayed and recurring messages."""
 
 from __future__ import annotations
 
@@ -30,15 +30,17 @@ class ScheduleService:
         self._broker = broker
 
     def handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
-        """Return the methods by name."""
+        """Return the gRPC handlers by method name."""
         return {
             "Schedule": unary(pb.ScheduleRequest, self._schedule, MESSAGE_BYTES_MAX),
-            "ScheduleInTransaction": unary(pb.ScheduleRequest, self._stage, MESSAGE_BYTES_MAX),
+            "ScheduleInTransaction": unary(
+                pb.ScheduleRequest, self._schedule_in_transaction, MESSAGE_BYTES_MAX
+            ),
             "Cancel": unary(pb.CancelScheduledRequest, self._cancel),
             "List": unary(pb.ListScheduledRequest, self._list),
         }
 
-    async def _stage(self, request: pb.ScheduleRequest) -> pb.ScheduleResponse:
+    async def _schedule_in_transaction(self, request: pb.ScheduleRequest) -> pb.ScheduleResponse:
         if not 0 <= request.producer_epoch <= EPOCH_MAX:
             raise InvalidRequest(reason=f"the epoch of a transaction must be from 0 to {EPOCH_MAX}")
         return await self._schedule(request, is_staged=True)
@@ -51,7 +53,7 @@ class ScheduleService:
                 await asyncio.sleep(seconds)
             its.take(WRITE_RATE, request.ByteSize())
         producer = Producer(request.producer_id, request.producer_epoch if is_staged else 0, request.sequence)
-        if (without_right := _refused(request)) is not None:
+        if (without_right := _refusal_if_forbidden(request)) is not None:
             return without_right
         messages = [_new_message(message, is_staged=is_staged) for message in request.messages]
         checks = self._broker.record_checks()
@@ -66,9 +68,9 @@ class ScheduleService:
         schedules = self._broker.schedules()
         try:
             if is_staged:
-                found = await schedules.stage(request.partition, producer, messages, _guard())
+                found = await schedules.stage(request.partition, producer, messages, _ownership_guard())
             else:
-                found = await schedules.schedule(request.partition, producer, messages, _guard())
+                found = await schedules.schedule(request.partition, producer, messages, _ownership_guard())
         except RefusedMessage as refused:
             return pb.ScheduleResponse(refused=refused.position, error=error_detail(refused.error))
         return pb.ScheduleResponse(scheduled=[pb.ScheduledId(**each._asdict()) for each in found])
@@ -81,16 +83,20 @@ class ScheduleService:
 
     async def _cancel(self, request: pb.CancelScheduledRequest) -> pb.CancelScheduledResponse:
         cancelled = await self._broker.schedules().cancel(
-            request.partition, request.topic_id, request.id, repeated=request.repeated, guard=_guard()
+            request.partition,
+            request.topic_id,
+            request.id,
+            repeated=request.repeated,
+            guard=_ownership_guard(),
         )
         return pb.CancelScheduledResponse(cancelled=cancelled)
 
     async def _list(self, request: pb.ListScheduledRequest) -> pb.ListScheduledResponse:
         found = await self._broker.schedules().list(request.topic_id, request.limit)
-        return pb.ListScheduledResponse(messages=map(_listed, found))
+        return pb.ListScheduledResponse(messages=map(_scheduled_message, found))
 
 
-def _refused(request: pb.ScheduleRequest) -> pb.ScheduleResponse | None:
+def _refusal_if_forbidden(request: pb.ScheduleRequest) -> pb.ScheduleResponse | None:
     """Return a refusal if the caller may not write to a message's topic, else None. The client then omits
     that message.
     """
@@ -104,7 +110,7 @@ def _refused(request: pb.ScheduleRequest) -> pb.ScheduleResponse | None:
     return None
 
 
-def _guard() -> Guard:
+def _ownership_guard() -> Guard:
     its = gate()
     return None if its is None else its.check_scheduled
 
@@ -130,7 +136,7 @@ def _new_message(message: pb.MessageToSchedule, *, is_staged: bool) -> NewMessag
     )
 
 
-def _listed(listed: Listed) -> pb.ScheduledMessage:
+def _scheduled_message(listed: Listed) -> pb.ScheduledMessage:
     message = listed.message
     return pb.ScheduledMessage(
         id=listed.id,

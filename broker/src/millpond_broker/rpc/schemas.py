@@ -1,4 +1,4 @@
-"""Implements SchemaService."""
+"""The gRPC handlers of SchemaService: the schema registry."""
 
 from __future__ import annotations
 
@@ -28,17 +28,17 @@ class SchemaService:
         self._broker = broker
 
     def handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
-        """Return the methods by name."""
+        """Return the gRPC handlers by method name."""
         return {
             "Register": unary(pb.RegisterSchemaRequest, self._register, REQUEST_BYTES_MAX),
             "Find": unary(pb.FindSchemaRequest, self._find, REQUEST_BYTES_MAX),
             "Check": unary(pb.CheckSchemaRequest, self._check, REQUEST_BYTES_MAX),
             "GetVersion": unary(pb.GetSchemaVersionRequest, self._get_version),
-            "GetSchema": unary(pb.GetSchemaRequest, self._get),
+            "GetSchema": unary(pb.GetSchemaRequest, self._get_schema),
             "List": unary(pb.ListSchemasRequest, self._list),
             "Delete": unary(pb.DeleteSchemasRequest, self._delete),
-            "DescribeSettings": unary(pb.DescribeSchemaSettingsRequest, self._describe),
-            "ChangeSettings": unary(pb.ChangeSchemaSettingsRequest, self._change),
+            "DescribeSettings": unary(pb.DescribeSchemaSettingsRequest, self._describe_settings),
+            "ChangeSettings": unary(pb.ChangeSchemaSettingsRequest, self._change_settings),
         }
 
     @property
@@ -47,11 +47,11 @@ class SchemaService:
 
     async def _register(self, request: pb.RegisterSchemaRequest) -> pb.SchemaVersion:
         if (its := meter()) is not None:
-            its.check_stored(self._broker.metadata(), self._schemas.size_bytes)
-        return _version(
+            its.check_stored_bytes(self._broker.metadata(), self._schemas.size_bytes)
+        return _version_message(
             await self._schemas.register(
                 request.subject,
-                _schema(request.schema),
+                _schema_from_message(request.schema),
                 normalize=request.normalize,
                 schema_id=request.id,
                 version=request.version,
@@ -61,16 +61,16 @@ class SchemaService:
     async def _find(self, request: pb.FindSchemaRequest) -> pb.SchemaVersion:
         found = await self._schemas.find(
             request.subject,
-            _schema(request.schema),
+            _schema_from_message(request.schema),
             normalize=request.normalize,
             deleted=request.deleted,
         )
-        return _version(found)
+        return _version_message(found)
 
     async def _check(self, request: pb.CheckSchemaRequest) -> pb.CheckSchemaResponse:
         reasons = await self._schemas.check(
             request.subject,
-            _schema(request.schema),
+            _schema_from_message(request.schema),
             normalize=request.normalize,
             version=request.version if request.HasField("version") else None,
         )
@@ -78,15 +78,15 @@ class SchemaService:
 
     async def _get_version(self, request: pb.GetSchemaVersionRequest) -> pb.SchemaVersion:
         subject, number, deleted = request.subject, request.version, request.deleted
-        return _version(
+        return _version_message(
             await self._schemas.read(lambda schemas: schemas.version(subject, number, deleted=deleted))
         )
 
-    async def _get(self, request: pb.GetSchemaRequest) -> pb.GetSchemaResponse:
+    async def _get_schema(self, request: pb.GetSchemaRequest) -> pb.GetSchemaResponse:
         schema, versions = await self._schemas.read(
             lambda schemas: (schemas.schema(request.id), schemas.with_id(request.id))
         )
-        if not (visible := _listed(versions)):
+        if not (visible := _visible_versions(versions)):
             raise UnknownSchema(missing="schema", reason=f"there is no schema {request.id}")
         return pb.GetSchemaResponse(schema=_schema_message(schema), versions=visible)
 
@@ -99,32 +99,34 @@ class SchemaService:
             subjects = [subject] if subject else sorted(schemas.subjects)
             return [found for each in subjects for found in schemas.versions(each, deleted=deleted)]
 
-        return pb.ListSchemasResponse(versions=_listed(await self._schemas.read(find)))
+        return pb.ListSchemasResponse(versions=_visible_versions(await self._schemas.read(find)))
 
     async def _delete(self, request: pb.DeleteSchemasRequest) -> pb.DeleteSchemasResponse:
         version = request.version if request.HasField("version") else None
         numbers = await self._schemas.delete(request.subject, version, permanent=request.permanent)
         return pb.DeleteSchemasResponse(versions=numbers)
 
-    async def _describe(self, request: pb.DescribeSchemaSettingsRequest) -> pb.SchemaSettings:
+    async def _describe_settings(self, request: pb.DescribeSchemaSettingsRequest) -> pb.SchemaSettings:
         subject = request.subject
-        found = _settings(await self._schemas.read(lambda schemas: schemas.settings.get(subject, Settings())))
+        found = _settings_message(
+            await self._schemas.read(lambda schemas: schemas.settings.get(subject, Settings()))
+        )
         if request.with_subjects:
             subjects = await self._schemas.read(lambda schemas: sorted(schemas.settings))
             found.subjects.extend(each for each in subjects if each and sees_topic(topic_of(each)))
         return found
 
-    async def _change(self, request: pb.ChangeSchemaSettingsRequest) -> pb.SchemaSettings:
+    async def _change_settings(self, request: pb.ChangeSchemaSettingsRequest) -> pb.SchemaSettings:
         settings = await self._schemas.configure(
             request.subject,
             request.compatibility if request.HasField("compatibility") else None,
             request.mode if request.HasField("mode") else None,
             force=request.force,
         )
-        return _settings(settings)
+        return _settings_message(settings)
 
 
-def _schema(message: pb.Schema) -> Schema:
+def _schema_from_message(message: pb.Schema) -> Schema:
     if message.descriptor:
         raise InvalidSchema(
             reason="brokers compile descriptors themselves; to send one, give it as the text, in base64"
@@ -142,13 +144,13 @@ def _schema_message(schema: Schema) -> pb.Schema:
     )
 
 
-def _version(found: Found) -> pb.SchemaVersion:
-    (message,) = _listed([found], is_visible=True)
+def _version_message(found: Found) -> pb.SchemaVersion:
+    (message,) = _visible_versions([found], is_visible=True)
     message.schema.CopyFrom(_schema_message(found.schema))
     return message
 
 
-def _listed(versions: Iterable[Found], *, is_visible: bool = False) -> list[pb.SchemaVersion]:
+def _visible_versions(versions: Iterable[Found], *, is_visible: bool = False) -> list[pb.SchemaVersion]:
     """Return the versions that the caller may see, without their schemas."""
     return [
         pb.SchemaVersion(subject=each.subject, version=each.version, id=each.id, deleted=each.deleted)
@@ -157,5 +159,5 @@ def _listed(versions: Iterable[Found], *, is_visible: bool = False) -> list[pb.S
     ]
 
 
-def _settings(settings: Settings) -> pb.SchemaSettings:
+def _settings_message(settings: Settings) -> pb.SchemaSettings:
     return pb.SchemaSettings(compatibility=settings.compatibility, mode=settings.mode)

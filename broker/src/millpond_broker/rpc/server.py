@@ -32,7 +32,7 @@ from millpond_broker.rpc.backup import BackupService
 from millpond_broker.rpc.calls import MESSAGE_BYTES_MAX
 from millpond_broker.rpc.direct_port import DirectPort
 from millpond_broker.rpc.encryption import Encryption
-from millpond_broker.rpc.entrance import guarded
+from millpond_broker.rpc.entrance import require_identity
 from millpond_broker.rpc.fetch import FetchService
 from millpond_broker.rpc.groups import GroupService
 from millpond_broker.rpc.health import SERVICE as HEALTH
@@ -67,7 +67,7 @@ IDLE_MS_MAX: Final = 10 * 60_000
 clients reconnect automatically.
 """
 DIRECT_STREAMS_MAX: Final = 4096
-"""The most streams with a direct connection. Further ones stay on gRPC."""
+"""The maximum number of streams with a direct connection. Further ones stay on gRPC."""
 DIRECT_SHARE: Final = 8
 """At most one in this many of the descriptors for clients is kept for direct connections."""
 _OPTIONS: Final = (
@@ -99,13 +99,13 @@ _OPTIONS: Final = (
 
 @dataclass(frozen=True, kw_only=True)
 class RpcOptions:
-    """The options of the server."""
+    """The addresses, encryption and connection limit of the gRPC server for clients."""
 
     listen: str
     """host:port; port 0 picks a free port."""
     encryption: Encryption = field(default_factory=Encryption)
     connections_max: int | None = None
-    """How many clients may be connected. The descriptors that are left are for logs."""
+    """How many clients may be connected. The remaining file descriptors are reserved for logs."""
     direct_listen: str | None = None
     """host:port for direct connections; None if all streams stay on gRPC."""
 
@@ -135,7 +135,8 @@ def services(
         service = module.DESCRIPTOR.services_by_name[name]
         assert {method.name for method in service.methods} == set(handlers), f"{name} is complete"
         found[service.full_name] = {
-            method: guarded(f"{name}/{method}", handler, broker) for method, handler in handlers.items()
+            method: require_identity(f"{name}/{method}", handler, broker)
+            for method, handler in handlers.items()
         }
     return found
 
@@ -173,7 +174,7 @@ class RpcServer:
         self._health.set_serving(serving=serving)
 
     async def stop(self, seconds: float) -> None:
-        """Refuse new calls, wait up to `seconds` for the others, and end them."""
+        """Refuse new calls, wait up to `seconds` for running ones, and cancel the rest."""
         self._health.set_serving(serving=False)
         await self._direct.close()
         await self._server.stop(seconds)

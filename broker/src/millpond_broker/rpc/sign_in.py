@@ -1,4 +1,6 @@
-"""Implements SignInService. Like health checks, it is open to everybody: the caller is not yet known."""
+"""The gRPC handler of SignInService, for SCRAM logins. Like health checks, it is open to everybody: the
+caller is not yet known.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,7 @@ class SignInService:
         self._open = 0
 
     def handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
-        """Return the methods by name."""
+        """Return the gRPC handlers by method name."""
         return {"Scram": bidi(self._scram)}
 
     async def _scram(self, context: Context) -> None:

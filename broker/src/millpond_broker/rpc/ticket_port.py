@@ -13,7 +13,9 @@ from millpond_broker.listening import bind
 from millpond_broker.rpc.mixed_port import listener
 
 GREETINGS_MAX: Final = 64
-"""The most connections that have not presented a ticket yet. Further ones wait in the kernel's backlog."""
+"""The maximum number of connections that have not presented a ticket yet. Further ones wait in the kernel's
+backlog.
+"""
 GREETING_SECONDS_MAX: Final = 2.0
 """How long a connection may take to present its ticket."""
 ACCEPT_AGAIN_SECONDS: Final = 1.0
@@ -21,7 +23,7 @@ ACCEPT_AGAIN_SECONDS: Final = 1.0
 
 
 class TicketPort:
-    """Accepts connections from `listen` to `close`.
+    """Accepts TCP connections, and hands over those that present a valid ticket.
 
     `prepare` returns the frames of a new connection, of which the first is the ticket. `admit` returns
     whether it knows the ticket and has taken the connection, which is closed otherwise.
@@ -52,7 +54,7 @@ class TicketPort:
         port = bind(address, setting, add)
         for listening in self._sockets:
             listening.setblocking(False)
-            self._own(self._accept(listening), "direct port")
+            self._start_task(self._accept(listening), "direct port")
         return port
 
     async def close(self) -> None:
@@ -64,7 +66,7 @@ class TicketPort:
         for listening in self._sockets:
             listening.close()
 
-    def _own(self, work: Coroutine[None, None, None], name: str) -> None:
+    def _start_task(self, work: Coroutine[None, None, None], name: str) -> None:
         task = asyncio.Task(work, name=name)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -79,18 +81,18 @@ class TicketPort:
                 self._greetings.release()
                 await asyncio.sleep(ACCEPT_AGAIN_SECONDS)
                 continue
-            self._own(self._greet(connection), "direct greeting")
+            self._start_task(self._check_ticket(connection), "direct greeting")
 
-    async def _greet(self, connection: socket.socket) -> None:
-        stranger: FrameSocket | None = None
+    async def _check_ticket(self, connection: socket.socket) -> None:
+        unadmitted: FrameSocket | None = None
         try:
             with suppress(OSError, TimeoutError):
                 async with asyncio.timeout(GREETING_SECONDS_MAX):
-                    stranger = await self._prepare(connection)
-                    ticket = await stranger.receive()
-                if self._admit(ticket, stranger):
-                    stranger = None
+                    unadmitted = await self._prepare(connection)
+                    ticket = await unadmitted.receive()
+                if self._admit(ticket, unadmitted):
+                    unadmitted = None
         finally:
             self._greetings.release()
-            if stranger is not None:
-                stranger.close()
+            if unadmitted is not None:
+                unadmitted.close()

@@ -1,4 +1,4 @@
-"""Implements TransactionService."""
+"""The gRPC handlers of TransactionService: transactional ids, commits and aborts."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ class TransactionService:
         self._broker = broker
 
     def handlers(self) -> dict[str, grpc.RpcMethodHandler[Any, Any]]:
-        """Return the methods by name."""
+        """Return the gRPC handlers by method name."""
         return {
-            "Take": unary(pb.TakeTransactionalIdRequest, self._take),
+            "Take": unary(pb.TakeTransactionalIdRequest, self._take_transactional_id),
             "End": unary(pb.EndTransactionRequest, self._end),
             "EndEach": bidi(self._end_each),
             "List": unary(pb.ListTransactionsRequest, self._list),
@@ -45,7 +45,9 @@ class TransactionService:
     def _transactions(self) -> Transactions:
         return self._broker.transactions()
 
-    async def _take(self, request: pb.TakeTransactionalIdRequest) -> pb.TakeTransactionalIdResponse:
+    async def _take_transactional_id(
+        self, request: pb.TakeTransactionalIdRequest
+    ) -> pb.TakeTransactionalIdResponse:
         if not 0 < len(request.instance) <= INSTANCE_CHARACTERS_MAX:
             raise InvalidRequest(
                 reason=f"the name of an instance must have 1 to {INSTANCE_CHARACTERS_MAX} characters"
@@ -58,12 +60,12 @@ class TransactionService:
                 request.timeout_ms,
                 transactions.new_producer_id(name),
                 request.is_again,
-                _principal(),
+                _owner_name(),
                 current().client_id,
                 current().address,
             )
         )
-        return pb.TakeTransactionalIdResponse(next=_name(taken))
+        return pb.TakeTransactionalIdResponse(next=_transaction_name(taken))
 
     async def _end_each(self, context: Context) -> None:
         async with self._broker.stream(Exchange) as stream:
@@ -113,15 +115,15 @@ class TransactionService:
                 else "one of its topics was deleted meanwhile",
             )
         )
-        return pb.EndTransactionResponse(next=None if following is None else _name(following))
+        return pb.EndTransactionResponse(next=None if following is None else _transaction_name(following))
 
     async def _list(self, _request: pb.ListTransactionsRequest) -> pb.ListTransactionsResponse:
         found = await self._transactions.list()
-        sees_all, own = sees_cluster(), _principal()
+        sees_all, own = sees_cluster(), _owner_name()
         return pb.ListTransactionsResponse(
-            ids=[_listed(each) for each in found if sees_all or each.principal == own],
+            ids=[_transactional_id_message(each) for each in found if sees_all or each.principal == own],
             open=[
-                _open(each)
+                _open_transaction_message(each)
                 for each in self._transactions.open.look()
                 if sees_topic(each.partition.name.topic)
             ],
@@ -140,20 +142,20 @@ class TransactionService:
         return pb.AbortTransactionResponse()
 
 
-def _principal() -> str:
+def _owner_name() -> str:
     """Return the principal that owns the caller's transactional ids; empty without security."""
     principal = current().principal
     return "" if principal is ANONYMOUS else principal.name
 
 
-def _name(transaction: Transaction) -> pb.TransactionName:
+def _transaction_name(transaction: Transaction) -> pb.TransactionName:
     return pb.TransactionName(producer_id=transaction.producer_id, producer_epoch=transaction.epoch)
 
 
-def _listed(listed: r.Listed) -> pb.TransactionalId:
+def _transactional_id_message(listed: r.Listed) -> pb.TransactionalId:
     return pb.TransactionalId(
         transactional_id=listed.name,
-        transaction=_name(listed.transaction),
+        transaction=_transaction_name(listed.transaction),
         timeout_ms=listed.timeout_ms,
         principal=listed.principal,
         client_id=listed.client_id,
@@ -165,9 +167,9 @@ def _listed(listed: r.Listed) -> pb.TransactionalId:
     )
 
 
-def _open(found: OpenTransaction) -> pb.OpenTransaction:
+def _open_transaction_message(found: OpenTransaction) -> pb.OpenTransaction:
     return pb.OpenTransaction(
-        transaction=_name(found.transaction),
+        transaction=_transaction_name(found.transaction),
         topic_id=found.partition.topic_id,
         partition=found.partition.name.partition,
         offset=found.start,

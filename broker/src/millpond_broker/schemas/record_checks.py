@@ -15,7 +15,7 @@ from millpond_broker.metadata.proposer import Proposing
 from millpond_broker.observe.metrics import Gauge
 from millpond_broker.peers.control_messages import SchemaQuery
 from millpond_broker.schemas.checker.messages import LoadSchema, ResolvedSchema, ValidateBatch, Verdict
-from millpond_broker.schemas.checker.process import Checking, ProcessChecking
+from millpond_broker.schemas.checker.process import ProcessChecker, SchemaChecker
 from millpond_broker.schemas.registry import SchemaRegistry
 from millpond_broker.system import Clock
 
@@ -30,7 +30,7 @@ SCHEMAS_MAX: Final = 100
 """How many schemas that are not cached a batch may name. Clients resend a batch with more in parts."""
 
 
-class _Latest(NamedTuple):
+class _LatestSchemaId(NamedTuple):
     id: int
     asked_at: float
 
@@ -43,13 +43,13 @@ class RecordChecks:
         metadata: Proposing,
         registry: SchemaRegistry,
         clock: Clock,
-        checking: Checking | None = None,
+        checking: SchemaChecker | None = None,
     ) -> None:
         self._metadata = metadata
         self._registry = registry
         self._clock = clock
-        self._checking = checking or ProcessChecking()
-        self._latest: dict[str, _Latest] = {}
+        self._checking = checking or ProcessChecker()
+        self._latest: dict[str, _LatestSchemaId] = {}
         self._counts: dict[bytes, Counter[str]] = {}
         """By topic id: how many records were checked, and how many were refused."""
 
@@ -58,7 +58,7 @@ class RecordChecks:
         await self._checking.close()
 
     def are_needed(self, topic_id: bytes) -> bool:
-        """Whether batches for a topic have to be checked."""
+        """Whether the topic's `schema` setting requires its batches to be validated."""
         topic = self._metadata.image.topics.get(topic_id)
         return topic is not None and topic.config.schema != "none"
 
@@ -70,39 +70,39 @@ class RecordChecks:
             return
         only_ids = topic.config.schema == "id"
         subject = "" if only_ids else subject_of(owner_of(image, topic).name, "value")
-        began, strange = self._clock.monotonic(), set[int]()
+        began, unregistered = self._clock.monotonic(), set[int]()
         since = int(began / CACHE_SECONDS)
-        latest, learnt = await self._latest_of(subject, began - FRESH_SECONDS), set[int]()
+        latest, requested = await self._latest_schema_id(subject, began - FRESH_SECONDS), set[int]()
         while True:
-            question = ValidateBatch(subject, since, latest, tuple(sorted(strange)), only_ids, batch)
+            question = ValidateBatch(subject, since, latest, tuple(sorted(unregistered)), only_ids, batch)
             try:
-                verdict = await self._checking.judge(question)
-                learnt.update(verdict.unknown)
-                if len(learnt) > SCHEMAS_MAX:
+                verdict = await self._checking.validate_batch(question)
+                requested.update(verdict.unknown)
+                if len(requested) > SCHEMAS_MAX:
                     raise InvalidSchema(reason=f"a batch names more than {SCHEMAS_MAX} schemas")
                 for schema_id in verdict.unknown:
                     _, schema = await self._look_up(subject, schema_id)
                     if schema is None:
-                        strange.add(schema_id)
+                        unregistered.add(schema_id)
                     else:
-                        await self._checking.learn(LoadSchema(subject, since, schema_id, schema))
+                        await self._checking.load_schema(LoadSchema(subject, since, schema_id, schema))
             except InvalidSchema as error:
                 raise InvalidRecord(reason=f"topic {topic.name!r}: {error.reason}") from None
             if verdict.unknown:
                 continue
             if not verdict.wrong:
-                self._count(topic_id, verdict)
+                self._count_records(topic_id, verdict)
                 return
-            newer = await self._latest_of(subject, began)
+            newer = await self._latest_schema_id(subject, began)
             if newer == latest:
-                self._count(topic_id, verdict)
+                self._count_records(topic_id, verdict)
                 positions = positions_text(verdict.wrong, POSITIONS_CHARACTERS_MAX)
                 reason = f"topic {topic.name!r} does not accept the value: {verdict.reason}"
                 raise InvalidRecord(reason=reason, positions=positions)
             latest = newer
 
     def gauges(self) -> Iterator[Gauge]:
-        """Yield metrics by topic, of the batches that came to this broker."""
+        """Yield, by topic, how many records this broker has checked and refused."""
         for topic_id, counts in list(self._counts.items()):
             if (topic := self._metadata.image.topics.get(topic_id)) is None:
                 del self._counts[topic_id]
@@ -110,23 +110,23 @@ class RecordChecks:
             for name in ("checked", "refused"):
                 yield f"schema_{name}_total", {"topic": topic.name}, counts[name]
 
-    def _count(self, topic_id: bytes, verdict: Verdict) -> None:
+    def _count_records(self, topic_id: bytes, verdict: Verdict) -> None:
         counts = self._counts.setdefault(topic_id, Counter())
         counts["checked"] += verdict.checked
         counts["refused"] += len(verdict.wrong)
 
     async def _look_up(self, subject: str, schema_id: int) -> tuple[int, ResolvedSchema | None]:
-        """Like `SchemaRegistry.look`, but raise BrokerNotReady for any failure: the batch is not at fault,
+        """Like `SchemaRegistry.look_up`, but raise BrokerNotReady for any failure: the batch is not at fault,
         and has not been written.
         """
         try:
             async with asyncio.timeout(POLL_SECONDS_MAX):
-                return await self._registry.look(SchemaQuery(subject, schema_id))
+                return await self._registry.look_up(SchemaQuery(subject, schema_id))
         except (MillpondError, TimeoutError) as error:
             reason = f"the schema registry does not answer: {str(error) or 'it takes too long'}"
             raise BrokerNotReady(reason=reason) from None
 
-    async def _latest_of(self, subject: str, since: float) -> int:
+    async def _latest_schema_id(self, subject: str, since: float) -> int:
         """Return the id of the subject's latest schema, as looked up after `since`; 0 if there is none."""
         if not subject:
             return 0
@@ -134,5 +134,5 @@ class RecordChecks:
         if known is None or known.asked_at < since:
             asked_at = self._clock.monotonic()
             latest, _ = await self._look_up(subject, 0)
-            known = self._latest[subject] = _Latest(latest, asked_at)
+            known = self._latest[subject] = _LatestSchemaId(latest, asked_at)
         return known.id

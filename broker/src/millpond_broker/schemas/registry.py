@@ -31,7 +31,7 @@ from millpond_broker.peers.others import OtherBrokers
 from millpond_broker.replication.partition import Partition
 from millpond_broker.replication.replica_manager import ReplicaManager
 from millpond_broker.schemas.checker.messages import ResolvedSchema
-from millpond_broker.schemas.checker.process import Checking, ProcessChecking
+from millpond_broker.schemas.checker.process import ProcessChecker, SchemaChecker
 from millpond_broker.system import Clock
 
 T = TypeVar("T")
@@ -77,13 +77,13 @@ class SchemaRegistry:
         *,
         broker_id: int,
         others: OtherBrokers,
-        checking: Checking | None = None,
+        checking: SchemaChecker | None = None,
     ) -> None:
         """`checking`: validates and compares schemas; by default in a child process."""
         self._broker_id = broker_id
         self._others = others
         self._metadata = metadata
-        self._checking = checking or ProcessChecking()
+        self._checking = checking or ProcessChecker()
 
         def start(partition: Partition) -> SchemaCoordinator:
             return SchemaCoordinator(
@@ -96,14 +96,14 @@ class SchemaRegistry:
         self._coordinators = Coordinators(SCHEMAS, partitions, metadata, start, broker_id)
 
     async def run(self) -> None:
-        """Coordinate until cancelled."""
+        """Run the schema coordinator whenever this broker leads its partition, until cancelled."""
         try:
             await self._coordinators.run()
         finally:
             await self._checking.close()
 
     def gauges(self) -> Iterator[Gauge]:
-        """Yield metrics of all schemas, if this broker has them."""
+        """Yield the registry's counts and size, if this broker is its coordinator."""
         for coordinator in self._coordinators.serving():
             schemas = coordinator.machine.state
             yield "schema_subjects", {}, len(schemas.subjects)
@@ -116,16 +116,16 @@ class SchemaRegistry:
         """
         return sum(each.machine.state.size_of(prefix) for each in self._coordinators.serving())
 
-    async def _ask(self, request: Register | Delete | Configure | Read) -> Any:
+    async def _ask_coordinator(self, request: Register | Delete | Configure | Read) -> Any:
         if self._metadata.image.feature_level < SCHEMAS_LEVEL:
             raise BrokerNotReady(reason="schemas are available once all brokers have been upgraded")
         return await self._coordinators.at(0).host.ask(request)
 
     async def read(self, find: Callable[[Schemas], T]) -> T:
-        """Return the result of `find`, or raise its error. It sees a state at least as new as any earlier
-        response.
+        """Call `find` on the registry's state, and return its result or raise its error. It sees a state at
+        least as new as any earlier response.
         """
-        found: T = await self._ask(Read(find))
+        found: T = await self._ask_coordinator(Read(find))
         return found
 
     # --- schemas ----------------------------------------------------------------------------------------
@@ -133,14 +133,16 @@ class SchemaRegistry:
     async def register(
         self, subject: str, schema: Schema, *, normalize: bool, schema_id: int = 0, version: int = 0
     ) -> Found:
-        """Add a schema to a subject, or find it there. Raises InvalidSchema, IncompatibleSchema and
-        SchemaProtected.
+        """Register a schema as a subject's next version, or return the version that already has it. Raises
+        InvalidSchema, IncompatibleSchema and SchemaProtected.
         """
         check_subject(subject)
         stored = await self._validate_for_storage(schema, normalize=normalize, is_new=True)
         basis = UNCHECKED
         while True:
-            found: Found | None = await self._ask(Register(subject, stored, basis, schema_id, version))
+            found: Found | None = await self._ask_coordinator(
+                Register(subject, stored, basis, schema_id, version)
+            )
             if found is not None:
                 return found
             basis = await self.read(lambda schemas: schemas.basis(subject))
@@ -156,8 +158,9 @@ class SchemaRegistry:
     async def check(
         self, subject: str, schema: Schema, *, normalize: bool, version: int | None
     ) -> Sequence[str]:
-        """Return why a schema could not be the next version. With a `version`, which may be 0 for the latest,
-        it is compared with that one only. Raises UnknownSchema and InvalidSchema.
+        """Return the incompatibilities that would keep a schema from being the subject's next version. With a
+        `version`, which may be 0 for the latest, it is compared with that one only. Raises UnknownSchema and
+        InvalidSchema.
         """
 
         def basis_of(schemas: Schemas) -> Basis:
@@ -173,19 +176,19 @@ class SchemaRegistry:
 
     async def delete(self, subject: str, version: int | None, *, permanent: bool) -> tuple[int, ...]:
         """Delete one version or all, and return their numbers. Raises UnknownSchema and SchemaProtected."""
-        numbers: tuple[int, ...] = await self._ask(Delete(subject, version, permanent))
+        numbers: tuple[int, ...] = await self._ask_coordinator(Delete(subject, version, permanent))
         return numbers
 
     async def configure(
         self, subject: str, compatibility: str | None, mode: str | None, *, force: bool
     ) -> Settings:
         """Change a subject's settings, and return them. Raises InvalidRequest and SchemaProtected."""
-        settings: Settings = await self._ask(Configure(subject, compatibility, mode, force))
+        settings: Settings = await self._ask_coordinator(Configure(subject, compatibility, mode, force))
         return settings
 
     # --- for brokers that check values --------------------------------------------------------------------
 
-    async def look(self, query: SchemaQuery) -> tuple[int, ResolvedSchema | None]:
+    async def look_up(self, query: SchemaQuery) -> tuple[int, ResolvedSchema | None]:
         """Return the id of a subject's latest schema (0 if none), and the requested schema (None if the
         subject has none with this id). The query goes to the broker that has the registry. Raises
         BrokerNotReady.
@@ -197,14 +200,14 @@ class SchemaRegistry:
         if leader is None:
             raise BrokerNotReady(reason=f"{SCHEMAS.name}-0 has no leader now")
         if leader == self._broker_id:
-            return await self.read(lambda schemas: found_in(schemas, query))
+            return await self.read(lambda schemas: run_query(schemas, query))
         latest, values = json.loads(await self._others.ask(leader, query))
         return latest, None if values is None else decoder(ResolvedSchema)(values)
 
     async def answer(self, query: SchemaQuery) -> Reply:
-        """Answer another broker."""
+        """Answer another broker's schema query from this broker's registry."""
         try:
-            found = await self.read(lambda schemas: found_in(schemas, query))
+            found = await self.read(lambda schemas: run_query(schemas, query))
         except MillpondError as error:
             return Coordinated(b"", Refused.of(error))
         return Coordinated(json.dumps(found).encode())
@@ -221,7 +224,7 @@ class SchemaRegistry:
                 for each in schema.references
             )
             whole = schema._replace(references=references)
-            return whole, whole_of(schemas, whole, is_new=is_new)
+            return whole, resolve_references(schemas, whole, is_new=is_new)
 
         schema, whole = await self.read(resolved)
         text, descriptor = await self._checking.read(whole, normalize=normalize)
@@ -247,7 +250,10 @@ class SchemaRegistry:
             if found.schema == new:
                 continue
             ours, theirs = await self.read(
-                lambda schemas, old=found.schema: (whole_of(schemas, new), whole_of(schemas, old))  # type: ignore[misc]  # mypy does not see the type of a default
+                lambda schemas, old=found.schema: (
+                    resolve_references(schemas, new),
+                    resolve_references(schemas, old),
+                )  # type: ignore[misc]  # mypy does not see the type of a default
             )
             if level in ("BACKWARD", "FULL"):
                 told = await self._checking.compare(reader=ours, writer=theirs)
@@ -260,17 +266,17 @@ class SchemaRegistry:
         return reasons[:REASONS_MAX]
 
 
-def found_in(schemas: Schemas, query: SchemaQuery) -> tuple[int, ResolvedSchema | None]:
-    """See `SchemaRegistry.look`."""
+def run_query(schemas: Schemas, query: SchemaQuery) -> tuple[int, ResolvedSchema | None]:
+    """Return the id of the subject's latest schema (0 if none), and the requested schema or None."""
     subject, schema_id = query.subject, query.id
     versions = schemas.subjects.get(subject, {})
     live = {number: version.id for number, version in versions.items() if not version.deleted}
     latest = live[max(live)] if live else 0
     is_there = schemas.has(schema_id) and (not subject or schema_id in live.values())
-    return latest, whole_of(schemas, schemas.schema(schema_id)) if is_there else None
+    return latest, resolve_references(schemas, schemas.schema(schema_id)) if is_there else None
 
 
-def whole_of(schemas: Schemas, schema: Schema, *, is_new: bool = False) -> ResolvedSchema:
+def resolve_references(schemas: Schemas, schema: Schema, *, is_new: bool = False) -> ResolvedSchema:
     """Return a schema together with all schemas that it references. Raises InvalidSchema."""
     used = schemas.used_by(schema, is_new=is_new)
     return ResolvedSchema(

@@ -43,9 +43,11 @@ from millpond_broker.core.metadata.results import RefusedItem
 from millpond_broker.metadata.proposer import Proposing
 
 ATTEMPTS_MAX: Final = 5
-"""How often a request is decided. An attempt fails only if another change to the partition came first."""
+"""How many times a request is planned and proposed. An attempt fails only if another change to the partition
+came first.
+"""
 
-Wanted = Sequence[tuple[bytes, int]]
+PartitionKeys = Sequence[tuple[bytes, int]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +74,7 @@ class Replicas:
         """
         if not replicas:
             raise InvalidRequest(reason="no partitions are named")
-        topic_id = self._find(self._metadata.image, name)
+        topic_id = self._find_topic_id(self._metadata.image, name)
 
         def decide(image: MetadataImage) -> list[ReassignPartitions]:
             if topic_id not in image.topics:
@@ -88,7 +90,7 @@ class Replicas:
             ]
             return [ReassignPartitions(tuple(items))] if items else []
 
-        await self._until_done(decide)
+        await self._propose_with_retries(decide)
         image = self._metadata.image
         if topic_id not in image.topics:
             raise UnknownTopic(topic=name)
@@ -107,15 +109,15 @@ class Replicas:
         await self._metadata.propose(Barrier())
         before = self._metadata.image
         if name:
-            topic_id = self._find(before, name)
+            topic_id = self._find_topic_id(before, name)
             numbers = partitions or range(len(before.topics[topic_id].partitions))
-            wanted: Wanted = [(topic_id, number) for number in numbers]
+            wanted: PartitionKeys = [(topic_id, number) for number in numbers]
         elif partitions:
             raise InvalidRequest(reason="partitions are given without a topic")
         else:
-            wanted = _all(before)
+            wanted = _all_partitions(before)
         elections = unclean_elections if unclean else preferred_elections
-        await self._until_done(lambda image: elections(image, _existing(image, wanted)))
+        await self._propose_with_retries(lambda image: elections(image, _existing_partitions(image, wanted)))
         after = self._metadata.image
         return _changed_leaders(before, after, wanted), after.version
 
@@ -129,11 +131,13 @@ class Replicas:
         before = self._metadata.image
         if broker_id not in before.brokers:
             raise InvalidRequest(reason=f"broker {broker_id} is not a member of the cluster")
-        await self._until_done(lambda image: without_preference(image, broker_id))
-        led = _led_by(before, broker_id)
-        await self._until_done(lambda image: preferred_elections(image, _led_by(image, broker_id)))
+        await self._propose_with_retries(lambda image: without_preference(image, broker_id))
+        led = _partitions_led_by(before, broker_id)
+        await self._propose_with_retries(
+            lambda image: preferred_elections(image, _partitions_led_by(image, broker_id))
+        )
         after = self._metadata.image
-        remaining = [_state(after, key) for key in _led_by(after, broker_id)]
+        remaining = [_with_leader(after, key) for key in _partitions_led_by(after, broker_id)]
         return _changed_leaders(before, after, led), remaining, after.version
 
     async def set_leaving(self, broker_ids: Sequence[int]) -> int:
@@ -145,7 +149,9 @@ class Replicas:
         return self._metadata.image.version
 
     async def forget(self, broker_id: int, *, loses_records: bool) -> int:
-        """Give up a broker's data directory (rule 46). Returns and raises as `set_leaving`."""
+        """Make the cluster forget a broker's lost data directory (rule 46). Returns and raises as
+        `set_leaving`.
+        """
         await self._metadata.propose(Barrier())
         image = self._metadata.image
         if (broker := image.brokers.get(broker_id)) is None:
@@ -168,9 +174,9 @@ class Replicas:
                 raise UnsupportedFormat(what="leaving and forgetting need all brokers to be upgraded")
             await self._metadata.propose(command)
 
-    async def _until_done(self, decide: Callable[[MetadataImage], Sequence[Command]]) -> None:
-        """Propose the commands that `decide` returns, until none was overtaken by another change. After all
-        were proposed, raise the first refusal that has another reason.
+    async def _propose_with_retries(self, decide: Callable[[MetadataImage], Sequence[Command]]) -> None:
+        """Propose the commands that `decide` returns, and repeat while any conflicts with a concurrent
+        change. After all were proposed, raise the first refusal that has another reason.
         """
         overtaken: MillpondError | None = None
         for _ in range(ATTEMPTS_MAX):
@@ -194,23 +200,23 @@ class Replicas:
         raise overtaken
 
     @staticmethod
-    def _find(image: MetadataImage, name: str) -> bytes:
+    def _find_topic_id(image: MetadataImage, name: str) -> bytes:
         topic_id = topic_id_of(image, name)
         if topic_id is None:
             raise UnknownTopic(topic=name)
         return topic_id
 
 
-def _all(image: MetadataImage) -> Wanted:
+def _all_partitions(image: MetadataImage) -> PartitionKeys:
     return [(key, number) for key, topic in image.topics.items() for number in range(len(topic.partitions))]
 
 
-def _existing(image: MetadataImage, wanted: Iterable[tuple[bytes, int]]) -> Wanted:
+def _existing_partitions(image: MetadataImage, wanted: Iterable[tuple[bytes, int]]) -> PartitionKeys:
     """Return the partitions whose topic still exists."""
     return [key for key in wanted if key[0] in image.topics]
 
 
-def _led_by(image: MetadataImage, broker_id: int) -> Wanted:
+def _partitions_led_by(image: MetadataImage, broker_id: int) -> PartitionKeys:
     return [
         (key, number)
         for key, topic in image.topics.items()
@@ -219,11 +225,15 @@ def _led_by(image: MetadataImage, broker_id: int) -> Wanted:
     ]
 
 
-def _state(image: MetadataImage, key: tuple[bytes, int]) -> LedPartition:
+def _with_leader(image: MetadataImage, key: tuple[bytes, int]) -> LedPartition:
     topic = image.topics[key[0]]
     return LedPartition(shown_name(topic), key[1], topic.partitions[key[1]].leader)
 
 
-def _changed_leaders(before: MetadataImage, after: MetadataImage, wanted: Wanted) -> list[LedPartition]:
-    pairs = [(_state(before, key), _state(after, key)) for key in _existing(after, wanted)]
+def _changed_leaders(
+    before: MetadataImage, after: MetadataImage, wanted: PartitionKeys
+) -> list[LedPartition]:
+    pairs = [
+        (_with_leader(before, key), _with_leader(after, key)) for key in _existing_partitions(after, wanted)
+    ]
     return [now for then, now in pairs if now.leader not in (None, then.leader)]

@@ -47,14 +47,16 @@ Admit = Callable[[MetadataImage, int, int], None]
 """Raises QuotaExceeded if this many more topics and partitions are not allowed."""
 
 PLANS_MAX: Final = 3
-"""How often new partitions are placed. Each further attempt means that the chosen brokers had failed."""
+"""How many times brokers are chosen for new partitions. Each further attempt means that the chosen brokers
+had failed.
+"""
 TRIM_SECONDS_MAX: Final = 5.0
 """How long to wait, beyond flush_interval_ms, for the in-sync replicas to trim their logs: a replica trims
 only what it has synced. A failed replica has left the ISR by then, because a session lasts 3 s."""
 
 
 class Topics:
-    """Administers topics while the broker is running."""
+    """Creates, alters, trims, compacts and deletes topics."""
 
     def __init__(
         self,
@@ -101,13 +103,15 @@ class Topics:
         Raises InvalidTopicName, TopicExists, NotEnoughBrokers, InvalidConfig, InvalidRequest; UnknownTopic if
         the topic was deleted before the request was answered, or `companion_of` does not exist.
         """
-        self._check(TopicConfig.parse(config), config)
-        self._check_level(config)
+        self._check_record_size(TopicConfig.parse(config), config)
+        self._check_feature_level(config)
         topic_id = self._new_id()
 
-        def planned(image: MetadataImage) -> CreateTopic:
+        def plan_topic(image: MetadataImage) -> CreateTopic:
             if companion_of:
-                command = new_companion(image, self._find(companion_of), name, topic_id, partitions)
+                command = new_companion(
+                    image, self._find_changeable_topic(companion_of), name, topic_id, partitions
+                )
             else:
                 command = new_topic(
                     image,
@@ -119,23 +123,23 @@ class Topics:
                     config=config,
                 )
             # Checked last: a repeated request must be told that the topic exists, even if there is no room.
-            self._check_room(len(command.assignments))
-            self._check_files(command)
+            self._check_partition_limit(len(command.assignments))
+            self._check_open_file_limit(command)
             if admit is not None:
                 admit(image, 1, len(command.assignments))
             return command
 
         async with self._adding:
-            created = await self._place(planned)
+            created = await self._place_partitions(plan_topic)
         return await self._wait_for_leaders(created.topic_id, name)
 
     async def delete(self, name: str) -> int:
         """Delete a topic, its companions and their files. Return the metadata version without them. Raises
         UnknownTopic.
         """
-        topic = self._find(name)
+        topic = self._find_changeable_topic(name)
         await self._delete_companions(topic)
-        with _naming_topic(name):
+        with _report_unknown_topic_by_name(name):
             await self._metadata.propose(DeleteTopic(topic_id=topic.topic_id))
         await self._delete_companions(topic)  # a producer may have recreated a companion by sending to it
         version = self._metadata.image.version
@@ -164,7 +168,7 @@ class Topics:
 
         Raises UnknownTopic, InvalidConfig (also for `flush`, which cannot be changed), InvalidRequest.
         """
-        topic = self._find(name)
+        topic = self._find_changeable_topic(name)
         if partitions is not None and partitions < len(topic.partitions):
             raise InvalidRequest(
                 reason=f"{name!r} has {len(topic.partitions)} partitions, which cannot be reduced to"
@@ -172,8 +176,8 @@ class Topics:
             )
         if set_config or unset or (min_insync, replicas) != (None, None):
             config = TopicConfig.parse(set_config, topic.config)
-            self._check(config, set_config)
-            self._check_level(set_config)
+            self._check_record_size(config, set_config)
+            self._check_feature_level(set_config)
             check_no_queue(self._metadata.image, topic, config)  # `apply` skips this while older brokers run
             changed = SetTopicConfig(
                 topic_id=topic.topic_id,
@@ -182,33 +186,33 @@ class Topics:
                 min_insync=min_insync,
                 replicas=replicas,
             )
-            with _naming_topic(name):
+            with _report_unknown_topic_by_name(name):
                 await self._metadata.propose(changed)
             for companion in list(companions_of(self._metadata.image, topic)):
                 with suppress(UnknownTopic):  # deleted meanwhile
                     await self._metadata.propose(passed_on(companion, changed))
         if partitions is not None:
-            with _naming_topic(name):
-                await self._grow(topic.topic_id, partitions, admit)
+            with _report_unknown_topic_by_name(name):
+                await self._add_partitions(topic.topic_id, partitions, admit)
             for companion in list(companions_of(self._metadata.image, topic)):
                 if len(companion.partitions) < partitions and not companion.name.endswith(DEAD_LETTERS):
                     with suppress(UnknownTopic):  # deleted meanwhile
-                        await self._grow(companion.topic_id, partitions, admit)
+                        await self._add_partitions(companion.topic_id, partitions, admit)
         return await self._wait_for_leaders(topic.topic_id, name)
 
-    async def _grow(self, topic_id: bytes, partitions: int, admit: Admit | None) -> None:
+    async def _add_partitions(self, topic_id: bytes, partitions: int, admit: Admit | None) -> None:
         async with self._adding:
             image = self._metadata.image
             there = len(image.topics[topic_id].partitions) if topic_id in image.topics else 0
             if partitions != there:
-                self._check_room(partitions - there)
+                self._check_partition_limit(partitions - there)
                 if admit is not None:
                     admit(image, 0, partitions - there)
-                await self._place(
-                    lambda image: self._check_files(new_partitions(image, topic_id, partitions))
+                await self._place_partitions(
+                    lambda image: self._check_open_file_limit(new_partitions(image, topic_id, partitions))
                 )
 
-    async def _place(self, plan: Callable[[MetadataImage], C]) -> C:
+    async def _place_partitions(self, plan: Callable[[MetadataImage], C]) -> C:
         """Propose new partitions on running brokers. If the chosen brokers have all failed by the time the
         command is applied, choose others. Returns the command that was applied. Raises what `plan` raises,
         and the refusal of the command.
@@ -277,7 +281,7 @@ class Topics:
             results[number] = result, stable_end
         return results
 
-    def _check_level(self, config: Mapping[str, str]) -> None:
+    def _check_feature_level(self, config: Mapping[str, str]) -> None:
         """Refuse settings that older brokers do not support, while the cluster has any such broker."""
         level = self._metadata.image.feature_level
         if (needed := needs_level(config)) > level:
@@ -286,7 +290,7 @@ class Topics:
                 " brokers first"
             )
 
-    def _check(self, config: TopicConfig, named: Mapping[str, str]) -> None:
+    def _check_record_size(self, config: TopicConfig, named: Mapping[str, str]) -> None:
         """Refuse a record_bytes_max that this broker cannot honour. A default above its limit is accepted:
         the lower value then applies, and clients see that value.
         """
@@ -298,7 +302,7 @@ class Topics:
                 " with the environment variable MILLPOND_LIMITS__BATCH_BYTES_MAX",
             )
 
-    def _check_room(self, added: int) -> None:
+    def _check_partition_limit(self, added: int) -> None:
         held = tally(self._metadata.image).partitions
         if held + added > self._partitions_max:
             raise InvalidConfig(
@@ -307,7 +311,7 @@ class Topics:
                 f" {self._partitions_max}",
             )
 
-    def _check_files(self, command: Placed) -> Placed:
+    def _check_open_file_limit(self, command: Placed) -> Placed:
         """Refuse replicas if a broker would run out of file descriptors once all of its logs are written
         to.
         """
@@ -340,7 +344,7 @@ class Topics:
                 return topic, image.version
             image = await self._feed.newer_than(image)
 
-    def _find(self, name: str) -> TopicImage:
+    def _find_changeable_topic(self, name: str) -> TopicImage:
         """Return a topic that may be changed. Raises UnknownTopic, and InvalidRequest for an internal one."""
         image = self._metadata.image
         topic_id = topic_id_of(image, name)
@@ -365,7 +369,7 @@ def _accept_losses(
 
 
 @contextmanager
-def _naming_topic(name: str) -> Iterator[None]:
+def _report_unknown_topic_by_name(name: str) -> Iterator[None]:
     """Report a topic that was deleted in the meantime by the name that the caller used, not by its id."""
     try:
         yield

@@ -65,7 +65,7 @@ class Voters:
             raise InvalidRequest(reason=f"broker {broker_id} has no address for other brokers")
         if broker.state is not BrokerState.RUNNING:
             raise InvalidRequest(reason=f"broker {broker_id} is {broker.state.value} and cannot vote now")
-        answer = await self._ask(broker_id, ReadyToVote(), READY_SECONDS_MAX)
+        answer = await self._ask_broker(broker_id, ReadyToVote(), READY_SECONDS_MAX)
         if not isinstance(answer, Ready):
             reason = answer.reason if isinstance(answer, Failed) else type(answer).__name__
             raise InvalidRequest(reason=f"broker {broker_id} cannot become a voter: {reason}")
@@ -120,7 +120,7 @@ class Voters:
         return self._metadata.log.leader
 
     async def _hand_over(self, leader: int) -> None:
-        await self._ask(leader, HandOver(), HAND_OVER_SECONDS_MAX)
+        await self._ask_broker(leader, HandOver(), HAND_OVER_SECONDS_MAX)
         try:
             async with asyncio.timeout(HAND_OVER_SECONDS_MAX):
                 await self._metadata.wait(lambda _image: self._leader not in (leader, None))
@@ -129,7 +129,7 @@ class Voters:
                 what=f"waiting for a voter other than broker {leader} to lead", timeout=HAND_OVER_SECONDS_MAX
             ) from None
 
-    async def _ask(self, broker_id: int, question: Question, seconds: float) -> Reply:
+    async def _ask_broker(self, broker_id: int, question: Question, seconds: float) -> Reply:
         """Send a request to a broker and return its reply. Raises BrokerNotReady if the broker cannot be
         reached, InvalidRequest if this broker runs alone.
         """

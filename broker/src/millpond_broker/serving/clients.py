@@ -42,7 +42,7 @@ class Clients:
             event(_log, logging.INFO, "client_disconnected", client_id=client_id, address=address)
 
     def gauges(self) -> Iterator[Gauge]:
-        """Yield the number of clients for each id."""
+        """Yield the number of connected clients by client id."""
         named = self._connected.most_common(NAMED_MAX)
         for client_id, count in named:
             yield "clients", {"client_id": client_id}, count

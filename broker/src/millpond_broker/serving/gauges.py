@@ -61,7 +61,7 @@ def of_partitions(partitions: Iterable[Partition], image: MetadataImage) -> Iter
         yield "log_bytes", labels, log.size_bytes
         yield "log_segments", labels, len(log.segments())
         yield "is_leader", labels, int(leader is not None)
-        if leader is not None and (known := _known(image, partition)) is not None:
+        if leader is not None and (known := _partition_image(image, partition)) is not None:
             yield "replicas", labels, len(known.replicas)
             yield "in_sync_replicas", labels, len(known.isr)
 
@@ -73,7 +73,7 @@ def of_traffic(metrics: BrokerMetrics, image: MetadataImage, files: WatchedFiles
         yield "disk_free_bytes", {}, files.free
 
 
-def _known(image: MetadataImage, partition: Partition) -> PartitionImage | None:
+def _partition_image(image: MetadataImage, partition: Partition) -> PartitionImage | None:
     """Return the partition's metadata, or None if its topic is being deleted."""
     topic_id, number = partition.key
     topic = image.topics.get(topic_id)

@@ -56,7 +56,7 @@ def test_an_append_takes_back_only_what_conflicts(
             return 0
         return mine[index - 1] if begins_after <= index <= len(mine) else None
 
-    trimmed, agrees = GUARDS.unrepeated(term_at, begins_after, len(mine), message)
+    trimmed, agrees = GUARDS.without_known_entries(term_at, begins_after, len(mine), message)
     agreeing = 0
     for a, b in zip(mine, theirs, strict=False):
         if a != b:
@@ -81,14 +81,14 @@ def test_a_heartbeat_of_the_same_term_confirms_what_came_before() -> None:
     """What is of the leader's own term came from it, with all before it."""
     mine = {0: 0, 1: 3, 2: 3}
     heartbeat = AppendEntries(3, 1, 1, 3, ())
-    assert GUARDS.unrepeated(mine.get, 0, 2, heartbeat) == (heartbeat, 2)
+    assert GUARDS.without_known_entries(mine.get, 0, 2, heartbeat) == (heartbeat, 2)
     later = AppendEntries(4, 1, 1, 3, ())
-    assert GUARDS.unrepeated(mine.get, 0, 2, later) == (later, 1)
+    assert GUARDS.without_known_entries(mine.get, 0, 2, later) == (later, 1)
 
 
 def test_the_commit_index_ends_where_the_logs_agree() -> None:
-    assert GUARDS.known_commit(AppendEntries(3, 10, 4, 3, ()), 4) == 4
-    assert GUARDS.known_commit(AppendEntries(3, 2, 4, 3, ()), 4) == 2
+    assert GUARDS.safe_commit_index(AppendEntries(3, 10, 4, 3, ()), 4) == 4
+    assert GUARDS.safe_commit_index(AppendEntries(3, 2, 4, 3, ()), 4) == 2
 
 
 def test_a_leader_goes_on_behind_what_is_committed() -> None:
@@ -108,10 +108,10 @@ def test_a_vote_counts_once_and_in_its_term() -> None:
 
 
 def test_a_majority_of_the_current_voters_is_required() -> None:
-    assert GUARDS.may_stand({1, 2}, {1, 2, 3})
-    assert not GUARDS.may_stand({1, 9}, {1, 2, 3}), "9 does not vote"
-    assert not GUARDS.may_stand({1, 2}, {1, 2, 3, 4})
-    assert not GUARDS.may_stand((), ())
+    assert GUARDS.may_start_election({1, 2}, {1, 2, 3})
+    assert not GUARDS.may_start_election({1, 9}, {1, 2, 3}), "9 does not vote"
+    assert not GUARDS.may_start_election({1, 2}, {1, 2, 3, 4})
+    assert not GUARDS.may_start_election((), ())
 
 
 def test_a_pre_vote_is_granted_only_to_a_candidate_that_could_win_and_is_needed() -> None:

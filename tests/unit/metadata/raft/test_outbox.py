@@ -60,7 +60,7 @@ def test_unanswered_entries_are_bounded() -> None:
     ((_, heartbeat),) = outbox.take()
     assert heartbeat == append(first_held_back, 0)
     outbox.take_held_back()
-    outbox.answered(2, 5)
+    outbox.mark_acknowledged(2, 5)
     outbox.add(2, append(first_held_back, size=size))
     assert outbox.take() == [(2, append(first_held_back, size=size))]
     assert not outbox.take_held_back()
@@ -72,6 +72,6 @@ def test_a_link_that_broke_begins_anew() -> None:
         outbox.add(2, append(index, size=BATCH_BYTES // 2))
     outbox.take()
     outbox.take_held_back()
-    outbox.forget(2)
+    outbox.forget_unanswered(2)
     outbox.add(2, append(1))
     assert outbox.take() == [(2, append(1))]

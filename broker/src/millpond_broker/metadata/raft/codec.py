@@ -92,7 +92,7 @@ def decode(data: bytes) -> Message:
     term = made.term
     match made.WhichOneof("kind"):
         case "append":
-            message: Message = _append(term, made.append)
+            message: Message = _decode_append_entries(term, made.append)
         case "appended":
             message = Appended(term, made.appended.next_index, made.appended.success)
         case "request_vote":
@@ -120,7 +120,7 @@ def decode(data: bytes) -> Message:
     return message
 
 
-def _append(term: int, part: pb.AppendEntries) -> AppendEntries:
+def _decode_append_entries(term: int, part: pb.AppendEntries) -> AppendEntries:
     entries = []
     last_term = part.previous_term
     for index, entry in enumerate(part.entries, start=part.previous_index + 1):

@@ -28,20 +28,20 @@ POSTPONED_BYTES_FACTOR: Final = 4
 
 @dataclass(frozen=True, kw_only=True)
 class CompactionOptions:
-    """Limits for the log of a voter."""
+    """Thresholds at which a voter takes a snapshot and truncates its Raft log."""
 
     entries: int = 4096
     """The number of entries after which the next snapshot is due. A start replays up to this many, and up to
     twice as many are kept in memory."""
     journal_bytes: int = 16 << 20
-    """The same limit for the size of the journal's file, in case entries are large."""
+    """The growth of the journal's file after which the next snapshot is due, in case entries are large."""
     entries_max: int = 65_536
     """A snapshot is postponed while another voter lags so far that it would then need a snapshot itself, but
     only up to this number, so that a failed voter cannot fill the disks of the others."""
 
 
 class Compaction:
-    """Takes snapshots of one voter's log. It must be used by one thread."""
+    """Takes snapshots of one voter's metadata, and deletes old log entries. It must be used by one thread."""
 
     def __init__(self, store: Store, log: LogView, library: Library, options: CompactionOptions) -> None:
         self._store = store
@@ -52,11 +52,11 @@ class Compaction:
         self._not_before = 0.0
         self._due_at_bytes = options.journal_bytes
 
-    def soon(self) -> None:
+    def request_snapshot(self) -> None:
         """Take a snapshot at the next opportunity, even if other voters lag."""
         self._is_wanted = True
 
-    def if_due(self, image: MetadataImage, others: Collection[int], now: float) -> None:
+    def compact_if_due(self, image: MetadataImage, others: Collection[int], now: float) -> None:
         """Take a snapshot of the image if one is due, and delete the entries before the previous snapshot.
         `others` are the other voters. Blocks; raises JournalFailed.
         """
@@ -67,7 +67,7 @@ class Compaction:
         if grown <= 0 or not (is_due or self._is_wanted) or now < self._not_before:
             return
         may_wait = grown <= options.entries_max and size_bytes <= POSTPONED_BYTES_FACTOR * self._due_at_bytes
-        if may_wait and not self._is_wanted and self._would_leave_behind(others, taken):
+        if may_wait and not self._is_wanted and self._would_delete_needed_entries(others, taken):
             return
         self._is_wanted = False
         term = store.journal.term_at(image.version)
@@ -82,7 +82,7 @@ class Compaction:
         # The journal keeps the entries since the previous snapshot, so this is its smallest size.
         self._due_at_bytes = store.journal.size_bytes + options.journal_bytes
 
-    def _would_leave_behind(self, others: Collection[int], kept_from: int) -> bool:
+    def _would_delete_needed_entries(self, others: Collection[int], kept_from: int) -> bool:
         """Whether this leader would delete entries that another voter lacks. Followers decide only for
         themselves.
         """

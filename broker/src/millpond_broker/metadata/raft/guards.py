@@ -26,7 +26,7 @@ from millpond_broker.metadata.raft.messages import (
 
 
 class Guards:
-    """All guards. They have no state."""
+    """Stateless checks that correct PySyncObj's deviations from Raft, one method for each."""
 
     # --- nothing is sent before it is durable (rule 37) -------------------------------------------------
 
@@ -46,7 +46,7 @@ class Guards:
 
     # --- appending (Raft §5.3) --------------------------------------------------------------------------
 
-    def unrepeated(
+    def without_known_entries(
         self, term_at: Callable[[int], int | None], begins_after: int, ends_at: int, message: AppendEntries
     ) -> tuple[AppendEntries, int | None]:
         """Return the message without the entries that this log already has. If no new ones are left, also
@@ -81,7 +81,7 @@ class Guards:
         # entry of the leader's own term came from it, together with all entries before.
         return message, ends_at if term_at(ends_at) == message.term else previous
 
-    def known_commit(self, message: AppendEntries, agrees_up_to: int) -> int:
+    def safe_commit_index(self, message: AppendEntries, agrees_up_to: int) -> int:
         """Return the index up to which a message without new entries commits the log. The library applies the
         leader's commit index to its own log, whatever entries that log has: a deposed leader applied and
         acknowledged five of its own commands, which the cluster never had.
@@ -89,9 +89,10 @@ class Guards:
         return min(message.commit_index, agrees_up_to)
 
     def resend_from(self, wanted_index: int, commit_index: int) -> int:
-        """Return where a leader should continue after a refusal. The library goes back one entry at a time,
-        and with more than one batch to send, two of its answers can repeat each other forever. The leader has
-        all entries that are committed here, so the next one is always correct.
+        """Return the index from which a leader should resend entries after a rejected append. The library
+        goes back one entry at a time, and with more than one batch to send, two of its answers can repeat
+        each other forever. The leader has all entries that are committed here, so the next one is always
+        correct.
         """
         return min(wanted_index, commit_index + 1)
 
@@ -131,7 +132,7 @@ class Guards:
         """
         return message.term == term and voter not in counted
 
-    def may_stand(self, granted: Collection[int], voters: Collection[int]) -> bool:
+    def may_start_election(self, granted: Collection[int], voters: Collection[int]) -> bool:
         """Whether a voter may start an election, because a majority would vote for it. In the library, any
         voter without contact to a leader starts a new term, so one that can send but not receive deposes
         every leader.
@@ -158,10 +159,10 @@ class Guards:
         """
         return cluster_id is not None
 
-    def tells_newer_term(self, term: int, current_term: int) -> bool:
-        """Whether to answer with the newer term. A voter in a newer term than the leader's ignores its
-        messages silently; since it may not start an election while others hear the leader, it would be
-        excluded forever.
+    def should_send_newer_term(self, term: int, current_term: int) -> bool:
+        """Whether to tell the sender of a message that its term is outdated. A voter in a newer term than the
+        leader's ignores its messages silently; since it may not start an election while others hear the
+        leader, it would be excluded forever.
         """
         return term < current_term
 

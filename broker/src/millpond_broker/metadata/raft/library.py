@@ -67,12 +67,12 @@ class Timing:
 
 
 def clock() -> float:
-    """Return the time of the library's clock in seconds."""
+    """Return PySyncObj's monotonic time in seconds."""
     return float(pysyncobj.syncobj.monotonicTime())
 
 
 class RaftHost(Protocol):
-    """What the library calls in the voter that contains it."""
+    """The callbacks through which PySyncObj sends messages and applies entries. `Voter` implements them."""
 
     def send(self, peer: int, message: Message) -> None:
         """Send a message once everything that it relies on is durable."""
@@ -87,11 +87,13 @@ class RaftHost(Protocol):
         """Append waiting commands, or refuse them."""
 
     def state_changed(self) -> None:
-        """The voter has become the leader, or has ceased to be."""
+        """Called when the Raft role changes between follower, candidate and leader."""
 
 
 class Library(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
-    """One voter of the library. It must be used by one thread; `tick` drives it."""
+    """A PySyncObj Raft node whose journal, transport and serializer are replaced. It must be used by one
+    thread; `tick` drives it.
+    """
 
     def __init__(
         self, broker_id: int, log: LogView, applied_index: int, *, timing: Timing, outer: RaftHost
@@ -173,7 +175,7 @@ class Library(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         return float(self._SyncObj__newAppendEntriesTime)
 
     @property
-    def is_asked_to_stand(self) -> bool:
+    def is_asked_to_take_over(self) -> bool:
         """Whether the leader has asked this voter to take over."""
         return bool(self._SyncObj__transferInProgress)
 
@@ -189,15 +191,15 @@ class Library(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
     # --- actions ----------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Do everything that is due by its clock."""
+        """Run one step of PySyncObj: start a due election, commit and apply entries, send heartbeats."""
         self.doTick(0.0)
 
     def deliver(self, peer: int, message: Message) -> None:
         """Process a message that has passed all guards."""
         self._SyncObj__onMessageReceived(Node(peer), _to_library(message))
 
-    def heartbeat_only(self, peer: int, term: int, commit_index: int) -> None:
-        """Process a message of the leader that appends nothing."""
+    def deliver_heartbeat(self, peer: int, term: int, commit_index: int) -> None:
+        """Process a leader's message as a heartbeat: take its term and commit index, and append nothing."""
         placeholder = {"type": "append_entries", "term": term, "commit_index": commit_index}
         self._SyncObj__onMessageReceived(Node(peer), placeholder)
 
@@ -218,8 +220,8 @@ class Library(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         else:
             self._SyncObj__onNodeDisconnected(Node(peer))
 
-    def set_others(self, others: Collection[int], now: float) -> None:
-        """Set the other voters."""
+    def set_other_voters(self, others: Collection[int], now: float) -> None:
+        """Replace the set of other voters in PySyncObj's cluster configuration."""
         before = {node.id for node in self._SyncObj__otherNodes}
         self._SyncObj__updateClusterConfiguration([Node(other) for other in sorted(others)])
         for other in sorted(set(others) - before):
@@ -245,7 +247,7 @@ class Library(SyncObj):  # type: ignore[misc]  # pysyncobj has no types
         if Node(peer) in self._SyncObj__raftNextIndex:
             self._SyncObj__raftNextIndex[Node(peer)] = index
 
-    def installed(self, index: int) -> None:
+    def on_snapshot_installed(self, index: int) -> None:
         """Note that a snapshot has replaced the log and the state up to `index`."""
         self._SyncObj__raftLastApplied = index
         self._SyncObj__raftCommitIndex = index
@@ -314,7 +316,7 @@ class _Transport(Transport):  # type: ignore[misc]  # pysyncobj has no types
         """Do nothing: the voter manages the links."""
 
     def dropNode(self, _node: Node) -> None:  # noqa: N802 - the library's name
-        """Do nothing, as above."""
+        """Do nothing: the voter manages the links."""
 
     def destroy(self) -> None:
         """Do nothing: there are no resources."""

@@ -23,23 +23,23 @@ VoterChange = AddVoter | RemoveVoter
 
 
 def command_of(kind: EntryKind, data: bytes) -> bytes:
-    """Join kind and data to a command of the library."""
+    """Encode an entry as a PySyncObj command: one byte for its kind, then its data."""
     return _BYTES[kind] + data
 
 
 def kind_of(command: bytes) -> EntryKind:
-    """Return the kind of a command of the library."""
+    """Return the entry kind in the first byte of a PySyncObj command."""
     return _KINDS[command[0]]
 
 
 def entry_of(row: Row) -> Entry:
-    """Convert a row of the library to an entry."""
+    """Convert a PySyncObj log row to a journal entry."""
     command, index, term = row
     return Entry(index, term, kind_of(command), command[1:])
 
 
 class LogView:
-    """The library's interface to the journal. Methods in camel case are named by the library.
+    """Adapts the journal to PySyncObj's log interface. Methods in camel case are named by the library.
 
     `on_voters_changed` is called whenever entries that change the voters were added or deleted.
     """
@@ -57,7 +57,7 @@ class LogView:
         self.voter_changes: dict[int, VoterChange] = {}
         """The changes of voters in the journal by index, in order."""
         for entry in journal.entries(journal.first_index):
-            self._note_voters(entry)
+            self._record_voter_change(entry)
 
     # --- called by the library ----------------------------------------------------------------------------
 
@@ -95,14 +95,14 @@ class LogView:
         return rows[:wanted]
 
     def add(self, command: bytes, index: int, term: int) -> None:
-        """Append an entry. After StorageFull, it does not exist."""
+        """Append an entry. If StorageFull is raised, nothing was appended."""
         entry = entry_of((command, index, term))
         self.journal.append([entry])
-        if self._note_voters(entry):
+        if self._record_voter_change(entry):
             self._on_voters_changed()
 
     def deleteEntriesFrom(self, position: int) -> None:  # noqa: N802 - the library's name
-        """Delete entries. After StorageFull, all of them still exist."""
+        """Delete the entries from this row on. If StorageFull is raised, nothing was deleted."""
         index = self.journal.first_index - 1 + position
         self.journal.delete_from(index)
         gone = [at for at in self.voter_changes if at >= index]
@@ -117,7 +117,7 @@ class LogView:
         """
         if index > self.journal.commit_index:
             self._sync_before_commit(self.journal, index)
-            self.journal.note_commit(index)
+            self.journal.set_commit_index(index)
 
     def setCurrentTerm(self, term: int, voted_for: int | None) -> None:  # noqa: N802 - the library's name
         """Record term and vote durably. Raises StorageFull."""
@@ -129,19 +129,19 @@ class LogView:
     # --- called by the voter ------------------------------------------------------------------------------
 
     def forget_voter_changes(self, through_index: int) -> None:
-        """Drop the changes that a snapshot contains."""
+        """Forget the voter changes up to `through_index`, which a snapshot now contains."""
         for at in [at for at in self.voter_changes if at <= through_index]:
             del self.voter_changes[at]
 
     def restart(self) -> None:
-        """Start again after a snapshot has replaced the journal."""
+        """Forget all voter changes, because a snapshot has replaced the journal."""
         self.voter_changes.clear()
 
     def changes_after(self, index: int) -> Sequence[VoterChange]:
         """Return the changes of voters in entries after an index."""
         return [change for at, change in self.voter_changes.items() if at > index]
 
-    def _note_voters(self, entry: Entry) -> bool:
+    def _record_voter_change(self, entry: Entry) -> bool:
         if entry.kind is not EntryKind.VOTERS:
             return False
         command = decode(entry.data).command

@@ -81,7 +81,7 @@ class PreVoted:
 
 @dataclass(frozen=True, slots=True)
 class NewerTerm:
-    """Tells a leader that its term is over, with the current one."""
+    """Tells an outdated leader the current term, so that it steps down."""
 
     term: int
 

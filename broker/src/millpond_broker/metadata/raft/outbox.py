@@ -19,26 +19,28 @@ UNANSWERED_BYTES_MAX: Final = 4 * BATCH_BYTES
 
 
 class Outbox:
-    """The outgoing messages of one voter. It must be used by one thread."""
+    """Queues a voter's outgoing Raft messages, merges appends, and limits the entries in flight. It must be
+    used by one thread.
+    """
 
     def __init__(self) -> None:
         self._messages: list[tuple[int, Message]] = []
         self._last_append: dict[int, int] = {}  # by peer: position of an append to extend
-        self._on_the_way: dict[int, deque[tuple[int, int]]] = {}  # by peer: (last index, bytes), unanswered
+        self._in_flight: dict[int, deque[tuple[int, int]]] = {}  # by peer: (last index, bytes), unanswered
         self._held_back: dict[int, int] = {}
 
     def __bool__(self) -> bool:
         return bool(self._messages)
 
     def add(self, peer: int, message: Message) -> bool:
-        """Add a message after earlier ones to the peer. Return False if its entries are held back."""
+        """Queue a message for the peer. Return False if its entries are held back."""
         if not isinstance(message, AppendEntries):
             self._last_append.pop(peer, None)
             self._messages.append((peer, message))
             return True
         if message.entries:
-            message = self._bounded(peer, message)
-        if not self._join(peer, message):
+            message = self._hold_back_if_over_limit(peer, message)
+        if not self._merge_with_last_append(peer, message):
             self._last_append[peer] = len(self._messages)
             self._messages.append((peer, message))
         return peer not in self._held_back
@@ -54,26 +56,28 @@ class Outbox:
         taken, self._held_back = self._held_back, {}
         return taken
 
-    def answered(self, peer: int, next_index: int) -> None:
+    def mark_acknowledged(self, peer: int, next_index: int) -> None:
         """Note that the peer has all entries before `next_index`."""
-        on_the_way = self._on_the_way.get(peer)
-        while on_the_way and on_the_way[0][0] < next_index:
-            on_the_way.popleft()
+        in_flight = self._in_flight.get(peer)
+        while in_flight and in_flight[0][0] < next_index:
+            in_flight.popleft()
 
-    def forget(self, peer: int) -> None:
+    def forget_unanswered(self, peer: int) -> None:
         """Forget the unanswered entries for the peer, which are lost or must be sent again."""
-        self._on_the_way.pop(peer, None)
+        self._in_flight.pop(peer, None)
 
-    def _bounded(self, peer: int, message: AppendEntries) -> AppendEntries:
-        on_the_way = self._on_the_way.setdefault(peer, deque())
-        if peer in self._held_back or sum(size for _, size in on_the_way) > UNANSWERED_BYTES_MAX:
+    def _hold_back_if_over_limit(self, peer: int, message: AppendEntries) -> AppendEntries:
+        in_flight = self._in_flight.setdefault(peer, deque())
+        if peer in self._held_back or sum(size for _, size in in_flight) > UNANSWERED_BYTES_MAX:
             self._held_back.setdefault(peer, message.entries[0].index)
             return replace(message, entries=())  # still a heartbeat
-        on_the_way.append((message.entries[-1].index, sum(len(entry.data) + 16 for entry in message.entries)))
+        in_flight.append((message.entries[-1].index, sum(len(entry.data) + 16 for entry in message.entries)))
         return message
 
-    def _join(self, peer: int, message: AppendEntries) -> bool:
-        """Join two messages, so that a burst of commands is appended and answered at once."""
+    def _merge_with_last_append(self, peer: int, message: AppendEntries) -> bool:
+        """Merge a message into the last queued append to the peer, and return whether that was possible. A
+        burst of commands is then appended and answered at once.
+        """
         position = self._last_append.get(peer)
         if position is None:
             return False

@@ -26,7 +26,7 @@ class _Round:
 
 
 class Elections:
-    """Decides when the library may start an election."""
+    """Runs Raft pre-votes, and lets PySyncObj start an election only if a majority would vote for it."""
 
     def __init__(
         self, library: Library, broker_id: int, *, guards: Guards, timing: Timing, random: Random, now: float
@@ -52,11 +52,11 @@ class Elections:
         armed = self._library.election_at
         return self._stand_at if armed == NEVER else armed
 
-    def put_off(self, until: float) -> None:
+    def postpone(self, until: float) -> None:
         """Do not start an election before this time."""
         self._not_before = until
 
-    def gate(self, now: float, voters: Collection[int]) -> PreVote | None:
+    def before_tick(self, now: float, voters: Collection[int]) -> PreVote | None:
         """Called before each tick of the library, to allow an election in it or not. Return the pre-vote
         request for the other voters if one is due but not allowed yet.
         """
@@ -73,19 +73,19 @@ class Elections:
         if not self._guards.is_member(self._broker_id, voters):
             self._stand_at = now + self._timing.election_max
             return None
-        if library.is_asked_to_stand or self._is_granted(voters):
+        if library.is_asked_to_take_over or self._has_pre_vote_majority(voters):
             library.election_at = AT_ONCE
             return None
         log_end = library.log_end()
         self._round = _Round(log_end.term + 1, {self._broker_id})
-        if self._is_granted(voters):
+        if self._has_pre_vote_majority(voters):
             library.election_at = AT_ONCE
             return None
         # A pre-vote disturbs no other voter, so it is repeated soon instead of after another time-out.
         self._stand_at = now + self._timing.heartbeat * self._random.uniform(1.0, 2.0)
         return PreVote(log_end.term + 1, log_end.last_index, log_end.last_term)
 
-    def heard_leader(self, now: float) -> None:
+    def on_leader_message(self, now: float) -> None:
         """Note that a message of the current leader has arrived."""
         self._leader_heard_at = now
         self._round = None
@@ -101,9 +101,9 @@ class Elections:
         granted = self._guards.grants_pre_vote(asked, library.log_end(), hears_leader=hears_leader)
         return PreVoted(library.term, granted, asked.term)
 
-    def answered(self, voter: int, answer: PreVoted, voters: Collection[int]) -> None:
-        """Handle the answer of another voter. With a majority, the library may start an election in its next
-        tick.
+    def on_pre_vote_answer(self, voter: int, answer: PreVoted, voters: Collection[int]) -> None:
+        """Count another voter's answer to a pre-vote. With a majority, the library may start an election in
+        its next tick.
         """
         if answer.term > self._library.term:
             # The other voter may need this one to win an election, because its own log is shorter. The term
@@ -113,9 +113,9 @@ class Elections:
         if self._round is None or not answer.granted or answer.asked_term != self._round.term:
             return
         self._round.granted.add(voter)
-        if self._is_granted(voters):
+        if self._has_pre_vote_majority(voters):
             self._stand_at = AT_ONCE
 
-    def _is_granted(self, voters: Collection[int]) -> bool:
+    def _has_pre_vote_majority(self, voters: Collection[int]) -> bool:
         granted = self._round.granted if self._round and self._round.term == self._library.term + 1 else ()
-        return self._guards.may_stand(granted, voters)
+        return self._guards.may_start_election(granted, voters)

@@ -25,7 +25,7 @@ from millpond_broker.metadata.raft.log_view import LogView
 
 @dataclass(slots=True, eq=False)
 class _Proposal:
-    """One proposal. `done` is called exactly once."""
+    """A proposed command and its progress. `done` is called exactly once, with the outcome."""
 
     data: bytes
     envelope: Envelope
@@ -36,7 +36,9 @@ class _Proposal:
 
 
 class Proposals:
-    """The proposals to one voter. It must be used by one thread. The caller limits their number."""
+    """Tracks each command proposed to a voter until it has an outcome. It must be used by one thread. The
+    caller limits their number.
+    """
 
     def __init__(self, library: Library, log: LogView, broker_id: int, *, guards: Guards) -> None:
         self._library = library
@@ -49,7 +51,7 @@ class Proposals:
         self._settled: list[_Proposal] = []
 
     def add(self, data: bytes, done: Callable[[ProposeOutcome], None]) -> None:
-        """Add an encoded envelope. `tell` calls `done`."""
+        """Queue an encoded envelope as a proposal. `report_outcomes` calls `done` with its outcome."""
         self._queue.append(_Proposal(data, decode(data), done))
 
     def submit(self, image: MetadataImage, *, leads: bool) -> None:
@@ -60,7 +62,7 @@ class Proposals:
         full: StorageFull | None = None
         while self._queue:
             proposal = self._queue.popleft()
-            reason, kind = self._why_not(proposal.envelope, image, leads=leads)
+            reason, kind = self._why_not_append(proposal.envelope, image, leads=leads)
             if reason is None:
                 try:
                     self._append(proposal, kind)
@@ -74,17 +76,17 @@ class Proposals:
         if full is not None:
             raise full
 
-    def executed(self, index: int, result: CommandResult) -> None:
+    def record_result(self, index: int, result: CommandResult) -> None:
         """Record the result of an applied entry."""
         if index in self._appended:
             self._results[index] = result
 
-    def covered(self, through_index: int) -> None:
+    def on_snapshot_installed(self, through_index: int) -> None:
         """Settle the proposals up to this index as unknown, because a snapshot has replaced their entries."""
         for index in [index for index in self._appended if index <= through_index]:
             self._settle_unknown(self._appended.pop(index), "a snapshot has replaced its entry")
 
-    def lost_leadership(self) -> None:
+    def on_leadership_lost(self) -> None:
         """Settle the appended proposals as unknown, because the next leader may or may not commit them."""
         appended, self._appended = self._appended, {}
         for proposal in appended.values():
@@ -92,14 +94,14 @@ class Proposals:
         while self._queue:
             self._settle(self._queue.popleft(), NotApplied("this voter does not lead"))
 
-    def tell(self) -> None:
-        """Report all new outcomes."""
+    def report_outcomes(self) -> None:
+        """Call `done` for each proposal that has been settled since the last call."""
         settled, self._settled = self._settled, []
         for proposal in settled:
             assert proposal.outcome is not None, "only proposals with an outcome are in the list"
             proposal.done(proposal.outcome)
 
-    def _why_not(
+    def _why_not_append(
         self, envelope: Envelope, image: MetadataImage, *, leads: bool
     ) -> tuple[str | None, EntryKind]:
         """Return the reason why a proposal cannot be appended, or None, and the kind of its entry."""

@@ -28,7 +28,7 @@ INBOX_BYTES_MAX: Final = 64 << 20
 """The limit for waiting messages from one peer: twice the limit of its link. A peer that sends more is
 disconnected."""
 INBOX_MESSAGES_MAX: Final = 10_000
-"""The same limit for the number of messages, in case they are small."""
+"""The limit for the number of waiting messages from one peer, in case they are small."""
 STOP_SECONDS_MAX: Final = 30.0
 """How long to wait for the current iteration when the thread is stopped."""
 HAND_OVER_RETRY_SECONDS: Final = 0.02
@@ -39,7 +39,9 @@ MESSAGES_PER_TURN: Final = 256
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """The results of one iteration, for the event loop. The image contains all entries and outcomes."""
+    """What one iteration of the voter's thread reports to the event loop. The image contains all entries and
+    outcomes.
+    """
 
     image: MetadataImage
     image_term: int
@@ -56,8 +58,8 @@ class Progress:
 
 
 @dataclass(slots=True)
-class _Waiting:
-    """The messages of one peer in the inbox."""
+class _PeerBacklog:
+    """The number and total size of one peer's messages in the inbox."""
 
     messages: int = 0
     size_bytes: int = 0
@@ -65,16 +67,20 @@ class _Waiting:
 
 @dataclass(slots=True)
 class _Inbox:
-    """The calls from other threads. Guarded by the lock of `ready`."""
+    """The queue of calls that other threads have passed to the voter's thread. Guarded by the lock of
+    `ready`.
+    """
 
     ready: threading.Condition = field(default_factory=threading.Condition)
     calls: deque[Callable[[], object]] = field(default_factory=deque)
-    by_peer: dict[int, _Waiting] = field(default_factory=dict)
+    by_peer: dict[int, _PeerBacklog] = field(default_factory=dict)
     stopping: bool = False
 
 
 class VoterThread:
-    """Runs a voter until it is stopped or fails. Implements `PeerEvents` for its links."""
+    """Runs a Raft voter on its own thread, until it is stopped or fails. Implements `PeerEvents` for its
+    links.
+    """
 
     def __init__(
         self, make_voter: Callable[[Callable[[CommittedEntry, CommandResult], None]], Voter]
@@ -88,7 +94,7 @@ class VoterThread:
         self._on_progress: Callable[[Progress], None] = lambda _: None
         self._on_failed: Callable[[Exception], None] = lambda _: None
         self._outcomes: list[tuple[Callable[[ProposeOutcome], None], ProposeOutcome]] = []
-        self._told: tuple[MetadataImage, int, int | None] = (self._voter.image, 0, None)
+        self._reported: tuple[MetadataImage, int, int | None] = (self._voter.image, 0, None)
         self._thread = threading.Thread(target=self._run, name="metadata voter", daemon=True)
 
     @property
@@ -139,7 +145,9 @@ class VoterThread:
         self.call(lambda: self._voter.propose(data, lambda outcome: self._outcomes.append((done, outcome))))
 
     def hand_over(self) -> None:
-        """Ask another voter to lead, if this one does. There is only one attempt, which may fail."""
+        """Transfer Raft leadership to another voter, if this one leads. There is only one attempt, which may
+        fail.
+        """
         self.call(self._voter.transfer_leadership)
 
     def call(self, call: Callable[[], object]) -> None:
@@ -165,12 +173,12 @@ class VoterThread:
     def on_message(self, broker_id: int, message: bytes) -> bool:
         inbox = self._inbox
         with inbox.ready:
-            waiting = inbox.by_peer.setdefault(broker_id, _Waiting())
+            waiting = inbox.by_peer.setdefault(broker_id, _PeerBacklog())
             if waiting.messages >= INBOX_MESSAGES_MAX or waiting.size_bytes > INBOX_BYTES_MAX:
                 return False
             waiting.messages += 1
             waiting.size_bytes += len(message)
-            inbox.calls.append(lambda: self._hear(broker_id, message))
+            inbox.calls.append(lambda: self._receive_message(broker_id, message))
             inbox.ready.notify()
         return True
 
@@ -178,18 +186,18 @@ class VoterThread:
 
     def _run(self) -> None:
         try:
-            while self._take_turn():
+            while self._run_iteration():
                 pass
             self._voter.close()
-            self._tell()
+            self._report_progress()
         except Exception as error:  # the top level of the thread: reported, since the process must end
             self._voter.abandon()
-            self._tell()
+            self._report_progress()
             if not isinstance(error, VoterFailed):
                 event(_log, logging.CRITICAL, "metadata_voter_failed", error=error)
             self._on_failed(error)
 
-    def _take_turn(self) -> bool:
+    def _run_iteration(self) -> bool:
         """Process the inbox and run one tick. Return False if it was the last iteration."""
         inbox = self._inbox
         idle_seconds = self._voter.idle_seconds
@@ -201,11 +209,11 @@ class VoterThread:
         for call in calls:
             call()
         self._voter.tick()
-        self._send()
-        self._tell()
+        self._send_outgoing()
+        self._report_progress()
         return not stopping
 
-    def _hear(self, peer: int, message: bytes) -> None:
+    def _receive_message(self, peer: int, message: bytes) -> None:
         with self._inbox.ready:
             waiting = self._inbox.by_peer[peer]
             waiting.messages -= 1
@@ -215,7 +223,7 @@ class VoterThread:
         except BadMessage as error:  # from another version or a faulty peer: ignored like a lost message
             event(_log, logging.WARNING, "bad_message_of_voter", peer=peer, error=str(error))
 
-    def _send(self) -> None:
+    def _send_outgoing(self) -> None:
         links = self._links
         assert links is not None, "`start` has set the links"
         wanted = self._voter.peer_addresses
@@ -233,16 +241,16 @@ class VoterThread:
         for peer, messages in by_peer.items():
             links.send(peer, messages)
 
-    def _tell(self) -> None:
+    def _report_progress(self) -> None:
         voter = self._voter
         image, term, leader = state = (voter.image, voter.term, voter.leader)
-        is_old = image is self._told[0] and (term, leader) == self._told[1:]
+        is_old = image is self._reported[0] and (term, leader) == self._reported[1:]
         if is_old and not self._outcomes and not self._entries:
             return
         entries = tuple(self._entries)
         self._entries.clear()
         outcomes, self._outcomes = tuple(self._outcomes), []
-        self._told = state
+        self._reported = state
         self._on_progress(
             Progress(image, voter.image_term, entries, voter.installed_index, term, leader, outcomes)
         )

@@ -59,9 +59,9 @@ IDLE_SECONDS_MIN: Final = 0.001
 reached."""
 IDLE_SECONDS_MAX: Final = 0.1
 """The longest pause between two ticks."""
-TELL_AGAIN_SECONDS: Final = 60.0
+FULL_DISK_LOG_SECONDS: Final = 60.0
 """How often a full disk is logged, since the log may be on the same disk."""
-PUT_OFF_TIMEOUTS: Final = 10
+POSTPONE_TIMEOUTS: Final = 10
 """How many election time-outs a voter with a full disk waits before it starts an election. Others may have
 space."""
 HEARD_ADDRESSES_MAX: Final = 64
@@ -74,8 +74,8 @@ SNAPSHOT_SECONDS: Final = 5.0
 
 
 class VoterFailed(Exception):
-    """The state of this voter on disk or in memory may be wrong, so the process must end (rule 40). Earlier
-    promises remain valid.
+    """The state of this voter on disk or in memory may be wrong, so the process must end (rule 40). Its
+    earlier votes and acknowledgements remain valid.
     """
 
 
@@ -121,13 +121,13 @@ class Voter:
         self._on_applied = on_applied
         self._image = _image_at_start(store)
         if not was_added:
-            self._check_disk()
+            self._check_directory_id()
         self._failure: Exception | None = None
         self.installed_index = self._image.version
         """The last index of the latest installed snapshot. Entries up to it were not applied individually."""
         self._outbox = Outbox()
         self._outgoing: list[tuple[int, bytes]] = []
-        self._tell_full_again_at = 0.0
+        self._log_full_disk_at = 0.0
         self._connected: set[int] = set()
         self._told_address = ""  # the own address that was sent to the connected voters
         self._heard_addresses: dict[int, str] = {}  # by peer, as they sent it; at most HEARD_ADDRESSES_MAX
@@ -136,7 +136,7 @@ class Voter:
         self._log = LogView(
             store.journal,
             sync_before_commit=self._guards.sync_before_commit,
-            on_voters_changed=self._voters_changed,
+            on_voters_changed=self._update_voters,
         )
         self._library = Library(
             broker_id, self._log, self._image.version, timing=self._options.timing, outer=self
@@ -152,7 +152,7 @@ class Voter:
         self._proposals = Proposals(self._library, self._log, broker_id, guards=self._guards)
         self._compaction = Compaction(store, self._log, self._library, self._options.compaction)
         self._voters: dict[int, VoterRecord] = {}
-        self._voters_changed()
+        self._update_voters()
 
     # --- state, for any thread ----------------------------------------------------------------------------
 
@@ -213,7 +213,7 @@ class Voter:
         return min(IDLE_SECONDS_MAX, max(IDLE_SECONDS_MIN, due_at - self._now()))
 
     def identity(self) -> PeerIdentity:
-        """Return the identity of this voter for others."""
+        """Return the broker, directory and cluster ids that this voter presents to its peers."""
         return PeerIdentity(self._broker_id, self._directory_id, self._image.cluster_id or b"")
 
     def admit(self, peer: PeerIdentity) -> str | None:
@@ -245,7 +245,7 @@ class Voter:
         """Note that messages can no longer be sent to the peer, and that those in transit are lost."""
         self._connected.discard(peer)
         self._library.set_connected(peer, connected=False)
-        self._outbox.forget(peer)
+        self._outbox.forget_unanswered(peer)
         self._snapshots_out.pop(peer, None)
 
     def propose(self, data: bytes, done: Callable[[ProposeOutcome], None]) -> None:
@@ -260,43 +260,45 @@ class Voter:
         VoterFailed.
         """
         message = codec.decode(data)
-        with self._failing():
+        with self._fail_on_error():
             try:
-                self._hear(peer, message)
+                self._handle_message(peer, message)
             except StorageFull as error:
-                self._disk_is_full(error)
+                self._handle_full_disk(error)
 
     def compact_soon(self) -> None:
         """Take a snapshot in the next tick, even if other voters lag."""
-        self._compaction.soon()
+        self._compaction.request_snapshot()
 
     def transfer_leadership(self) -> bool:
         """Ask another voter to lead. Return whether one was asked. Used only before a stop, since it may take
         a moment.
         """
-        with self._failing():
+        with self._fail_on_error():
             return self._library.is_leader and self._library.give_up_leadership()
 
     def tick(self) -> None:
-        """Do everything that is due. Raises VoterFailed."""
-        with self._failing():
+        """Run due elections, heartbeats, commits and snapshots, then report the outcomes of proposals. Raises
+        VoterFailed.
+        """
+        with self._fail_on_error():
             try:
-                question = self._elections.gate(self._now(), self._voters)
+                question = self._elections.before_tick(self._now(), self._voters)
                 if question is not None:
-                    for voter in sorted(self._others()):
+                    for voter in sorted(self._other_voters()):
                         self.send(voter, question)
                 self._library.tick()
                 assert self._library.applied_index >= self._store.journal.first_index - 1, "no gap to apply"
-                self._compaction.if_due(self._image, self._others(), self._now())
+                self._compaction.compact_if_due(self._image, self._other_voters(), self._now())
             except StorageFull as error:
-                self._disk_is_full(error)
+                self._handle_full_disk(error)
             if not self._library.is_leader:
-                self._proposals.lost_leadership()
+                self._proposals.on_leadership_lost()
                 self._snapshots_out.clear()  # answers to them mean nothing to a later leadership
             for peer, index in self._outbox.take_held_back().items():
                 self._library.send_again_from(peer, index)
             self._flush()
-        self._proposals.tell()
+        self._proposals.report_outcomes()
 
     def take_outgoing(self) -> list[tuple[int, bytes]]:
         """Return the messages that may be sent now, by peer and in order: everything they rely on is
@@ -308,66 +310,68 @@ class Voter:
     def close(self) -> None:
         """Close the files. Waiting proposals get an outcome."""
         self._failure = self._failure or VoterFailed("the voter is closed")
-        self._proposals.lost_leadership()
-        self._proposals.tell()
+        self._proposals.on_leadership_lost()
+        self._proposals.report_outcomes()
         self._store.journal.close()
 
     def abandon(self) -> None:
         """Close the files after VoterFailed, without making anything durable."""
         self._failure = self._failure or VoterFailed("the voter is closed")
-        self._proposals.lost_leadership()
-        self._proposals.tell()
+        self._proposals.on_leadership_lost()
+        self._proposals.report_outcomes()
         self._store.journal.abandon()
 
     # --- messages -----------------------------------------------------------------------------------------
 
-    def _hear(self, peer: int, message: Message) -> None:
+    def _handle_message(self, peer: int, message: Message) -> None:
         library = self._library
         match message:
             case AppendEntries():
-                self._hear_append(peer, message)
+                self._handle_append(peer, message)
             case Appended():
-                self._hear_appended(peer, message)
+                self._handle_appended(peer, message)
             case InstallSnapshot():
-                self._hear_snapshot(peer, message)
+                self._handle_snapshot(peer, message)
             case RequestVote() | TimeoutNow():
                 library.deliver(peer, message)
             case Vote():
-                self._hear_vote(peer, message)
+                self._handle_vote(peer, message)
             case PreVote():
                 self.send(peer, self._elections.answer(message, self._now()))
             case PreVoted() if peer in self._voters:
-                self._elections.answered(peer, message, self._voters)
+                self._elections.on_pre_vote_answer(peer, message, self._voters)
             case Address():
-                self._hear_address(peer, message)
+                self._handle_address(peer, message)
             case NewerTerm() if peer in self._voters and message.term > library.term:
                 library.adopt_term(message.term)
             case _:
                 pass  # from a peer that does not vote, or outdated
 
-    def _is_of_leader(self, peer: int, term: int) -> bool:
+    def _accept_leader_term(self, peer: int, term: int) -> bool:
         """Whether the term of a leader's message is current. A leader of an earlier term is informed."""
-        if self._guards.tells_newer_term(term, self._library.term):
+        if self._guards.should_send_newer_term(term, self._library.term):
             self.send(peer, NewerTerm(self._library.term))
         if term < self._library.term:
             return False
-        self._elections.heard_leader(self._now())
+        self._elections.on_leader_message(self._now())
         return True
 
-    def _hear_append(self, peer: int, message: AppendEntries) -> None:
-        if not self._is_of_leader(peer, message.term):
+    def _handle_append(self, peer: int, message: AppendEntries) -> None:
+        if not self._accept_leader_term(peer, message.term):
             return
         journal = self._store.journal
-        message, agrees_up_to = self._guards.unrepeated(
+        message, agrees_up_to = self._guards.without_known_entries(
             journal.term_at, journal.first_index - 1, journal.last_index, message
         )
         if agrees_up_to is None:
             self._library.deliver(peer, message)
             return
-        self._library.heartbeat_only(peer, message.term, self._guards.known_commit(message, agrees_up_to))
+        self._library.deliver_heartbeat(
+            peer, message.term, self._guards.safe_commit_index(message, agrees_up_to)
+        )
         self.send(peer, Appended(message.term, agrees_up_to + 1, success=True))
 
-    def _hear_appended(self, peer: int, message: Appended) -> None:
+    def _handle_appended(self, peer: int, message: Appended) -> None:
         if peer not in self._voters or not self._library.is_leader:
             return
         if not self._guards.is_answer_of_term(message, self._library.term):
@@ -375,22 +379,22 @@ class Voter:
         if message.next_index - 1 > self._store.journal.last_index:
             return  # a peer cannot have more of this leader's log than the leader
         if message.success:
-            self._outbox.answered(peer, message.next_index)
+            self._outbox.mark_acknowledged(peer, message.next_index)
         else:
-            self._outbox.forget(peer)
+            self._outbox.forget_unanswered(peer)
         sent = self._snapshots_out.get(peer)
         if sent is not None and message.next_index > sent[0]:
             del self._snapshots_out[peer]
         self._library.deliver(peer, message)
 
-    def _hear_address(self, peer: int, message: Address) -> None:
+    def _handle_address(self, peer: int, message: Address) -> None:
         """Remember the address of a peer. A voter that was away while others were replaced does not know the
         current leader, and could not answer it otherwise.
         """
         if peer in self._heard_addresses or len(self._heard_addresses) < HEARD_ADDRESSES_MAX:
             self._heard_addresses[peer] = message.address
 
-    def _hear_vote(self, peer: int, message: Vote) -> None:
+    def _handle_vote(self, peer: int, message: Vote) -> None:
         term, counted = self._votes_counted
         if term != message.term:
             counted = set()
@@ -398,11 +402,11 @@ class Voter:
             self._votes_counted = (message.term, {*counted, peer})
             self._library.deliver(peer, message)
 
-    def _hear_snapshot(self, peer: int, message: InstallSnapshot) -> None:
-        if not self._is_of_leader(peer, message.term):
+    def _handle_snapshot(self, peer: int, message: InstallSnapshot) -> None:
+        if not self._accept_leader_term(peer, message.term):
             return
         library, snapshot = self._library, message.snapshot
-        library.heartbeat_only(peer, message.term, 0)
+        library.deliver_heartbeat(peer, message.term, 0)
         term_here = self._store.journal.term_at(snapshot.last_index)
         if self._guards.is_snapshot_needed(message, term_here, library.applied_index):
             image = self._guards.image_of(message)
@@ -424,16 +428,16 @@ class Voter:
         self._image = image
         self.installed_index = snapshot.last_index
         self._log.restart()
-        self._library.installed(snapshot.last_index)
-        self._proposals.covered(snapshot.last_index)
-        self._voters_changed()
+        self._library.on_snapshot_installed(snapshot.last_index)
+        self._proposals.on_snapshot_installed(snapshot.last_index)
+        self._update_voters()
         event(_log, logging.INFO, "snapshot_installed", last_index=snapshot.last_index)
 
     # --- called by the library (`RaftHost`) -----------------------------------------------------------------
 
     def send(self, peer: int, message: Message) -> None:
-        """Send a message at the end of the tick."""
-        if isinstance(message, AppendEntries) and message.entries and self._has_snapshot_to_work_on(peer):
+        """Queue a message for a peer. It is released at the end of the tick, after the journal is synced."""
+        if isinstance(message, AppendEntries) and message.entries and self._is_installing_snapshot(peer):
             # The peer is still installing a snapshot and cannot append, so it gets only a heartbeat.
             message = replace(message, entries=())
         if isinstance(message, Appended):
@@ -446,7 +450,7 @@ class Voter:
             # this index.
             self._library.send_again_from(peer, self._store.journal.last_index + 1)
 
-    def _has_snapshot_to_work_on(self, peer: int) -> bool:
+    def _is_installing_snapshot(self, peer: int) -> bool:
         return self._now() - self._snapshots_out.get(peer, (0, NEVER_SENT))[1] <= SNAPSHOT_SECONDS
 
     def send_snapshot(self, peer: int) -> None:
@@ -454,7 +458,7 @@ class Voter:
         snapshot, now = self._store.snapshot, self._now()
         assert snapshot is not None, "a log that does not begin with the first entry has a snapshot"
         index, _ = self._snapshots_out.get(peer, (0, NEVER_SENT))
-        if index == snapshot.last_index and self._has_snapshot_to_work_on(peer):
+        if index == snapshot.last_index and self._is_installing_snapshot(peer):
             return
         self._snapshots_out[peer] = (snapshot.last_index, now)
         if len(snapshot.data) > SNAPSHOT_BYTES_MAX:
@@ -469,9 +473,9 @@ class Voter:
         envelope = decode(data)
         before = self._image
         self._image, result = apply(before, index, envelope)
-        self._proposals.executed(index, result)
+        self._proposals.record_result(index, result)
         if kind is EntryKind.VOTERS or self._image.voters is not before.voters:
-            self._voters_changed()
+            self._update_voters()
         if self._on_applied is not None:
             term = self._store.journal.term_at(index)
             assert term is not None, "applied entries are in the journal"
@@ -490,7 +494,7 @@ class Voter:
 
     # --- voters ---------------------------------------------------------------------------------------------
 
-    def _voters_changed(self) -> None:
+    def _update_voters(self) -> None:
         """Determine the voters: those of the image, with the later changes in the log, which take effect with
         their entry.
         """
@@ -505,7 +509,7 @@ class Voter:
         if own is not None and own.directory_id != self._directory_id:
             del voters[self._broker_id]  # the vote belongs to another data directory
         self._voters = dict(sorted(voters.items()))
-        self._library.set_others(self._others(), self._now())
+        self._library.set_other_voters(self._other_voters(), self._now())
 
         own_place = self._voters.get(self._broker_id)
         address = "" if own_place is None else own_place.address or self._address
@@ -514,10 +518,10 @@ class Voter:
             for peer in sorted(self._connected):
                 self.send(peer, Address(self._library.term, address))
 
-    def _others(self) -> set[int]:
+    def _other_voters(self) -> set[int]:
         return set(self._voters) - {self._broker_id}
 
-    def _check_disk(self) -> None:
+    def _check_directory_id(self) -> None:
         pinned = self._image.voters.get(self._broker_id)
         if pinned is not None and pinned.directory_id != self._directory_id:
             raise NotADataDirectory(
@@ -535,24 +539,26 @@ class Voter:
         for peer, message in self._outbox.take():
             self._outgoing.append((peer, codec.encode(message)))
 
-    def _disk_is_full(self, error: StorageFull) -> None:
+    def _handle_full_disk(self, error: StorageFull) -> None:
         """Handle a full disk. The operation had no effect, as if its message had been lost. Other voters may
         have space, so a leader that cannot write hands over to one of them, or resigns.
         """
         now = self._now()
-        if now >= self._tell_full_again_at:
-            self._tell_full_again_at = now + TELL_AGAIN_SECONDS
+        if now >= self._log_full_disk_at:
+            self._log_full_disk_at = now + FULL_DISK_LOG_SECONDS
             event(_log, logging.WARNING, "metadata_disk_full", error=str(error))
-        self._elections.put_off(now + PUT_OFF_TIMEOUTS * self._options.timing.election_max)
+        self._elections.postpone(now + POSTPONE_TIMEOUTS * self._options.timing.election_max)
         library = self._library
         began = library.log_end().last_term == library.term
-        is_alone = began and not self._others()
+        is_alone = began and not self._other_voters()
         if library.is_leader and not is_alone and not (began and library.give_up_leadership()):
             library.step_down()
 
     @contextmanager
-    def _failing(self) -> Iterator[None]:
-        """Treat every error as the end of this voter, because it is not known what it has promised."""
+    def _fail_on_error(self) -> Iterator[None]:
+        """Turn any error in the block into VoterFailed, permanently: the voter's state may no longer match
+        what it has told its peers.
+        """
         if self._failure is not None:
             raise VoterFailed(str(self._failure))
         try:

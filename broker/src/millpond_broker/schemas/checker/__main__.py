@@ -16,7 +16,7 @@ from typing import Final
 from millpond.wire.errors import InvalidSchema
 from millpond_broker.json_lines import from_line
 from millpond_broker.schemas.checker import kinds
-from millpond_broker.schemas.checker.messages import Question, answer_line
+from millpond_broker.schemas.checker.messages import Question, encode_answer
 
 MEMORY_BYTES_MAX: Final = 2 << 30
 CPU_SECONDS_MAX: Final = 10.0
@@ -35,11 +35,11 @@ def main() -> None:
     for line in sys.stdin.buffer:
         signal.setitimer(signal.ITIMER_PROF, CPU_SECONDS_MAX)  # libraries cannot be stopped in another way
         try:
-            answer = answer_line(kinds.answer(from_line(line, Question)))
+            answer = encode_answer(kinds.answer(from_line(line, Question)))
         except InvalidSchema as error:
-            answer = answer_line(error)
+            answer = encode_answer(error)
         except Exception as error:  # whatever a library raises: the next request may be valid
-            answer = answer_line(InvalidSchema(reason=f"it cannot be checked: {error!r}"))
+            answer = encode_answer(InvalidSchema(reason=f"it cannot be checked: {error!r}"))
         signal.setitimer(signal.ITIMER_PROF, 0)
         output.write(answer)
         output.flush()

@@ -15,18 +15,18 @@ from avro.schema import make_avsc_object
 
 from millpond.wire.errors import InvalidSchema
 from millpond_broker.schemas.checker.messages import ResolvedSchema, Stored
-from millpond_broker.schemas.checker.texts import compact, json_of
+from millpond_broker.schemas.checker.texts import compact, parse_json
 from millpond_broker.schemas.checker.values import Checker
 
 
 def read(schema: ResolvedSchema, *, normalize: bool) -> Stored:
-    """Return the form in which a schema is stored. Raises InvalidSchema."""
-    value = json_of(schema.text)
+    """Validate an Avro schema, and return the form in which it is stored. Raises InvalidSchema."""
+    value = parse_json(schema.text)
     _parse_schema(schema)
     named: dict[str, Any] = {}
     try:
         for _, text, _ in schema.used:
-            fastavro.parse_schema(json_of(text), named_schemas=named)
+            fastavro.parse_schema(parse_json(text), named_schemas=named)
         fastavro.parse_schema(value, named_schemas=named)
     except (
         fastavro.schema.SchemaParseException,
@@ -39,7 +39,7 @@ def read(schema: ResolvedSchema, *, normalize: bool) -> Stored:
 
 
 def compare(reader: ResolvedSchema, writer: ResolvedSchema) -> Sequence[str]:
-    """Return why the reader cannot read what the writer has written."""
+    """Return the incompatibilities of a reader's schema with a writer's; empty if there are none."""
     checker: Any = ReaderWriterCompatibilityChecker()  # type: ignore[no-untyped-call]  # it has no types here
     found = checker.get_compatibility(_parse_schema(reader), _parse_schema(writer))
     if found.compatibility is SchemaCompatibilityType.compatible:
@@ -57,8 +57,8 @@ def checker(schema: ResolvedSchema) -> Checker:
     """Return a function that checks values against the schema."""
     named: dict[str, Any] = {}
     for _, text, _ in schema.used:
-        fastavro.parse_schema(json_of(text), named_schemas=named)
-    parsed = fastavro.parse_schema(json_of(schema.text), named_schemas=named)
+        fastavro.parse_schema(parse_json(text), named_schemas=named)
+    parsed = fastavro.parse_schema(parse_json(schema.text), named_schemas=named)
 
     def check(value: bytes, start: int) -> str:
         data = io.BytesIO(value)
@@ -76,7 +76,7 @@ def _parse_schema(schema: ResolvedSchema) -> Any:
     names = Names()
     try:
         for _, text, _ in schema.used:
-            make_avsc_object(json_of(text), names)
-        return make_avsc_object(json_of(schema.text), names)
+            make_avsc_object(parse_json(text), names)
+        return make_avsc_object(parse_json(schema.text), names)
     except (AvroException, TypeError, ValueError, AttributeError, json.JSONDecodeError) as error:
         raise InvalidSchema(reason=str(error)) from None

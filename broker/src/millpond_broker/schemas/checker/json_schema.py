@@ -12,7 +12,7 @@ import jsonschema_rs
 
 from millpond.wire.errors import InvalidSchema
 from millpond_broker.schemas.checker.messages import ResolvedSchema, Stored
-from millpond_broker.schemas.checker.texts import compact, json_of
+from millpond_broker.schemas.checker.texts import compact, parse_json
 from millpond_broker.schemas.checker.values import Checker
 
 BASE: Final = "json-schema:///"
@@ -35,8 +35,8 @@ _VALUES: Final = json.JSONDecoder(parse_constant=_refuse_constant)
 
 
 def read(schema: ResolvedSchema, *, normalize: bool) -> Stored:
-    """Return the form in which a schema is stored. Raises InvalidSchema."""
-    value = json_of(schema.text)
+    """Validate a JSON Schema, and return the form in which it is stored. Raises InvalidSchema."""
+    value = parse_json(schema.text)
     if not isinstance(value, dict | bool):
         raise InvalidSchema(reason="a JSON Schema is an object, true or false")
     validator(schema)
@@ -45,10 +45,10 @@ def read(schema: ResolvedSchema, *, normalize: bool) -> Stored:
 
 def validator(schema: ResolvedSchema) -> Any:
     """Return the library's validator for the schema. Raises InvalidSchema."""
-    value = json_of(schema.text)
+    value = parse_json(schema.text)
     make = jsonschema_rs.validator_for if _has_draft(value) else jsonschema_rs.Draft7Validator
     try:
-        return make(value, registry=_registry(schema), pattern_options=PATTERNS, offline=True)
+        return make(value, registry=_reference_registry(schema), pattern_options=PATTERNS, offline=True)
     except (ValueError, jsonschema_rs.ValidationError, jsonschema_rs.ReferencingError) as error:
         raise InvalidSchema(reason=str(error).partition("\n")[0]) from None
 
@@ -75,11 +75,11 @@ def checker(schema: ResolvedSchema) -> Checker:
 
 
 def compare(reader: ResolvedSchema, writer: ResolvedSchema) -> Sequence[str]:
-    """Return which parts of the reader refuse what the writer allows."""
-    new, old = json_of(reader.text), json_of(writer.text)
+    """Return the parts of the reader's schema that reject values which the writer's schema accepts."""
+    new, old = parse_json(reader.text), parse_json(writer.text)
     old = _with_explicit_properties(old, new)
-    ours = _registry(reader)
-    registries = ours, ours if reader.used == writer.used else _registry(writer)
+    ours = _reference_registry(reader)
+    registries = ours, ours if reader.used == writer.used else _reference_registry(writer)
     if _covers(new, old, registries):
         return []
     looks = [COMPARISONS_MAX]
@@ -117,15 +117,15 @@ def _has_draft(value: Any) -> bool:
     return isinstance(value, dict) and "$schema" in value
 
 
-def _registry(schema: ResolvedSchema) -> Any:
-    value = json_of(schema.text)
+def _reference_registry(schema: ResolvedSchema) -> Any:
+    value = parse_json(schema.text)
     own = value.get("$id") if isinstance(value, dict) else None
     base = own if isinstance(own, str) and "://" in own else ""
     resources = []
     for name, text, _ in schema.used:
         is_whole = "://" in name or name.startswith("urn:")
         uri = name if is_whole else urljoin(base, name) if base else BASE + name.lstrip("/")
-        resources.append((uri, json_of(text)))
+        resources.append((uri, parse_json(text)))
     return jsonschema_rs.Registry(resources, draft=DRAFT) if resources else None
 
 
@@ -161,12 +161,12 @@ def _inline_references(value: Any, registry: Any) -> Any:
 def _narrowed_parts(
     new: Any, old: Any, registries: tuple[Any, Any], path: str, looks: list[int]
 ) -> Iterator[str]:
-    """Yield the smallest parts that accept less than before."""
+    """Yield the paths of the innermost subschemas of `new` that reject values which `old` accepts."""
     if not isinstance(new, dict) or not isinstance(old, dict):
         yield path
         return
     is_below = False
-    for name, part, before in _parts(new, old):
+    for name, part, before in _common_subschemas(new, old):
         if looks[0] <= 0:
             return
         looks[0] -= 1
@@ -184,7 +184,7 @@ def _narrowed_parts(
         yield f"{path} (now required: {', '.join(map(str, required))})" if required else path
 
 
-def _parts(new: dict[str, Any], old: dict[str, Any]) -> Iterator[tuple[str, Any, Any]]:
+def _common_subschemas(new: dict[str, Any], old: dict[str, Any]) -> Iterator[tuple[str, Any, Any]]:
     ours, theirs = new.get("properties"), old.get("properties")
     if isinstance(ours, dict) and isinstance(theirs, dict):
         for name in ours:

@@ -17,19 +17,23 @@ from millpond_broker.schemas.checker.messages import (
 from millpond_broker.schemas.checker.values import Validator
 
 MODULES: Final = {"JSON": "json_schema", "AVRO": "avro", "PROTOBUF": "protobuf"}
-_judging: Final = Validator()
+_validator: Final = Validator()
 
 
 def answer(question: Question) -> Answer:
-    """Return the answer. Raises InvalidSchema."""
+    """Handle a request with the module for its schema kind, and return the response. Raises InvalidSchema."""
     try:
         if isinstance(question, Read):
-            stored: Answer = _module(question.schema.kind).read(question.schema, normalize=question.normalize)
+            stored: Answer = _module_for_kind(question.schema.kind).read(
+                question.schema, normalize=question.normalize
+            )
             return stored
         if isinstance(question, LoadSchema):
-            _judging.learn(question, _module(question.schema.kind).checker(question.schema))
+            _validator.load_schema(question, _module_for_kind(question.schema.kind).checker(question.schema))
             return []
-        return _judging.judge(question) if isinstance(question, ValidateBatch) else _compare(question)
+        return (
+            _validator.validate_batch(question) if isinstance(question, ValidateBatch) else _compare(question)
+        )
     except RecursionError:
         raise InvalidSchema(reason="it is nested too deeply") from None
     except MemoryError:
@@ -40,11 +44,11 @@ def _compare(question: Compare) -> Answer:
     reader, writer = question
     if reader.kind != writer.kind:
         return [f"one is of kind {writer.kind}, the other of kind {reader.kind}"]
-    reasons: Answer = _module(reader.kind).compare(reader, writer)
+    reasons: Answer = _module_for_kind(reader.kind).compare(reader, writer)
     return reasons
 
 
-def _module(kind: str) -> Any:
+def _module_for_kind(kind: str) -> Any:
     try:
         return importlib.import_module(f"{__package__}.{MODULES[kind]}")
     except ImportError as error:

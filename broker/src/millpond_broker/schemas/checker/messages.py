@@ -28,22 +28,22 @@ class Read(NamedTuple):
 
 
 class Stored(NamedTuple):
-    """The answer to `Read`."""
+    """The answer to `Read`: the text to store, and for Protobuf the descriptor in base64."""
 
     text: str
     descriptor: str
 
 
 class Compare(NamedTuple):
-    """Asks for the reasons why readers with one schema cannot read what was written with another."""
+    """Asks for the incompatibilities of a reader's schema with a writer's."""
 
     reader: ResolvedSchema
     writer: ResolvedSchema
 
 
 class LoadSchema(NamedTuple):
-    """Loads a schema that values may name. `place` is the subject for which it is valid. `since` must match
-    that of a `ValidateBatch`; otherwise the schema has to be loaded again.
+    """Caches a schema in the checker process, for values that carry its id. `place` is the subject for which
+    it is valid. `since` must match that of a `ValidateBatch`; otherwise the schema has to be loaded again.
     """
 
     place: str
@@ -59,7 +59,7 @@ class ValidateBatch(NamedTuple):
     since: int
     latest: int
     """The id of the schema for JSON that names none; 0 if there is no such schema."""
-    strange: tuple[int, ...]
+    unregistered: tuple[int, ...]
     """Ids that are not registered for the subject."""
     only_ids: bool
     batch: bytes
@@ -82,13 +82,13 @@ Answer = Stored | Verdict | Sequence[str]
 
 
 class Reasons(NamedTuple):
-    """The answer to `Compare`, or an empty one to `LoadSchema`."""
+    """The incompatibilities found by `Compare`. An empty list also acknowledges `LoadSchema`."""
 
     reasons: Sequence[str]
 
 
 class Invalid(NamedTuple):
-    """The answer if a schema is refused."""
+    """The error response of the checker process, which the broker raises as InvalidSchema."""
 
     reason: str
 
@@ -96,15 +96,15 @@ class Invalid(NamedTuple):
 _ANSWERS: Final = Stored | Verdict | Reasons | Invalid
 
 
-def answer_line(answer: Answer | InvalidSchema) -> bytes:
-    """Encode an answer."""
+def encode_answer(answer: Answer | InvalidSchema) -> bytes:
+    """Encode a response of the checker process as one line of JSON."""
     if isinstance(answer, InvalidSchema):
         return to_line(Invalid(answer.reason))
     return to_line(answer if isinstance(answer, Stored | Verdict) else Reasons(answer))
 
 
-def answer_in(line: bytes) -> Answer:
-    """Decode an answer. Raises InvalidSchema."""
+def decode_answer(line: bytes) -> Answer:
+    """Decode a response of the checker process. Raises InvalidSchema."""
     answer: Stored | Verdict | Reasons | Invalid = from_line(line, _ANSWERS)
     if isinstance(answer, Invalid):
         raise InvalidSchema(reason=answer.reason)

@@ -24,7 +24,7 @@ from millpond_broker.schemas.checker.messages import (
     Stored,
     ValidateBatch,
     Verdict,
-    answer_in,
+    decode_answer,
 )
 
 COMMAND: Final = (sys.executable, "-P", "-m", "millpond_broker.schemas.checker")
@@ -36,33 +36,33 @@ LINE_BYTES_MAX: Final = 64 << 20
 """The largest response."""
 
 
-class Checking(Protocol):
+class SchemaChecker(Protocol):
     """Validates and compares schemas, and checks values against them."""
 
     async def read(self, schema: ResolvedSchema, *, normalize: bool) -> Stored:
-        """Return the form in which a schema is stored. Raises InvalidSchema."""
+        """Validate a schema, and return the form in which it is stored. Raises InvalidSchema."""
 
     async def compare(self, reader: ResolvedSchema, writer: ResolvedSchema) -> Sequence[str]:
-        """Return why readers with one schema cannot read what was written with another; empty if they can.
-        Raises InvalidSchema.
+        """Return the incompatibilities of a reader's schema with a writer's; empty if there are none. Raises
+        InvalidSchema.
         """
 
-    async def learn(self, question: LoadSchema) -> None:
-        """Load a schema that values may name. Raises InvalidSchema."""
+    async def load_schema(self, question: LoadSchema) -> None:
+        """Cache a schema, for values that carry its id. Raises InvalidSchema."""
 
-    async def judge(self, question: ValidateBatch) -> Verdict:
-        """Return which values do not match. Raises InvalidSchema."""
+    async def validate_batch(self, question: ValidateBatch) -> Verdict:
+        """Return which values of a batch do not match their schemas. Raises InvalidSchema."""
 
     async def close(self) -> None:
         """Release all resources. No more requests follow."""
 
 
-class _Died(Exception):
+class _ProcessDied(Exception):
     """The process has died twice while handling a request."""
 
 
-class ProcessChecking:
-    """Implements `Checking` with a child process, which starts at the first request.
+class ProcessChecker:
+    """Checks schemas and values in a child process, which starts at the first request.
 
     A failure of the process to respond says nothing about a schema or a value, and raises BrokerNotReady.
     """
@@ -88,19 +88,19 @@ class ProcessChecking:
         assert not isinstance(answer, Stored | Verdict), "likewise"
         return answer
 
-    async def learn(self, question: LoadSchema) -> None:
+    async def load_schema(self, question: LoadSchema) -> None:
         await self._ask_about_values(question)
 
-    async def judge(self, question: ValidateBatch) -> Verdict:
+    async def validate_batch(self, question: ValidateBatch) -> Verdict:
         answer = await self._ask_about_values(question)
         assert isinstance(answer, Verdict), "likewise"
         return answer
 
     async def close(self) -> None:
         self._is_closed = True
-        await self._end()
+        await self._stop_process()
 
-    async def _end(self) -> int | None:
+    async def _stop_process(self) -> int | None:
         """End the process, and return its status."""
         process, self._process = self._process, None
         if process is None:
@@ -113,7 +113,7 @@ class ProcessChecking:
     async def _ask_about_schemas(self, question: Question) -> Answer:
         try:
             return await self._ask(question)
-        except _Died:
+        except _ProcessDied:
             if self._is_closed:
                 raise BrokerNotReady(reason="it is stopping") from None
             raise InvalidSchema(reason="checking it ends the process: it may take too much memory") from None
@@ -121,7 +121,7 @@ class ProcessChecking:
     async def _ask_about_values(self, question: Question) -> Answer:
         try:
             return await self._ask(question)
-        except _Died:
+        except _ProcessDied:
             raise BrokerNotReady(reason="the process that checks values has failed") from None
 
     async def _ask(self, question: Question) -> Answer:
@@ -132,20 +132,20 @@ class ProcessChecking:
                     async with asyncio.timeout(self._seconds_max):
                         answer = await self._exchange(line)
                 except TimeoutError:
-                    await self._end()
+                    await self._stop_process()
                     reason = f"schemas were not checked within {self._seconds_max:.3g} s"
                     raise BrokerNotReady(reason=reason) from None
                 except OSError:
                     answer = b""
                 if answer:
-                    return answer_in(answer)
+                    return decode_answer(answer)
                 # With more responses unread, the request of a cancelled caller may be to blame.
                 is_alone = self._unread_responses <= 1
-                if await self._end() == -signal.SIGPROF and is_alone:
+                if await self._stop_process() == -signal.SIGPROF and is_alone:
                     raise InvalidSchema(reason="it takes too long to check it: it is too complicated")
                 if self._is_closed:
                     break
-            raise _Died
+            raise _ProcessDied
 
     async def _exchange(self, line: bytes) -> bytes:
         if self._is_closed:

@@ -48,8 +48,8 @@ class _Type(NamedTuple):
     """Whether the type is defined in the schema itself, rather than in an import."""
 
 
-class _Side:
-    """A schema with those that it uses."""
+class _SchemaTypes:
+    """The message types of a schema and of its imports, by full name."""
 
     def __init__(self, files: Sequence[pb.FileDescriptorProto]) -> None:
         self.file = files[0]
@@ -64,36 +64,38 @@ class _Side:
             self.types[name] = _Type(package, message, is_own)
             self._add(name, message.nested_type, package, is_own=is_own)
 
-    def local(self, name: str) -> str:
+    def local_name(self, name: str) -> str:
         """Return the name of a type without its package."""
         package = self.types[name].package if name in self.types else ""
         return name.removeprefix(f".{package}").removeprefix(".")
 
-    def entry(self, field: Field) -> pb.DescriptorProto | None:
+    def map_entry_type(self, field: Field) -> pb.DescriptorProto | None:
         """Return the entry type (key and value) of a map field; None if the field is not a map."""
         found = self.types.get(field.type_name)
         return found.message if found is not None and found.message.options.map_entry else None
 
 
 def reasons(writer: Sequence[pb.FileDescriptorProto], reader: Sequence[pb.FileDescriptorProto]) -> list[str]:
-    """Return what keeps readers with one schema from reading what was written with the other. The first of
-    each is the schema, and the others are those that it uses.
+    """Return the incompatibilities of a reader's schema with a writer's. Each argument has the schema's own
+    file first, followed by its imports.
     """
-    old, new = _Side(writer), _Side(reader)
+    old, new = _SchemaTypes(writer), _SchemaTypes(reader)
     if old.file.package != new.file.package:
         return [f"the package is {new.file.package!r}, and was {old.file.package!r}"]
-    changes = _Changes(old, new)
-    return list(dict.fromkeys(changes.of_messages(old.file.message_type, new.file.message_type, "")))
+    changes = _BreakingChanges(old, new)
+    return list(dict.fromkeys(changes.compare_messages(old.file.message_type, new.file.message_type, "")))
 
 
-class _Changes:
-    def __init__(self, old: _Side, new: _Side) -> None:
+class _BreakingChanges:
+    """Compares the message types of two schemas, and yields the changes that break readers."""
+
+    def __init__(self, old: _SchemaTypes, new: _SchemaTypes) -> None:
         self._old = old
         self._new = new
         self._seen: set[tuple[str, str]] = set()
         """Pairs of imported types that have been compared already. Types may be recursive."""
 
-    def of_messages(self, old: Any, new: Any, path: str) -> Iterator[str]:
+    def compare_messages(self, old: Any, new: Any, path: str) -> Iterator[str]:
         present = {message.name: message for message in new}
         for message in old:
             name = f"{path}{message.name}"
@@ -102,30 +104,30 @@ class _Changes:
             if message.name not in present:
                 yield f"message {name} is missing"
             else:
-                yield from self.of_message(message, present[message.name], name)
+                yield from self.compare_message(message, present[message.name], name)
 
-    def of_message(self, old: pb.DescriptorProto, new: pb.DescriptorProto, path: str) -> Iterator[str]:
+    def compare_message(self, old: pb.DescriptorProto, new: pb.DescriptorProto, path: str) -> Iterator[str]:
         before, after = ({field.number: field for field in message.field} for message in (old, new))
-        yield from _exclusions(old, new, path)
-        kept = {_oneof(old, field) for number, field in before.items() if number in after}
+        yield from _newly_exclusive_fields(old, new, path)
+        kept = {_oneof_name(old, field) for number, field in before.items() if number in after}
         names = {oneof.name for oneof in new.oneof_decl}
         for number, field in before.items():
             if number in after:
-                yield from self.of_field(field, after[number], f"{path}.{after[number].name}")
+                yield from self.compare_field(field, after[number], f"{path}.{after[number].name}")
             elif field.label == Field.LABEL_REQUIRED:
                 yield f"required field {path}.{field.name} is missing"
-            elif (oneof := _oneof(old, field)) and (oneof in kept or oneof in names):
+            elif (oneof := _oneof_name(old, field)) and (oneof in kept or oneof in names):
                 yield f"field {path}.{field.name} is missing from oneof {oneof}"
         for number, field in after.items():
             if number not in before and field.label == Field.LABEL_REQUIRED:
                 yield f"field {path}.{field.name} is new and required"
-        yield from self.of_messages(old.nested_type, new.nested_type, f"{path}.")
+        yield from self.compare_messages(old.nested_type, new.nested_type, f"{path}.")
 
-    def of_field(self, old: Field, new: Field, path: str) -> Iterator[str]:
-        entries = self._old.entry(old), self._new.entry(new)
+    def compare_field(self, old: Field, new: Field, path: str) -> Iterator[str]:
+        entries = self._old.map_entry_type(old), self._new.map_entry_type(new)
         if entries[0] is not None and entries[1] is not None:
             for before, after in zip(entries[0].field, entries[1].field, strict=True):
-                yield from self.of_field(before, after, f"{path}.{after.name}")
+                yield from self.compare_field(before, after, f"{path}.{after.name}")
             return
         scalars = _SCALARS.get(old.type), _SCALARS.get(new.type)
         kinds = [
@@ -137,34 +139,34 @@ class _Changes:
         elif new.label == Field.LABEL_REQUIRED and old.label != new.label:
             yield f"field {path} is required, and was {_LABELS[old.label]}"
         elif scalars[0] is None:
-            yield from self._of_types(old.type_name, new.type_name, path)
+            yield from self._compare_types(old.type_name, new.type_name, path)
         elif scalars[0] != "text or bytes" and old.label != new.label:
             yield f"field {path} is {_LABELS[new.label]}, and was {_LABELS[old.label]}"
 
-    def _of_types(self, old: str, new: str, path: str) -> Iterator[str]:
-        if self._old.local(old) != self._new.local(new):
+    def _compare_types(self, old: str, new: str, path: str) -> Iterator[str]:
+        if self._old.local_name(old) != self._new.local_name(new):
             yield f"field {path} is of type {new[1:]}, and was of type {old[1:]}"
             return
         before, after = self._old.types.get(old), self._new.types.get(new)
         if before is None or after is None or (before.is_own and after.is_own) or (old, new) in self._seen:
             return
         self._seen.add((old, new))
-        yield from self.of_message(before.message, after.message, self._new.local(new))
+        yield from self.compare_message(before.message, after.message, self._new.local_name(new))
 
 
-def _oneof(message: pb.DescriptorProto, field: Field) -> str:
+def _oneof_name(message: pb.DescriptorProto, field: Field) -> str:
     """Return the name of the field's oneof; empty if it has none or is just a proto3 optional field."""
     if not field.HasField("oneof_index") or field.proto3_optional:
         return ""
     return message.oneof_decl[field.oneof_index].name
 
 
-def _exclusions(old: pb.DescriptorProto, new: pb.DescriptorProto, path: str) -> Iterator[str]:
+def _newly_exclusive_fields(old: pb.DescriptorProto, new: pb.DescriptorProto, path: str) -> Iterator[str]:
     """Yield a reason for fields that could be set together, and now exclude each other."""
-    before = {field.number: _oneof(old, field) or field.number for field in old.field}
+    before = {field.number: _oneof_name(old, field) or field.number for field in old.field}
     groups: dict[str, dict[str | int, str]] = {}
     for field in new.field:
-        if (oneof := _oneof(new, field)) and field.number in before:
+        if (oneof := _oneof_name(new, field)) and field.number in before:
             groups.setdefault(oneof, {}).setdefault(before[field.number], field.name)
     for oneof, origins in groups.items():
         if len(origins) > 1:

@@ -16,12 +16,12 @@ RANGE_END: Final = (1 << 29) - 1
 ENUM_END: Final = (1 << 31) - 1
 
 
-def printed(file: pb.FileDescriptorProto) -> str:
-    """Return the text."""
-    return "\n".join(_file(file)) + "\n"
+def format_proto_file(file: pb.FileDescriptorProto) -> str:
+    """Return the .proto source text for a file descriptor."""
+    return "\n".join(_file_lines(file)) + "\n"
 
 
-def _file(file: pb.FileDescriptorProto) -> Iterator[str]:
+def _file_lines(file: pb.FileDescriptorProto) -> Iterator[str]:
     is_proto3 = file.syntax == "proto3"
     yield f'syntax = "{file.syntax or "proto2"}";'
     if file.package:
@@ -35,13 +35,13 @@ def _file(file: pb.FileDescriptorProto) -> Iterator[str]:
             else ""
         )
         yield f"import {word}{json.dumps(name)};"
-    for option in _options(file.options):
+    for option in _option_texts(file.options):
         yield f"option {option};"
     for enum in file.enum_type:
-        yield from _enum(enum)
+        yield from _enum_lines(enum)
     for message in file.message_type:
-        yield from _message(message, is_proto3=is_proto3)
-    yield from _extensions(file.extension, is_proto3=is_proto3)
+        yield from _message_lines(message, is_proto3=is_proto3)
+    yield from _extension_lines(file.extension, is_proto3=is_proto3)
     for service in file.service:
         yield f"service {service.name} {{"
         for method in service.method:
@@ -50,15 +50,15 @@ def _file(file: pb.FileDescriptorProto) -> Iterator[str]:
         yield "}"
 
 
-def _message(message: pb.DescriptorProto, *, is_proto3: bool) -> Iterator[str]:
+def _message_lines(message: pb.DescriptorProto, *, is_proto3: bool) -> Iterator[str]:
     yield f"message {message.name} {{"
-    inner: list[str] = [f"option {option};" for option in _options(message.options)]
+    inner: list[str] = [f"option {option};" for option in _option_texts(message.options)]
     entries = {nested.name: nested for nested in message.nested_type if nested.options.map_entry}
     for enum in message.enum_type:
-        inner += _enum(enum)
+        inner += _enum_lines(enum)
     for nested in message.nested_type:
         if not nested.options.map_entry:
-            inner += _message(nested, is_proto3=is_proto3)
+            inner += _message_lines(nested, is_proto3=is_proto3)
     printed_oneofs = set()
     for field in message.field:
         if field.HasField("oneof_index") and not field.proto3_optional:
@@ -67,14 +67,15 @@ def _message(message: pb.DescriptorProto, *, is_proto3: bool) -> Iterator[str]:
                 inner.append(f"oneof {message.oneof_decl[field.oneof_index].name} {{")
                 members = [each for each in message.field if _is_in_oneof(each, field.oneof_index)]
                 inner += [
-                    f"  {_field(each, entries, is_proto3=is_proto3, is_in_oneof=True)}" for each in members
+                    f"  {_field_line(each, entries, is_proto3=is_proto3, is_in_oneof=True)}"
+                    for each in members
                 ]
                 inner.append("}")
         else:
-            inner.append(_field(field, entries, is_proto3=is_proto3))
-    inner += _extensions(message.extension, is_proto3=is_proto3)
+            inner.append(_field_line(field, entries, is_proto3=is_proto3))
+    inner += _extension_lines(message.extension, is_proto3=is_proto3)
     for each in message.extension_range:
-        inner.append(f"extensions {_range(each.start, each.end - 1, RANGE_END)};")
+        inner.append(f"extensions {_range_text(each.start, each.end - 1, RANGE_END)};")
     inner += _reserved_ranges([(each.start, each.end - 1) for each in message.reserved_range], RANGE_END)
     inner += _reserved_names(message.reserved_name)
     yield from (f"  {line}" for line in inner)
@@ -85,10 +86,10 @@ def _is_in_oneof(field: Field, oneof: int) -> bool:
     return field.HasField("oneof_index") and field.oneof_index == oneof and not field.proto3_optional
 
 
-def _field(
+def _field_line(
     field: Field, entries: dict[str, pb.DescriptorProto], *, is_proto3: bool, is_in_oneof: bool = False
 ) -> str:
-    options = list(_options(field.options))
+    options = list(_option_texts(field.options))
     if field.HasField("default_value"):
         is_text = field.type == Field.TYPE_STRING
         value = json.dumps(field.default_value, ensure_ascii=False) if is_text else field.default_value
@@ -98,26 +99,26 @@ def _field(
     end = f" {field.name} = {field.number}{_in_brackets(options)};"
     entry = entries.get(field.type_name.rpartition(".")[2]) if field.label == Field.LABEL_REPEATED else None
     if entry is not None and field.type == Field.TYPE_MESSAGE:
-        return f"map<{_type(entry.field[0])}, {_type(entry.field[1])}>{end}"
+        return f"map<{_type_name(entry.field[0])}, {_type_name(entry.field[1])}>{end}"
     label = _LABELS.get(field.label, "")
     if not label and not is_in_oneof and (field.proto3_optional or not is_proto3):
         label = "optional "
-    return f"{label}{_type(field)}{end}"
+    return f"{label}{_type_name(field)}{end}"
 
 
 def _in_brackets(options: list[str]) -> str:
     return f" [{', '.join(options)}]" if options else ""
 
 
-def _type(field: Field) -> str:
+def _type_name(field: Field) -> str:
     return field.type_name or Field.Type.Name(field.type).removeprefix("TYPE_").lower()
 
 
-def _enum(enum: pb.EnumDescriptorProto) -> Iterator[str]:
+def _enum_lines(enum: pb.EnumDescriptorProto) -> Iterator[str]:
     yield f"enum {enum.name} {{"
-    yield from (f"  option {option};" for option in _options(enum.options))
+    yield from (f"  option {option};" for option in _option_texts(enum.options))
     for value in enum.value:
-        yield f"  {value.name} = {value.number}{_in_brackets([*_options(value.options)])};"
+        yield f"  {value.name} = {value.number}{_in_brackets([*_option_texts(value.options)])};"
     reserved = [(each.start, each.end) for each in enum.reserved_range]
     yield from (
         f"  {line}" for line in (*_reserved_ranges(reserved, ENUM_END), *_reserved_names(enum.reserved_name))
@@ -125,13 +126,13 @@ def _enum(enum: pb.EnumDescriptorProto) -> Iterator[str]:
     yield "}"
 
 
-def _extensions(extensions: Iterable[Field], *, is_proto3: bool) -> Iterator[str]:
+def _extension_lines(extensions: Iterable[Field], *, is_proto3: bool) -> Iterator[str]:
     for field in extensions:
-        yield f"extend {field.extendee} {{ {_field(field, {}, is_proto3=is_proto3)} }}"
+        yield f"extend {field.extendee} {{ {_field_line(field, {}, is_proto3=is_proto3)} }}"
 
 
 def _reserved_ranges(ranges: list[tuple[int, int]], end: int) -> list[str]:
-    return [f"reserved {', '.join(_range(*each, end) for each in ranges)};"] if ranges else []
+    return [f"reserved {', '.join(_range_text(*each, end) for each in ranges)};"] if ranges else []
 
 
 def _reserved_names(names: Iterable[str]) -> list[str]:
@@ -139,13 +140,13 @@ def _reserved_names(names: Iterable[str]) -> list[str]:
     return [f"reserved {texts};"] if texts else []
 
 
-def _range(first: int, last: int, end: int) -> str:
+def _range_text(first: int, last: int, end: int) -> str:
     if first == last:
         return str(first)
     return f"{first} to {'max' if last >= end else last}"
 
 
-def _options(options: Any) -> Iterator[str]:
+def _option_texts(options: Any) -> Iterator[str]:
     """Yield the options that protoc knows. A descriptor has the others without their names."""
     for field, value in options.ListFields():
         if field.name == "map_entry" or field.message_type is not None:

@@ -24,7 +24,7 @@ from millpond.wire.errors import InvalidSchema
 from millpond.wire.schemas import position_in
 from millpond_broker.schemas.checker.messages import ResolvedSchema, Stored
 from millpond_broker.schemas.checker.proto_changes import reasons
-from millpond_broker.schemas.checker.proto_text import printed
+from millpond_broker.schemas.checker.proto_text import format_proto_file
 from millpond_broker.schemas.checker.values import Checker
 
 OWN_NAME: Final = "schema.proto"
@@ -37,32 +37,34 @@ _PATH: Final = re.compile(r"(?!/)(?:(?!\.{1,2}/)[^/\\\x00]+/)*[^/\\\x00]+")
 
 
 def read(schema: ResolvedSchema, *, normalize: bool) -> Stored:
-    """Return the form in which a schema is stored. The text may also be a serialized FileDescriptorProto in
-    base64, which is what Confluent's client for Python sends. Raises InvalidSchema.
+    """Compile a Protobuf schema, and return the form in which it is stored. The text may also be a serialized
+    FileDescriptorProto in base64, which is what Confluent's client for Python sends. Raises InvalidSchema.
     """
     if not _ENCODED.fullmatch(schema.text.strip()):
-        descriptor = _encode_descriptor(compiled(schema.text, schema))
-        return Stored(printed(_decode_descriptor(descriptor)) if normalize else schema.text, descriptor)
+        descriptor = _encode_descriptor(compile_proto(schema.text, schema))
+        return Stored(
+            format_proto_file(_decode_descriptor(descriptor)) if normalize else schema.text, descriptor
+        )
     descriptor = _encode_descriptor(_decode_descriptor(schema.text))
     checker(schema._replace(descriptor=descriptor))
-    text = printed(_decode_descriptor(descriptor))
+    text = format_proto_file(_decode_descriptor(descriptor))
     try:
-        is_same = _encode_descriptor(compiled(text, schema)) == descriptor
-    except InvalidSchema:  # the descriptor has something that `printed` omits, such as a group
+        is_same = _encode_descriptor(compile_proto(text, schema)) == descriptor
+    except InvalidSchema:  # the descriptor has something that `format_proto_file` omits, such as a group
         is_same = False
     return Stored(text if is_same else schema.text, descriptor)
 
 
 def compare(reader: ResolvedSchema, writer: ResolvedSchema) -> Sequence[str]:
-    """Return why the reader cannot read what the writer has written."""
-    return reasons(_with_used(writer), _with_used(reader))
+    """Return the incompatibilities of a reader's schema with a writer's; empty if there are none."""
+    return reasons(_descriptors_with_imports(writer), _descriptors_with_imports(reader))
 
 
 def checker(schema: ResolvedSchema) -> Checker:
     """Return a function that checks values against the schema. Raises InvalidSchema."""
     pool = DescriptorPool()
     files = [(name, _decode_descriptor(descriptor)) for name, _, descriptor in schema.used]
-    files.append((_own_name(schema), _decode_descriptor(schema.descriptor)))
+    files.append((_own_file_name(schema), _decode_descriptor(schema.descriptor)))
     _add_built_in(pool, [file for _, file in files], {name for name, _ in files})
     try:
         for name, file in files:
@@ -90,17 +92,19 @@ def checker(schema: ResolvedSchema) -> Checker:
 
 
 def _add_built_in(pool: DescriptorPool, files: list[pb.FileDescriptorProto], known: set[str]) -> None:
-    """Add the files that come with every compiler, if they are used. Raises InvalidSchema for others."""
+    """Add the imported `google/protobuf/` files to the pool. Raises InvalidSchema for any other import that
+    is not `known`.
+    """
     for file in files:
         for name in file.dependency:
             if name not in known:
                 known.add(name)
-                found = pb.FileDescriptorProto.FromString(_built_in(name))
+                found = pb.FileDescriptorProto.FromString(_built_in_descriptor(name))
                 _add_built_in(pool, [found], known)
                 pool.Add(found)
 
 
-def _built_in(name: str) -> bytes:
+def _built_in_descriptor(name: str) -> bytes:
     try:
         if _BUILT_IN.fullmatch(name):
             module: Any = import_module(name.removesuffix(".proto").replace("/", ".") + "_pb2")
@@ -111,24 +115,24 @@ def _built_in(name: str) -> bytes:
     raise InvalidSchema(reason=f"it imports {name!r}, which is not among its references")
 
 
-def _own_name(schema: ResolvedSchema) -> str:
+def _own_file_name(schema: ResolvedSchema) -> str:
     own, names = OWN_NAME, {name for name, _, _ in schema.used}
     while own in names:
         own = f"_{own}"
     return own
 
 
-def _with_used(schema: ResolvedSchema) -> list[pb.FileDescriptorProto]:
+def _descriptors_with_imports(schema: ResolvedSchema) -> list[pb.FileDescriptorProto]:
     return [
         _decode_descriptor(schema.descriptor),
         *(_decode_descriptor(descriptor) for _, _, descriptor in schema.used),
     ]
 
 
-def compiled(text: str, schema: ResolvedSchema) -> pb.FileDescriptorProto:
+def compile_proto(text: str, schema: ResolvedSchema) -> pb.FileDescriptorProto:
     """Compile a text with protoc. `schema` supplies its imports. Raises InvalidSchema."""
     names = [name for name, _, _ in schema.used]
-    own = _own_name(schema)
+    own = _own_file_name(schema)
     if wrong := [name for name in names if not _PATH.fullmatch(name)]:
         raise InvalidSchema(reason=f"{wrong[0]!r} cannot be imported")
     with tempfile.TemporaryDirectory(prefix="millpond-schema-") as directory:
@@ -191,20 +195,20 @@ def _encode_descriptor(file: pb.FileDescriptorProto) -> str:
     """Return the descriptor in base64, without the parts that do not affect the schema."""
     file.ClearField("name")
     file.ClearField("source_code_info")
-    _strip(file.extension)
+    _strip_json_names(file.extension)
     for message in file.message_type:
         _strip_message(message)
     return b64encode(file.SerializeToString(deterministic=True)).decode()
 
 
 def _strip_message(message: pb.DescriptorProto) -> None:
-    _strip(message.field)
-    _strip(message.extension)
+    _strip_json_names(message.field)
+    _strip_json_names(message.extension)
     for nested in message.nested_type:
         _strip_message(nested)
 
 
-def _strip(fields: Iterable[pb.FieldDescriptorProto]) -> None:
+def _strip_json_names(fields: Iterable[pb.FieldDescriptorProto]) -> None:
     """Remove JSON names that equal the default. Some compilers add them."""
     for field in fields:
         if field.json_name == json_name(field.name):

@@ -8,15 +8,15 @@ from typing import Any
 from millpond.wire.errors import InvalidSchema
 
 
-def json_of(text: str) -> Any:
+def parse_json(text: str) -> Any:
     """Parse a schema's JSON text. Raises InvalidSchema."""
     try:
-        return json.loads(text, parse_constant=_refuse)
+        return json.loads(text, parse_constant=_refuse_constant)
     except ValueError as error:
         raise InvalidSchema(reason=f"it is not JSON: {error}") from None
 
 
-def _refuse(name: str) -> None:
+def _refuse_constant(name: str) -> None:
     raise ValueError(f"{name} is not a JSON value")
 
 

@@ -15,7 +15,7 @@ Checker = Callable[[bytes, int], str]
 
 LOADED_MAX: Final = 2000
 REASON_CHARACTERS_MAX: Final = 400
-"""A reason may quote the whole value, and an error has little room."""
+"""Longer reasons are shortened: they may quote the whole value, and errors have a size limit."""
 
 
 class _LoadedSchema(NamedTuple):
@@ -30,14 +30,16 @@ class Validator:
     def __init__(self) -> None:
         self._loaded: dict[tuple[str, int], _LoadedSchema] = {}
 
-    def learn(self, question: LoadSchema, check: Checker) -> None:
+    def load_schema(self, question: LoadSchema, check: Checker) -> None:
         """Add a schema to the cache."""
         if len(self._loaded) >= LOADED_MAX:
             self._loaded.clear()  # the broker loads the schemas that are still in use again
         self._loaded[question.place, question.id] = _LoadedSchema(question.since, question.schema.kind, check)
 
-    def judge(self, question: ValidateBatch) -> Verdict:
-        """Return what is wrong with a batch. Raises InvalidSchema if it has no values."""
+    def validate_batch(self, question: ValidateBatch) -> Verdict:
+        """Return the invalid values of a batch, or the ids of schemas that must be loaded first. Raises
+        InvalidSchema if its records cannot be decoded.
+        """
         try:
             batch = parse_batch(question.batch)
         except MillpondError:  # the log refuses the batch, with a better reason
@@ -50,7 +52,7 @@ class Validator:
         named = {question.latest if head is None else head.schema_id for head in heads}
         known = {
             schema_id: self._loaded.get((question.place, schema_id))
-            for schema_id in sorted(named - {0, *question.strange})
+            for schema_id in sorted(named - {0, *question.unregistered})
         }
         if unknown := [
             each for each, learnt in known.items() if learnt is None or learnt.since != question.since
@@ -60,7 +62,7 @@ class Validator:
         for position, (value, head) in enumerate(zip(column, heads, strict=True)):
             if value is None:
                 continue  # a tombstone
-            if reason := _why_not(question, value, head, known):
+            if reason := _mismatch_reason(question, value, head, known):
                 first = first or _shorten(reason)
                 wrong.append(position)
         return Verdict((), tuple(wrong), first, len(column))
@@ -72,7 +74,7 @@ def _shorten(reason: str) -> str:
     return reason if len(reason) <= REASON_CHARACTERS_MAX else f"{reason[:half]} … {reason[-half:]}"
 
 
-def _why_not(
+def _mismatch_reason(
     question: ValidateBatch, value: bytes, head: Framed | None, known: Mapping[int, _LoadedSchema | None]
 ) -> str:
     """Return why a value does not match; empty if it does."""
