@@ -186,3 +186,8 @@ async def test_calls_for_all_partitions_wait_for_a_view_that_is_behind():
             await other.admin.alter_topic("grown", config={"retention_ms": 60_000})  # the watch tells of it
         assert trimmed.result().keys() == {0, 1}
         assert len(reset.result()) == 2
+
+
+async def test_a_rebalance_that_could_move_nothing_at_once_is_refused(client) -> None:
+    with pytest.raises(InvalidConfig, match="at_once"):
+        await client.admin.rebalance(at_once=0)

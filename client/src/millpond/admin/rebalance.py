@@ -79,6 +79,8 @@ class RebalanceAdmin:
         `without`, if a move is cancelled in the meantime, or at the end if some partitions could not be moved
         because only brokers that are not running have them.
         """
+        if at_once < 1:
+            raise InvalidConfig(key="at_once", reason=f"must be at least 1, not {at_once}")
         if throttle is not None and throttle < at_once:
             raise InvalidConfig(key="throttle", reason=f"{throttle} bytes a second is too low")
         deadline = self._connection.deadline(timeout)
