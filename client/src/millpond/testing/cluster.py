@@ -229,7 +229,7 @@ class LocalCluster:
                     broker.ready["client"],
                     topic,
                     partition,
-                    timeout / len(running),
+                    in_seconds(timeout) / len(running),
                     self.admin_token,
                     ca=self.ca,
                 )
