@@ -32,7 +32,7 @@ from millpond._local.up.cluster_file import ClusterRecord, write_record
 from millpond._local.up.directory import locked_data_directory, running_broker_ids
 from millpond._local.up.restarts import Restarts
 from millpond._local.wait import run_async
-from millpond.wire.errors import DirectoryInUse, InternalError
+from millpond.wire.errors import DirectoryInUse, InternalError, OperationTimeout
 
 STOP_TIMEOUT_MS: Final = 5_000
 """limits.stop_timeout_ms of these brokers. The default is too long for a user at a terminal."""
@@ -204,8 +204,10 @@ class Supervisor:
         of the CA certificate.
         """
         token = self._directory / "broker-1" / "data" / ADMIN_TOKEN
+        deadline = time.monotonic() + START_SECONDS_MAX
         while not token.exists() and not await self._wait_for_stop_request(FORMER_POLL_SECONDS):
-            pass
+            if time.monotonic() >= deadline:
+                raise OperationTimeout(what=f"waiting for {token}", timeout=START_SECONDS_MAX)
         return {"ca": str(ca_certificate_path(self._directory)), "token_file": str(token)}
 
     def _save_addresses(self, addresses: Sequence[Addresses]) -> None:
