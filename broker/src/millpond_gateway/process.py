@@ -36,7 +36,7 @@ GARBAGE_OBJECTS: Final = 50_000
 
 @dataclass(frozen=True, kw_only=True)
 class Kafka:
-    """How to serve clients of Kafka; see `kafka.gateway.Options`."""
+    """The address and settings of the Kafka port; see `kafka.gateway.Options`."""
 
     address: str
     advertised: str | None = None
@@ -48,7 +48,7 @@ class Kafka:
 
 @dataclass(frozen=True, kw_only=True)
 class Mqtt:
-    """How to serve MQTT; see `mqtt.hubs.Options`."""
+    """The address and settings of the MQTT port; see `mqtt.hubs.Options`."""
 
     address: str
     certificate_file: str | None = None
@@ -91,7 +91,7 @@ async def run(
             if address is None:
                 continue
             listener = _listen(address, f"--{protocol}")
-            callers = Callers(is_local=_is_local(listener), names=names, has_rights=_has_rights())
+            callers = Callers(is_local=_is_local(listener), names=names, has_rights=_has_own_credential())
             gateways = await stack.enter_async_context(
                 Gateways(lambda credential: Gateway(Cluster(bootstrap, delivery_s, credential)))
             )
@@ -100,10 +100,10 @@ async def run(
             stops = gateways.drain, server.stop
             services.append(_Service(protocol, _address_of(listener), server.run_on(listener), stops))
         if mqtt is not None:
-            services.append(await _mqtt_service(stack, bootstrap, delivery_s, mqtt, names))
+            services.append(await _open_mqtt_service(stack, bootstrap, delivery_s, mqtt, names))
         if kafka is not None:
-            services.append(await _kafka_service(stack, bootstrap, delivery_s, kafka))
-        _stop_at_the_end(services, stops_with_stdin=stops_with_stdin)
+            services.append(await _open_kafka_service(stack, bootstrap, delivery_s, kafka))
+        _install_stop_handlers(services, stops_with_stdin=stops_with_stdin)
         # These objects live on. Scanning them in every garbage collection would delay requests.
         gc.collect()
         gc.freeze()
@@ -115,13 +115,15 @@ async def run(
 
 
 class _Service(NamedTuple):
+    """One protocol's port: its address, the coroutine that serves it, and the callbacks that stop it."""
+
     protocol: str
     address: str
     serving: Coroutine[Any, Any, None]
     stops: Sequence[Callable[[], None]]
 
 
-async def _mqtt_service(
+async def _open_mqtt_service(
     stack: AsyncExitStack, bootstrap: str | None, delivery_s: float, mqtt: Mqtt, names: Collection[str]
 ) -> _Service:
     from millpond_gateway.mqtt.app import MqttGateway  # noqa: PLC0415 - needs an extra of its own
@@ -141,7 +143,7 @@ async def _mqtt_service(
     return _Service("mqtt", _address_of(listener), gateway.run_on(listener), (gateway.stop,))
 
 
-async def _kafka_service(
+async def _open_kafka_service(
     stack: AsyncExitStack, bootstrap: str | None, delivery_s: float, kafka: Kafka
 ) -> _Service:
     from millpond_gateway.kafka.app import KafkaGateway  # noqa: PLC0415 - needs an extra of its own
@@ -151,9 +153,9 @@ async def _kafka_service(
     _is_local(listener)
     is_anywhere = ip_address(listener.getsockname()[0]).is_unspecified
     if kafka.advertised is not None:
-        address = _host_and_port(kafka.advertised, "--kafka-advertise")
+        address = _parse_host_and_port(kafka.advertised, "--kafka-advertise")
     elif is_anywhere:
-        address = await asyncio.to_thread(_own_host, bootstrap), listener.getsockname()[1]
+        address = await asyncio.to_thread(_own_host_towards_cluster, bootstrap), listener.getsockname()[1]
     else:
         address = listener.getsockname()[:2]
     options = Options(
@@ -174,7 +176,7 @@ async def _kafka_service(
     return _Service("kafka", _address_of(listener), gateway.run_on(listener), (gateway.stop,))
 
 
-def _own_host(bootstrap: str | None) -> str:
+def _own_host_towards_cluster(bootstrap: str | None) -> str:
     """Return this machine's address on the network that leads to the cluster."""
     first = (bootstrap or os.environ.get("MILLPOND_BOOTSTRAP") or "localhost").partition(",")[0]
     host = first.rpartition(":")[0] or first
@@ -187,7 +189,7 @@ def _own_host(bootstrap: str | None) -> str:
         return socket.gethostname()
 
 
-def _stop_at_the_end(services: Sequence[_Service], *, stops_with_stdin: bool) -> None:
+def _install_stop_handlers(services: Sequence[_Service], *, stops_with_stdin: bool) -> None:
     """Stop all services at SIGINT or SIGTERM, and optionally when standard input closes."""
     loop = asyncio.get_running_loop()
 
@@ -196,18 +198,18 @@ def _stop_at_the_end(services: Sequence[_Service], *, stops_with_stdin: bool) ->
             for end in service.stops:
                 end()
 
-    def heard() -> None:
+    def on_stdin_readable() -> None:
         if not os.read(sys.stdin.fileno(), 1024):
             loop.remove_reader(sys.stdin.fileno())
             stop()
 
     if stops_with_stdin:
-        loop.add_reader(sys.stdin.fileno(), heard)
+        loop.add_reader(sys.stdin.fileno(), on_stdin_readable)
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, stop)
 
 
-def _has_rights() -> bool:
+def _has_own_credential() -> bool:
     """Whether the gateway has a credential of its own, whose rights anonymous callers get."""
     return any(map(os.environ.get, CREDENTIALS))
 
@@ -220,12 +222,12 @@ def _address_of(listener: socket.socket) -> str:
 def _is_local(listener: socket.socket) -> bool:
     """Whether only this machine can reach the port. Warns if remote callers get the gateway's rights."""
     is_local = ip_address(listener.getsockname()[0]).is_loopback
-    if not is_local and _has_rights():
+    if not is_local and _has_own_credential():
         _log.warning("callers without a token have the rights of this gateway's own credential")
     return is_local
 
 
-def _host_and_port(address: str, option: str) -> tuple[str, int]:
+def _parse_host_and_port(address: str, option: str) -> tuple[str, int]:
     host, _, port = address.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
     if not (host and port.isdecimal() and int(port) < 1 << 16):
@@ -234,7 +236,8 @@ def _host_and_port(address: str, option: str) -> tuple[str, int]:
 
 
 def _listen(address: str, option: str = "--http") -> socket.socket:
-    host, port = _host_and_port(address, option)
+    """Open a listening socket at HOST:PORT. Raises InvalidConfig, which names the command's `option`."""
+    host, port = _parse_host_and_port(address, option)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         listener = socket.create_server((host, port), family=family, backlog=BACKLOG)

@@ -31,10 +31,10 @@ async def test_new_connections_get_a_certificate_that_was_replaced(tmp_path, mon
     authority = Authority(tmp_path)
     issued, other = authority.broker(["a"]), authority.broker(["b"])
     files = [str(issued.certificate), str(issued.key)]
-    context = certificate.context_of(files, "--mqtt-certificate")
+    context = certificate.load_tls_context(files, "--mqtt-certificate")
     server = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0, ssl=context)
     port = server.sockets[0].getsockname()[1]
-    async with server, certificate.renewing(context, files), asyncio.timeout(60):
+    async with server, certificate.reloading_certificate(context, files), asyncio.timeout(60):
         before = await shown_at(port)
         shutil.copy(other.certificate, issued.certificate)  # for a moment, it does not fit the key
         assert await shown_at(port) == before
@@ -45,9 +45,9 @@ async def test_new_connections_get_a_certificate_that_was_replaced(tmp_path, mon
 
 
 def test_files_that_cannot_be_used_are_refused_with_their_option(tmp_path):
-    assert certificate.context_of([], "--mqtt-certificate") is None
+    assert certificate.load_tls_context([], "--mqtt-certificate") is None
     with pytest.raises(InvalidConfig, match=r"--mqtt-certificate.*none cannot be used: No such file"):
-        certificate.context_of([str(tmp_path / "none")], "--mqtt-certificate")
+        certificate.load_tls_context([str(tmp_path / "none")], "--mqtt-certificate")
 
 
 END = "-----END CERTIFICATE-----\n"

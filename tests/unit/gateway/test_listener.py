@@ -25,7 +25,7 @@ class Echo(Link):
         self.write(data[:3])
         if data.startswith(b"bye"):
             self.close()
-            self.read(is_wanted=False)
+            self.set_reading(is_wanted=False)
             self.write(b"too late")
 
     def connection_lost(self, exc: Exception | None) -> None:

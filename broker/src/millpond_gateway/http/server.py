@@ -12,7 +12,7 @@ from typing import Any, Final, Self
 import uvicorn
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
-from millpond_gateway.shared.certificate import renewing, unusable
+from millpond_gateway.shared.certificate import reloading_certificate, unusable_files_error
 
 WHOLE: Final = "millpond.whole"
 """A key in the scope of a request whose whole body has already arrived, as most do with their headers."""
@@ -194,11 +194,11 @@ class Server(uvicorn.Server):
         try:
             self.config.load()
         except OSError as error:  # includes SSLError
-            raise unusable(self._files, "--http-certificate", error) from None
+            raise unusable_files_error(self._files, "--http-certificate", error) from None
 
     async def run_on(self, listener: socket.socket) -> None:
         """Serve until `stop`."""
-        async with renewing(self.config.ssl, self._files):
+        async with reloading_certificate(self.config.ssl, self._files):
             await self.serve(sockets=[listener])
 
     @contextmanager

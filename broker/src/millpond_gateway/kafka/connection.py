@@ -150,7 +150,7 @@ class Connection:
         )
         if has_to_wait:
             backlog.wait(self._pause_or_resume_reading)
-        self._link.read(is_wanted=not (is_busy or has_to_wait))
+        self._link.set_reading(is_wanted=not (is_busy or has_to_wait))
 
     async def _work(self) -> None:
         """Begin requests in their order."""

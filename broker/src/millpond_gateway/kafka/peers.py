@@ -67,7 +67,7 @@ class Peers:
 
     def read(self, key: bytes) -> None:
         """Record a key that was in the topic when this gateway opened it."""
-        self._members.found(key, None)
+        self._members.record_existing(key, None)
 
     def changed(self, key: bytes, value: bytes | None, now: float) -> None:
         """Record a heartbeat, or with None that a gateway has left. `now` is monotonic time."""
@@ -76,10 +76,12 @@ class Peers:
             self._members.remove(key)
         elif peer.id == self.own.id:
             self._members.remove(key)  # an earlier run at this address may have left its value
-            self._members.own_heartbeat(now)
+            self._members.record_own_heartbeat(now)
         else:
-            self._members.heartbeat(key, peer)
-        self.all = tuple(sorted([self.own, *(each for _, each in self._members.alive() if each is not None)]))
+            self._members.record_heartbeat(key, peer)
+        self.all = tuple(
+            sorted([self.own, *(each for _, each in self._members.live_members() if each is not None)])
+        )
 
     @property
     def has_met(self) -> bool:
@@ -97,7 +99,7 @@ class Peers:
 
     def forgotten(self) -> list[bytes]:
         """Forget the gateways that have long been dead, and return their keys."""
-        keys = self._members.silent_for(FORGOTTEN_SECONDS)
+        keys = self._members.members_silent_for(FORGOTTEN_SECONDS)
         for key in keys:
             self._members.remove(key)
         return keys

@@ -187,7 +187,7 @@ class Connection:
         )
         if is_busy is self._is_read:
             self._is_read = not is_busy
-            self._link.read(is_wanted=self._is_read)
+            self._link.set_reading(is_wanted=self._is_read)
 
     def _wait(self, packet: Packet) -> None:
         self._backlog = deque((packet,))
@@ -515,7 +515,7 @@ class Connection:
 
     def write_message(self, data: bytes) -> None:
         """Send a PUBLISH with QoS 0, unless the client does not read."""
-        if not self._is_stalled or self._link.unsent < WRITTEN_BYTES_MAX:
+        if not self._is_stalled or self._link.unsent_bytes < WRITTEN_BYTES_MAX:
             self._write(data)
 
     def pump(self) -> None:

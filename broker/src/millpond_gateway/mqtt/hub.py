@@ -334,7 +334,7 @@ class Hub:
 
     def _later(self, work: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
         """Start a task that returns its error instead of raising it."""
-        return self._background.begin(work, "mqtt-store")
+        return self._background.start_for_result(work, "mqtt-store")
 
     def answer_of(self, outcome: object) -> Answer:
         """Return the answer to a PUBLISH, or raise the error that kept it from being stored."""

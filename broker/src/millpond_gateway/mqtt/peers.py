@@ -37,14 +37,14 @@ class Peers:
 
     def read(self, hub: str, value: bytes) -> None:
         """Record a value that was in the table when this hub started."""
-        self._members.found(hub, _state_of(value))
+        self._members.record_existing(hub, _state_of(value))
 
     def changed(self, hub: str, value: bytes | None, now: float) -> bool:
         """Record a heartbeat, or with None that a hub has left. Returns whether a new hub needs an answer."""
         if hub == self.own:
-            self._members.own_heartbeat(now)
+            self._members.record_own_heartbeat(now)
         elif value is not None:
-            return self._members.heartbeat(hub, _state_of(value))
+            return self._members.record_heartbeat(hub, _state_of(value))
         elif self._members.remove(hub):
             self.schedule_adoption(DEAD_SECONDS)  # its clients may reconnect to other hubs meanwhile
         return False
@@ -59,7 +59,7 @@ class Peers:
 
     def alive(self) -> Iterator[str]:
         """Yield the other hubs that are alive."""
-        return (hub for hub, _ in self._members.alive())
+        return (hub for hub, _ in self._members.live_members())
 
     def settled(self, hub: str) -> tuple[int, ...]:
         """Return, for each partition, the offset below which a hub's clients had received everything."""
@@ -67,7 +67,7 @@ class Peers:
 
     def has_share(self, share: str) -> list[str]:
         """Return the other hubs whose clients have this shared subscription."""
-        return [hub for hub, state in self._members.alive() if share in state.shares]
+        return [hub for hub, state in self._members.live_members() if share in state.shares]
 
     def rank(self, now: float) -> int | None:
         """Return how many hubs come before this one in maintaining offline sessions, or None if unknown."""
@@ -75,7 +75,7 @@ class Peers:
 
     def dead(self) -> list[str]:
         """Return the dead hubs that are not forgotten yet, and schedule the adoption of their sessions."""
-        dead = self._members.silent_for(DEAD_SECONDS)
+        dead = self._members.members_silent_for(DEAD_SECONDS)
         if dead:
             self.schedule_adoption()
         return dead

@@ -18,7 +18,7 @@ RENEW_SECONDS: Final = 2.0
 _log: Final = logging.getLogger("millpond")
 
 
-def context_of(files: Sequence[str], option: str) -> ssl.SSLContext | None:
+def load_tls_context(files: Sequence[str], option: str) -> ssl.SSLContext | None:
     """Return the TLS context for a certificate and its key, in one file or two. Without files, return None.
 
     Raises InvalidConfig with the name of the option for files that cannot be used.
@@ -29,35 +29,35 @@ def context_of(files: Sequence[str], option: str) -> ssl.SSLContext | None:
     try:
         context.load_cert_chain(files[0], files[-1])
     except OSError as error:  # includes SSLError
-        raise unusable(files, option, error) from None
+        raise unusable_files_error(files, option, error) from None
     return context
 
 
-def unusable(files: Sequence[str], option: str, error: OSError) -> InvalidConfig:
-    """The error for files that cannot be used."""
+def unusable_files_error(files: Sequence[str], option: str, error: OSError) -> InvalidConfig:
+    """Return the InvalidConfig for certificate or key files that cannot be loaded."""
     reason = f"{' and '.join(files)} cannot be used: {error.strerror or error}"
     return InvalidConfig(key=option, reason=reason)
 
 
 @asynccontextmanager
-async def renewing(context: ssl.SSLContext | None, files: Sequence[str]) -> AsyncIterator[None]:
+async def reloading_certificate(context: ssl.SSLContext | None, files: Sequence[str]) -> AsyncIterator[None]:
     """Reload the certificate whenever its files change, for as long as the block runs."""
     if context is None:
         yield
         return
     async with asyncio.TaskGroup() as tasks:
-        task = tasks.create_task(_renew(context, files), name="gateway-certificate")
+        task = tasks.create_task(_reload_on_change(context, files), name="gateway-certificate")
         try:
             yield
         finally:
             task.cancel()
 
 
-async def _renew(context: ssl.SSLContext, files: Sequence[str]) -> None:
-    seen = await asyncio.to_thread(_changed_at, files)
+async def _reload_on_change(context: ssl.SSLContext, files: Sequence[str]) -> None:
+    seen = await asyncio.to_thread(_modification_times, files)
     while True:
         await asyncio.sleep(RENEW_SECONDS)
-        now = await asyncio.to_thread(_changed_at, files)
+        now = await asyncio.to_thread(_modification_times, files)
         if now != seen:
             try:
                 # A failed load may damage a context, so a scratch context tries the pair first.
@@ -69,5 +69,5 @@ async def _renew(context: ssl.SSLContext, files: Sequence[str]) -> None:
                 seen = now
 
 
-def _changed_at(files: Sequence[str]) -> list[int]:
+def _modification_times(files: Sequence[str]) -> list[int]:
     return [Path(file).stat().st_mtime_ns if Path(file).exists() else 0 for file in files]

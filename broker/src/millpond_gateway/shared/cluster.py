@@ -12,7 +12,7 @@ import millpond
 from millpond.errors import ClientClosed, ClusterUnavailable, MillpondError, Unauthenticated
 from millpond.gateways import ScramExchange, scram
 from millpond_gateway.shared.credential import Credential
-from millpond_gateway.shared.pool import Admit, pool_is_full
+from millpond_gateway.shared.pool import Admit, pool_full_error
 
 CONNECT_SECONDS: Final = 5.0
 """How long one attempt to connect may take."""
@@ -27,7 +27,7 @@ class Cluster:
     """
 
     is_busy: Final = False
-    """For the pool: a bare connection keeps no state for clients."""
+    """Always False, so the pool may evict it when unused: a bare connection keeps no state for clients."""
 
     def __init__(self, bootstrap: str | None, delivery_s: float, credential: Credential) -> None:
         """Raises InvalidConfig for a malformed credential."""
@@ -38,14 +38,14 @@ class Cluster:
         self._client: millpond.Client | None = None
         self._producer: millpond.Producer[bytes, bytes] | None = None
         self._error: MillpondError = ClusterUnavailable(tried={bootstrap or "": "not yet connected"})
-        """Why there is no client."""
+        """The reason why there is no client, which is raised to callers."""
         self.is_refused = False
         """Whether the cluster or the pool has refused the credential. A refused connection never opens."""
         self._decided = asyncio.Event()
         """Set when the connection is open, refused or closed."""
         self._ended = asyncio.Event()
         self.stopping: Final = asyncio.Event()
-        """Set before the connection closes. Whatever waits for messages ends then."""
+        """Set before the connection closes, to end long polls and streams."""
 
     async def run(self, admit: Admit) -> None:
         """Stay connected until `stop`, or until the credential is refused."""
@@ -75,14 +75,14 @@ class Cluster:
     async def _connect(self, admit: Admit) -> None:
         while self._client is None and not self.is_refused:
             try:
-                await self._attempt(admit)
+                await self._connect_once(admit)
             except Unauthenticated as error:
-                self._refuse(error)
+                self._mark_refused(error)
             except MillpondError as error:
                 self._error = error
                 await asyncio.sleep(RETRY_SECONDS)
 
-    async def _attempt(self, admit: Admit) -> None:
+    async def _connect_once(self, admit: Admit) -> None:
         client = millpond.connect(
             self._bootstrap,
             client_id="millpond-gateway",
@@ -99,15 +99,15 @@ class Cluster:
                 self._client, self._producer = client, producer
                 self._decided.set()
                 return
-        self._refuse(pool_is_full())
+        self._mark_refused(pool_full_error())
 
-    def _refuse(self, error: MillpondError) -> None:
+    def _mark_refused(self, error: MillpondError) -> None:
         self._error = error
         self.is_refused = True
         self._decided.set()
         self._ended.set()
 
-    def scram(self) -> ScramExchange:
+    def start_scram(self) -> ScramExchange:
         """Start a SCRAM exchange between a client and a broker. It works without an open connection."""
         return scram(self._bootstrap)
 

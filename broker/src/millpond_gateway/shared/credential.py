@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 TOKEN_PREFIX: Final = "mpt_"  # noqa: S105 - not a secret
-"""The tokens of all clusters begin with this."""
+"""The prefix of every access token."""
 
 
 class Credential(NamedTuple):
@@ -16,7 +16,7 @@ class Credential(NamedTuple):
 
 
 ANONYMOUS: Final = Credential()
-"""A client without a credential has the gateway's own rights."""
+"""The credential of a client that presents none. Such a client has the gateway's own rights."""
 
 
 def credential_of(name: str, password: str) -> Credential:

@@ -1,4 +1,4 @@
-"""A TCP or TLS port, and the sockets of its clients. Each protocol adds a `Link` that cuts frames."""
+"""A TCP or TLS port, and the sockets of its clients. Each protocol subclasses `Link` to parse its frames."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Final, Generic, TypeVar, cast
 
-from millpond_gateway.shared.certificate import context_of, renewing
+from millpond_gateway.shared.certificate import load_tls_context, reloading_certificate
 
 BACKLOG: Final = 2048
 """How many connections may wait to be accepted."""
@@ -17,8 +17,9 @@ HANDSHAKE_SECONDS: Final = 10.0
 LINGER_SECONDS: Final = 2.0
 """How long a client may take to read the last frame after `close`."""
 QUICK_ACK_BYTES: Final = 1024
-"""TCP acknowledges less than this at once. Many clients send a frame only when the previous one is
-acknowledged, and Linux would delay that by 40 ms."""
+"""Reads smaller than this get a TCP acknowledgement at once. Many clients send a frame only when the previous
+one is acknowledged, and Linux would delay that by 40 ms.
+"""
 
 
 class Link(asyncio.Protocol):
@@ -72,7 +73,7 @@ class Link(asyncio.Protocol):
         """
         if self._transport is None or not self.is_open:
             return
-        self.read(is_wanted=True)
+        self.set_reading(is_wanted=True)
         self._is_closing = True
         if self._transport.can_write_eof():
             with suppress(OSError):  # the client has gone, which the transport has not noticed yet
@@ -84,7 +85,7 @@ class Link(asyncio.Protocol):
         if self._transport is not None:
             self._transport.abort()
 
-    def read(self, *, is_wanted: bool) -> None:
+    def set_reading(self, *, is_wanted: bool) -> None:
         """Pause or resume reading. A link that is closing always reads."""
         if is_wanted is self._is_reading or self._transport is None or not self.is_open:
             return
@@ -95,7 +96,7 @@ class Link(asyncio.Protocol):
             self._transport.pause_reading()
 
     @property
-    def unsent(self) -> int:
+    def unsent_bytes(self) -> int:
         """The number of bytes in the write buffer."""
         return 0 if self._transport is None else self._transport.get_write_buffer_size()
 
@@ -104,7 +105,7 @@ L = TypeVar("L", bound=Link)
 
 
 class Listener(Generic[L]):
-    """Accepts clients on one port, and knows their links."""
+    """Accepts clients on one port, and tracks their open links."""
 
     def __init__(self, link: Callable[[], L], certificate: str | None, key: str | None, option: str) -> None:
         """`link` creates the link for a new client. With a certificate, the port speaks TLS.
@@ -114,7 +115,7 @@ class Listener(Generic[L]):
         self._link = link
         self.links: Final[set[L]] = set()
         self._files = [file for file in (certificate, key) if file is not None]
-        self._tls = context_of(self._files, option)
+        self._tls = load_tls_context(self._files, option)
         _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))  # each client takes a file descriptor
 
@@ -122,19 +123,19 @@ class Listener(Generic[L]):
     async def accepting(self, port: socket.socket) -> AsyncIterator[None]:
         """Accept clients until the block ends. Their links stay open after that."""
         server = await asyncio.get_running_loop().create_server(
-            self._accept,
+            self._create_link,
             sock=port,
             ssl=self._tls,
             ssl_handshake_timeout=None if self._tls is None else HANDSHAKE_SECONDS,
             backlog=BACKLOG,
         )
         try:
-            async with renewing(self._tls, self._files):
+            async with reloading_certificate(self._tls, self._files):
                 yield
         finally:
             server.close()
 
-    def _accept(self) -> L:
+    def _create_link(self) -> L:
         link = self._link()
         link.open_links = cast("set[Link]", self.links)
         return link

@@ -22,6 +22,8 @@ V = TypeVar("V")
 
 
 class _Member(NamedTuple, Generic[V]):
+    """Another member's latest value, and when it was seen by the membership's clock."""
+
     value: V
     seen_at: float
     is_confirmed: bool
@@ -29,7 +31,7 @@ class _Member(NamedTuple, Generic[V]):
 
 
 class Membership(Generic[K, V]):
-    """What one member knows of the others: their keys, their latest values, and when they were seen."""
+    """One gateway's view of the other members: their keys, latest values and last heartbeats."""
 
     def __init__(self) -> None:
         self.clock = 0.0
@@ -39,7 +41,7 @@ class Membership(Generic[K, V]):
         self._beat_at = 0.0
         self._members: dict[K, _Member[V]] = {}
 
-    def own_heartbeat(self, now: float) -> None:
+    def record_own_heartbeat(self, now: float) -> None:
         """Record that this member has read its own heartbeat back. `now` is monotonic time."""
         if self.joined_at is None:
             self.joined_at = now
@@ -47,11 +49,11 @@ class Membership(Generic[K, V]):
             self.clock += min(now - self._beat_at, STEP_SECONDS_MAX)
         self._beat_at = now
 
-    def found(self, key: K, value: V) -> None:
+    def record_existing(self, key: K, value: V) -> None:
         """Record a value that was in the topic when it was opened. A member that is known stays as it is."""
         self._members.setdefault(key, _Member(value, self.clock, is_confirmed=False))
 
-    def heartbeat(self, key: K, value: V) -> bool:
+    def record_heartbeat(self, key: K, value: V) -> bool:
         """Record the heartbeat of another member, and return whether that member is new."""
         is_new = key not in self._members
         self._members[key] = _Member(value, self.clock, is_confirmed=True)
@@ -70,15 +72,15 @@ class Membership(Generic[K, V]):
         member = self._members.get(key)
         return member is not None and member.is_confirmed and self.clock < member.seen_at + DEAD_SECONDS
 
-    def alive(self) -> Iterator[tuple[K, V]]:
+    def live_members(self) -> Iterator[tuple[K, V]]:
         """Yield the key and value of each other member that is alive."""
         return ((key, member.value) for key, member in self._members.items() if self.is_alive(key))
 
-    def silent_for(self, seconds: float) -> list[K]:
+    def members_silent_for(self, seconds: float) -> list[K]:
         """Return the members that have sent no heartbeat for this long."""
         return [key for key, member in self._members.items() if self.clock >= member.seen_at + seconds]
 
     @property
     def has_unconfirmed(self) -> bool:
-        """Whether a member that was `found` has sent no heartbeat since."""
+        """Whether a member that was found in the topic at startup has sent no heartbeat since."""
         return not all(member.is_confirmed for member in self._members.values())

@@ -33,7 +33,7 @@ Admit: TypeAlias = Callable[[], bool]
 """Tells the pool that the cluster has accepted a credential. Returns whether the pool has room for it."""
 
 
-class Pooled(Protocol):
+class PooledConnection(Protocol):
     """A connection to the cluster, with whatever a protocol keeps for the clients of one credential."""
 
     @property
@@ -52,16 +52,16 @@ class Pooled(Protocol):
         ...
 
 
-T = TypeVar("T", bound=Pooled)
+T = TypeVar("T", bound=PooledConnection)
 
 
-def pool_is_full() -> BrokerNotReady:
+def pool_full_error() -> BrokerNotReady:
     """Return the error for a credential that the pool has no room for."""
     return BrokerNotReady(reason="too many credentials are in use at this gateway")
 
 
 class _Entry(Generic[T]):
-    """A pooled connection. Entering it counts a user."""
+    """A pooled connection, with the number of its current users. `with entry:` counts as one use."""
 
     def __init__(self, connection: T) -> None:
         self.connection: Final = connection
@@ -83,14 +83,16 @@ class _Entry(Generic[T]):
 
 
 class Pool(Generic[T]):
-    """The connections of one port. Enter it with `async with`."""
+    """One port's connections to the cluster, one for each credential. Enter it with `async with`."""
 
     def __init__(self, connect: Callable[[Credential], T]) -> None:
         """`connect` creates a connection without I/O. It raises InvalidConfig for a malformed credential."""
         self._connect = connect
         self._entries: dict[Credential, _Entry[T]] = {}
         self._refused: dict[Credential, tuple[_Entry[T], float]] = {}
-        """Closed connections, which raise why they were refused, and when to forget them. Oldest first."""
+        """For each refused credential: its closed connection, which raises the reason, and when the refusal
+        expires. Oldest first.
+        """
         self.background: Final = Background()
         """Runs the connections, and other tasks that end when they do. Leaving the pool waits for all."""
         self.is_closed = False
@@ -134,16 +136,16 @@ class Pool(Generic[T]):
             if _now() < until:
                 return entry
             del self._refused[credential]
-        if credential != ANONYMOUS and len(self._counted(is_proven=False)) >= UNPROVEN_MAX:
-            raise pool_is_full()
+        if credential != ANONYMOUS and len(self._entries_towards_limit(is_proven=False)) >= UNPROVEN_MAX:
+            raise pool_full_error()
         try:
             entry = self._entries[credential] = _Entry(self._connect(credential))
         except InvalidConfig as error:
             raise Unauthenticated(reason=error.reason) from None
-        self.background.start(self._run(credential, entry), "gateway-connection")
+        self.background.start(self._run_connection(credential, entry), "gateway-connection")
         return entry
 
-    def _counted(self, *, is_proven: bool) -> dict[Credential, _Entry[T]]:
+    def _entries_towards_limit(self, *, is_proven: bool) -> dict[Credential, _Entry[T]]:
         """Return the entries that count towards the limit of proven, or of unproven, credentials."""
         return {
             credential: entry
@@ -151,7 +153,7 @@ class Pool(Generic[T]):
             if credential != ANONYMOUS and entry.is_proven == is_proven
         }
 
-    async def _run(self, credential: Credential, entry: _Entry[T]) -> None:
+    async def _run_connection(self, credential: Credential, entry: _Entry[T]) -> None:
         try:
             await entry.connection.run(lambda: self._admit(credential, entry))
         finally:
@@ -163,11 +165,14 @@ class Pool(Generic[T]):
                 self.refuses_anonymous |= credential == ANONYMOUS
 
     def _admit(self, credential: Credential, entry: _Entry[T]) -> bool:
+        """Mark a credential as proven, evicting an idle connection if necessary. Returns False if there is no
+        room, or the entry was evicted meanwhile.
+        """
         if self._entries.get(credential) is not entry:  # it was evicted while it connected
             return False
         if credential == ANONYMOUS:
             self.refuses_anonymous = False
-        elif not entry.is_proven and len(proven := self._counted(is_proven=True)) >= PROVEN_MAX:
+        elif not entry.is_proven and len(proven := self._entries_towards_limit(is_proven=True)) >= PROVEN_MAX:
             idle = [each for each in proven if proven[each].is_idle]
             if not idle:
                 return False

@@ -30,22 +30,22 @@ class Background:
 
     def start(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         """Start a task. Its errors are logged."""
-        return self._tasks.create_task(_guarded(work, name), name=name)
+        return self._tasks.create_task(_run_and_log_errors(work, name), name=name)
 
-    def begin(self, work: Coroutine[Any, Any, object], name: str) -> asyncio.Task[object]:
-        """Start work whose result a caller awaits with `result_of`."""
-        return self._tasks.create_task(_outcome_of(work), name=name)
+    def start_for_result(self, work: Coroutine[Any, Any, object], name: str) -> asyncio.Task[object]:
+        """Start a task whose result or error a caller awaits with `result_of`."""
+        return self._tasks.create_task(_result_or_exception(work), name=name)
 
 
 async def result_of(task: asyncio.Task[object]) -> Any:
-    """Return or raise the outcome of a task from `begin`. The task continues if the caller is cancelled."""
+    """Return or raise the outcome of a `start_for_result` task. Cancelling the caller does not cancel it."""
     outcome = await asyncio.shield(task)
     if isinstance(outcome, Exception):
         raise outcome
     return outcome
 
 
-async def _guarded(work: Coroutine[Any, Any, None], name: str) -> None:
+async def _run_and_log_errors(work: Coroutine[Any, Any, None], name: str) -> None:
     try:
         await work
     except* MillpondError as errors:
@@ -54,7 +54,7 @@ async def _guarded(work: Coroutine[Any, Any, None], name: str) -> None:
         _log.exception("%s failed: %r", name, errors.exceptions[0])
 
 
-async def _outcome_of(work: Coroutine[Any, Any, object]) -> object:
+async def _result_or_exception(work: Coroutine[Any, Any, object]) -> object:
     try:
         return await work
     except Exception as error:  # of any kind: `result_of` raises it where it is waited for

@@ -123,7 +123,7 @@ async def _scram(caller: Caller, sign_in: SignIn, data: bytes) -> Step:
     """RFC 7677. A broker checks the proof, so that the password does not even come here."""
     text = _text(data)
     if sign_in.exchange is None:
-        exchange = sign_in.exchange = caller.cluster.scram()
+        exchange = sign_in.exchange = caller.cluster.start_scram()
         background = caller.gateway.background
         caller.on_leaving(lambda: background.start(exchange.close(), "kafka-sign-in"))
         sign_in.name = next((part[2:] for part in text.split(",") if part.startswith("n=")), "")

@@ -252,7 +252,7 @@ class Shares:
                     ReasonCode.QUOTA_EXCEEDED, f"this gateway has {SHARES_MAX} shared subscriptions"
                 )
             share = self._shares[name] = Share(name, shared[1], self._background)
-            self._opening[name] = self._background.begin(self._open(share), "mqtt-share-open")
+            self._opening[name] = self._background.start_for_result(self._open(share), "mqtt-share-open")
         share.members[client] = held
         if name in self._opening:
             await result_of(self._opening[name])

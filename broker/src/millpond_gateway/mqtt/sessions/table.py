@@ -133,7 +133,9 @@ class Sessions:
         client_id = holder.session.id
         following = self._saving.get(client_id)
         if following is None:
-            following = self._saving[client_id] = self._background.begin(self._save(holder), "mqtt-save")
+            following = self._saving[client_id] = self._background.start_for_result(
+                self._save(holder), "mqtt-save"
+            )
         await result_of(following)
 
     async def _save(self, holder: Holder) -> None:
@@ -211,7 +213,7 @@ class Sessions:
     async def _see_all(self) -> None:
         """Return once this hub has read whatever any hub had stored before. Calls may share a write."""
         if self._looking is None:
-            self._looking = self._background.begin(self._look(), "mqtt-look")
+            self._looking = self._background.start_for_result(self._look(), "mqtt-look")
         await result_of(self._looking)
 
     async def _look(self) -> None:
